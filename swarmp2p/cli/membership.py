@@ -691,7 +691,7 @@ async def leave_command(call: TransactionCommandContext) -> None:
     with keep_node_running(home) as runs_validator:
         async with open_verified_contract_client(call.manifest, call.account, command) as (contract, manifest):
             if runs_validator and (view := await contract.state()).phase is not Phase.STOPPED and len(view.members) > 1:
-                require_replaceable(home)
+                await require_replaceable(home)
             await contract.leave()
             call.print_outcome("leave", f"0x{call.account.address.hex()} has left {manifest.name!r}.")
         if runs_validator:

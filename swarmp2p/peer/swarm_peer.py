@@ -710,7 +710,7 @@ class SwarmPeer:
         """
         self._require_owner("leave")
         if self._hosted is not None:
-            self._hosted.require_chain_survives_leaving()
+            await self._hosted.require_chain_survives_leaving()
         await self._ctx.contract.leave()
         self._ctx.contract.look()
 

@@ -17,18 +17,23 @@ from swarmp2p.core.types import Address
 
 HANDOVER_TIMEOUT = 60.0
 """Seconds that the validators get to vote out a site."""
+_NEWS_TIMEOUT = 15.0
+"""Seconds within which a node learns from its next greeting that another one has just become ready."""
 _READ_TIMEOUT = 5.0
 _POLL_INTERVAL = 0.25
 _COMMAND_LOCK_DIR = "commands"
 
 
-def require_replaceable(home: Path) -> None:
+async def require_replaceable(home: Path) -> None:
     """Raise `ConfigError` if the other members would lose their chain with the validator that runs in `home`."""
-    if (health := read_chain_health(home)) and not health.replaceable:
-        raise ConfigError(
-            "This member cannot leave now, because too few other validators are running to take over the blockchain.",
-            "Try again when the other sites' nodes run, or let the members vote to stop the swarm.",
-        )
+    with trio.move_on_after(timeouts.adapt(_NEWS_TIMEOUT)):
+        while (health := read_chain_health(home)) and not health.replaceable:
+            await trio.sleep(_POLL_INTERVAL)
+        return
+    raise ConfigError(
+        "This member cannot leave now, because too few other validators are running to take over the blockchain.",
+        "Try again when the other sites' nodes run, or let the members vote to stop the swarm.",
+    )
 
 
 @contextmanager

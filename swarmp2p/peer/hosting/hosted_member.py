@@ -71,9 +71,9 @@ class HostedMember:
     validator: "MemberValidator | None"
     tickets: "MemberTicketServer | None" = None
 
-    def require_chain_survives_leaving(self) -> None:
+    async def require_chain_survives_leaving(self) -> None:
         """Raise `ConfigError` if the other members would lose their chain with this one."""
-        require_replaceable(self.context.home.path)
+        await require_replaceable(self.context.home.path)
         if self.hosts_embedded_chain:
             raise ConfigError(
                 "This member cannot leave, because the swarm's blockchain would stop without it.",

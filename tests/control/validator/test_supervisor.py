@@ -14,7 +14,7 @@ from swarmp2p.control.validator.diagnosis import assess_chain, find_problems
 from swarmp2p.control.validator.health import ChainHealth, read_chain_health
 from swarmp2p.control.validator.membership import choose_vote
 from swarmp2p.control.validator.messages import Greeting
-from swarmp2p.control.validator.node import Peer, ValidatorNode
+from swarmp2p.control.validator.node import GREETING_INTERVAL, Peer, ValidatorNode
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, QuotaExceeded
 from tests.control.validator.statuses import status_of
 
@@ -74,18 +74,25 @@ def test_health_says_which_failures_the_chain_survives_now(answers, spare, outlo
     assert health.depends_on(SOUTH) == (spare == 0)
 
 
-def test_single_validator_can_leave_only_while_its_successor_runs(tmp_path):
+async def test_single_validator_can_leave_only_while_its_successor_runs(tmp_path, nursery, autojump_clock):
     def publish(*peers):
         assess_chain(node_with(peers, status_of([NORTH, SOUTH, EAST])), NAMES, []).save(directory)
 
     (directory := tmp_path / "validator/chain").mkdir(parents=True)
     with mark_running(directory):
         publish(peer())
-        require_replaceable(tmp_path)
+        await require_replaceable(tmp_path)
         publish()
         assert "stops without that site" in read_chain_health(tmp_path).summary
         with pytest.raises(ConfigError, match="take over"):
-            require_replaceable(tmp_path)
+            await require_replaceable(tmp_path)
+
+        async def hear_of_a_new_node():
+            await trio.sleep(GREETING_INTERVAL)
+            publish(peer())
+
+        nursery.start_soon(hear_of_a_new_node)
+        await require_replaceable(tmp_path)
     assert read_chain_health(tmp_path) is None
 
 
