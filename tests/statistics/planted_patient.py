@@ -41,7 +41,7 @@ ANALYSES = {
     "outcome": 'outcome = "age"\npositive = ["CATEGORY"]\n' + COHORT,
     "predictors": 'outcome = "marker"\n' + LINEAR + 'predictors = ["age", "senior"]',
     "interaction": LOGISTIC + 'formula = "died ~ age * marker"',
-    "cells": LINEAR + 'formula = "marker ~ age * senior"',
+    "cells": LINEAR + 'formula = "marker ~ age * elderly"',
     "positive": '[regression]\nfamily = "logistic"\npositive = ["CATEGORY"]\nformula = "age ~ marker"',
     "numeric": LINEAR + 'formula = "marker ~ dose"',
     "subgroups": LINEAR + 'formula = "marker ~ senior"\nsubgroups = ["age"]',
@@ -80,7 +80,7 @@ def write_dictionary(field, has_patients):
         halves=codes(lambda age: age % 2, AGES[:-1]),
         all=toml_value([*map(str, AGES)]),
     )
-    fields = [f'name = "age", {age}', 'name = "senior", type = "boolean"', 'name = "died", type = "boolean"']
+    fields = [f'name = "age", {age}', *(f'name = "{name}", type = "boolean"' for name in ("senior", "elderly", "died"))]
     fields += [f'name = "{name}"' for name in ("marker", "days", "dose", "stay")]
     top = 'patientId = "ward"\n' * has_patients + 'missingValues = ["83"]\n' * field.startswith("shared")
     return top + f"fields = [{', '.join(f'{{ {each} }}' for each in fields)}]"
@@ -97,6 +97,7 @@ def plant_patient(sites, decoys, seed):
         {
             "age": age,
             "senior": age >= 46,
+            "elderly": age >= 49,
             "died": rng.random(len(rows)) < 0.5,
             "marker": np.where(is_patient, SECRET, rng.uniform(1, 50, len(rows))),
             "days": rng.uniform(1, 80, len(rows)),
