@@ -124,7 +124,7 @@ class PatientCounter:
             return TermSupport(0, 0, False)
         columns: dict[str, FloatArray] = {}
         for rows, term in parts:
-            x = term.read(self.site)[shared[rows]]
+            x = term.read(self.site)[shared[rows]] if parts[1:] else term.read(self.site)
             columns |= dict(zip(term.labels, x.T, strict=True))
             if term.is_squared:
                 columns[f"{term.labels[0]} squared"] = np.square(x[:, 0] - x.mean())
@@ -135,11 +135,14 @@ class PatientCounter:
     def _find_support(self, x: FloatArray, rows: BoolArray, cap: int) -> TermSupport:
         """Search the patients of highest leverage for the support of the columns `x`, which belong to `rows`."""
         centered = x - x.mean(axis=0)
-        norms = np.sqrt(np.einsum("ij,ij->j", centered, centered))
+        products = centered.T @ centered
+        norms = np.sqrt(np.diag(products))
         ranges = np.ptp(x, axis=0)
-        if len(norms) == 1 and 8 * cap * self._max_rows_per_patient * ranges[0] ** 2 < norms[0] ** 2:
-            return TermSupport(cap, 2, True)
         varies = ranges * norms > 0
+        if varies.all():  # This bound on the leverage spares a large table the decomposition.
+            least = np.linalg.eigvalsh(products / np.outer(norms, norms))[0]
+            if 8 * cap * self._max_rows_per_patient * np.square(ranges / norms).sum() < least:
+                return TermSupport(cap, 1 + len(norms), True)
         basis = _orthonormalize(np.c_[np.full(len(x), len(x) ** -0.5), centered[:, varies] / norms[varies]])
         patients = None if self._patients is None else pd.factorize(self._patients[rows])[0]
         leverage = sum_by_patient(np.square(basis).sum(axis=1), patients)
