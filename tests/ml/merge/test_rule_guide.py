@@ -62,7 +62,7 @@ def test_example_rule_works_with_every_codec_and_chunk_order(lookahead: Rule, wi
 
 def test_the_table_of_rules_is_complete_and_right() -> None:
     rows = {}
-    table = GUIDE[GUIDE.index("## Which one") : GUIDE.index("Formulas and sources")]
+    table = GUIDE[GUIDE.index("## Which one") : GUIDE.index("The [benchmarks]")]
     for line in re.findall(r"^\| (`\w+`(?:, `\w+`)*) \| (.*) \|$", table, re.MULTILINE):
         for name in re.findall(r"`(\w+)`", line[0]):
             rows[name] = [cell.strip() for cell in line[1].split("|")]

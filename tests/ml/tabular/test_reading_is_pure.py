@@ -70,7 +70,7 @@ def test_a_row_is_read_identically_everywhere(tmp_path_factory, suffix, dataset,
         meant = expected.loc[subset].reset_index(drop=True)
         for frame in (
             read_table(path, folder / "data.toml"),
-            read_site_table(path, dictionary, read_site_settings(folder / "own.toml", dictionary)),
+            read_site_table(path, dictionary, read_site_settings(folder / "own.toml", dictionary))[meant.columns],
             read_prediction_table(path, dictionary, folder / "own.toml", (), dictionary.fields[:-1]).rows.assign(
                 ill=meant.ill
             ),
