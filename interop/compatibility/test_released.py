@@ -41,8 +41,7 @@ from tests.long_runs import long_cases
 
 ARCHIVES = sorted((Path(__file__).parents[1] / "released").glob("*.tar.xz"))
 assert ARCHIVES
-OLDER_CONTRACTS = [path for path in ARCHIVES if path.name.startswith(("51cb7b2", "bb232a8"))]
-"""One archive for each earlier version of the contracts."""
+OLDEST = [path for path in ARCHIVES if path.name.startswith("51cb7b2")]
 KILLED = "c"
 """The member that was killed without a clean shutdown."""
 MEMBERS = ("a", "b", KILLED)
@@ -197,7 +196,7 @@ def balance(member: Organisation) -> int:
 
 @pytest.mark.parametrize(
     "disks",
-    [*OLDER_CONTRACTS, *long_cases(path for path in ARCHIVES if path not in OLDER_CONTRACTS)],
+    [*OLDEST, *long_cases(path for path in ARCHIVES if path not in OLDEST)],
     ids=lambda path: path.name.partition(".")[0],
     indirect=True,
 )
