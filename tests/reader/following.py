@@ -72,15 +72,15 @@ class Reader:
             if before is None:  # Text before the first command is a diagram.
                 return
             if "later" in block.marks:
-                self._later.append(partial(self._compare_later, block, before))
+                self._later.append(partial(self._compare_when_shown, block, before))
             else:
-                compare(block, before())
+                self._compare_when_shown(block, before)
         elif block.language == "toml":
             read_toml(block)
         else:
             self._type(block, body)
 
-    def _compare_later(self, block: Block, before: Shown) -> None:
+    def _compare_when_shown(self, block: Block, before: Shown) -> None:
         """Wait for a background command to print the expected output, and compare it."""
         for terminal in (each for many in self.running.values() for each in many):
             if terminal.said is before():
