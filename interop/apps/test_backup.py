@@ -16,7 +16,7 @@ from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from tests.docs_support import rows
 
 SPENT = LedgerEntry(noise=0.8, rate=0.05, steps=400)
-TIMING = "timing = { interval = 1, collect_timeout = 10, grace = 5, merge_timeout = 10 }"
+TIMING = "timing.interval = 1\ntiming.collect_timeout = 10\ntiming.grace = 5\ntiming.merge_timeout = 10"
 
 
 def restore_from_backup(site: Site, user: Path) -> None:
