@@ -7,6 +7,7 @@ import sys
 from contextlib import ExitStack
 
 import pytest
+from eth_utils import keccak
 
 from interop.support.study_sites import Consortium
 
@@ -44,7 +45,10 @@ def test_report_compares_verified_runs_while_all_services_are_off(tmp_path):
 
     (record,) = (second / "me" / "record").glob("*.jsonl")
     lines = record.read_text().splitlines(keepends=True)
-    for altered in (lines[:1] + lines[2:], lines[:3]):  # The second one ends before the swarm stopped.
+    # A line holds all events that the node read at once, so the position of the stop varies.
+    topic = keccak(text="Stopped(uint32,uint8,bytes32,bytes32)").hex()
+    stopped = next(number for number, line in enumerate(lines) if topic in line)
+    for altered in (lines[:1] + lines[2:], lines[:stopped]):
         record.write_text("".join(altered))
         result = run(folds.directory, "report", "--json")
         assert result.returncode == 3, result.stdout
