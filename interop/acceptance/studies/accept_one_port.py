@@ -139,14 +139,15 @@ def test_an_edit_after_the_review_is_refused(consortium):
     code = re.search("`(.*)`", (south.study_dir("edited") / "REVIEW.md").read_text())[1]
     script = north.study_dir("edited") / "program" / "train.py"
     script.write_text(script.read_text() + "\n# Nobody has read this line.\n")
+    replaced = f"edited-{north.study('edited').id[:8]}"
     north("study", "propose", "edited")
-    second = f"edited-{north.study('edited').id[:8]}"
-    consortium.wait(lambda: f"proposes the study {second}." in south.service.said and south.study("edited").refusals)
+    consortium.wait(lambda: south.service.said.count("proposes the study edited") == 2 and south.study(replaced))
+    assert south.study("edited").id == north.study("edited").id
 
-    assert "is declined, so there is nothing to approve" in south("study", "approve", "edited", "--yes", code, code=1)
-    assert "does not match the review" in south("study", "approve", second, "--yes", code, code=1)
-    assert all(south.store.site.id in south.study(name).missing_approvals for name in ("edited", second))
-    south("study", "decline", second, "--reason", "Changed after the review.")
+    assert "is declined, so there is nothing to approve" in south("study", "approve", replaced, "--yes", code, code=1)
+    assert "does not match the review" in south("study", "approve", "edited", "--yes", code, code=1)
+    assert all(south.store.site.id in south.study(name).missing_approvals for name in (replaced, "edited"))
+    south("study", "decline", "edited", "--reason", "Changed after the review.")
     consortium.wait(lambda: north.study("edited").status == "declined")
     assert "declined by south: Changed after the review." in north("study")
 
