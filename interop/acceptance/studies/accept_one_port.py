@@ -145,7 +145,7 @@ def test_an_edit_after_the_review_is_refused(consortium):
     assert south.study("edited").id == north.study("edited").id
 
     assert "is declined, so there is nothing to approve" in south("study", "approve", replaced, "--yes", code, code=1)
-    assert "does not match the review" in south("study", "approve", "edited", "--yes", code, code=1)
+    assert "The review document has changed" in south("study", "approve", "edited", "--yes", code, code=1)
     assert all(south.store.site.id in south.study(name).missing_approvals for name in (replaced, "edited"))
     south("study", "decline", "edited", "--reason", "Changed after the review.")
     consortium.wait(lambda: north.study("edited").status == "declined")
