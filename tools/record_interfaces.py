@@ -14,14 +14,14 @@ from revisions import RELEASED, checkout, run_script
 
 SERIALIZED_CLASSES = {
     "51cb7b2": "RoundMeter.bytes_served",
-    "bb232a8": "RoundMeter.bytes_served Status.actions Entry.noise",
+    "bb232a8": "RoundMeter.bytes_served Status.doing Entry.noise",
     "232e26ef": (
-        "RoundMeter.bytes_served Status.actions Entry.noise Finding.expected Finding.mends Relayed.copied Issued.secret "
+        "RoundMeter.bytes_served Status.doing Entry.noise Finding.expected Finding.mends Relayed.copied Issued.secret "
         "Offer.terms Own.partners Grid.title Estimate.low SimulatedRound.number Plan.analysis Offer.one_vs_rest "
         "Layer.bias Network.layers Markov.emission"
     ),
     "714c5f95": (
-        "RoundContribution.bytes_served Status.actions LedgerEntry.noise AuditDiscrepancy.expected CheckResult.mends "
+        "RoundContribution.bytes_served Status.doing LedgerEntry.noise AuditDiscrepancy.expected CheckResult.mends "
         "RelayStats.copied IssuedInvitationTicket.secret MembershipOffer.terms NodeSettings.partners DisplayTable.title "
         "EstimateWithConfidenceInterval.low SimulatedRound.number SharedAnalysisSettings.analysis ModelInfo.one_vs_rest "
         "FixedPointLayer.bias FixedPointNetwork.layers FixedPointHmm.emission "
