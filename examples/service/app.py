@@ -45,10 +45,10 @@ class Service:
     error: str | None = None
 
     async def train(self) -> None:
-        """Take part in the swarm, and serve each new best model. After an error, the last model stays in service."""
+        """Take part in the swarm, and serve each merged model. After an error, the last model stays in service."""
         try:
             async with open_peer(await asyncio.to_thread(MachineState)) as self.peer:
-                async for merged in self.peer.models("best"):
+                async for merged in self.peer.models():
                     self.weights = merged.weights
                     self.round = merged.round
         except Exception as error:
@@ -63,7 +63,7 @@ service = Service()
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     """Train in a background task, so that the service also starts while the swarm cannot be reached."""
     try:
-        service.weights = load_weights(HOME, "best")
+        service.weights = load_weights(HOME)
         service.round = None
     except SwarmError as error:
         _log.warning("Serving the untrained model. %s", error)
