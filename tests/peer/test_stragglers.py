@@ -87,3 +87,9 @@ def test_the_contracts_grace_period_follows_from_the_settings(arguments, seconds
     draft = draft_of(**arguments)
     assert draft.contract_grace == parse_manifest(render(draft)).contract_grace == seconds
     assert "offline_grace" not in render(replace(draft, offline_grace=None))
+
+
+@pytest.mark.parametrize(("line", "seconds"), [("", None), ('offline_grace = "auto"', 8)])
+def test_a_draft_file_has_an_offline_grace_only_if_it_sets_one(tmp_path, line, seconds):
+    (tmp_path / "draft.toml").write_text(f"[timing]\n{line}")
+    assert draft_of(draft=tmp_path / "draft.toml").offline_grace == seconds

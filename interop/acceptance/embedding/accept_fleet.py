@@ -10,6 +10,8 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from examples.node.simulate_readings import CSV_HEADER, readings
 from interop.support.cli_runner import LIMIT, Command, Site, edit
 from tools.revisions import ROOT, checkout
@@ -63,6 +65,21 @@ def test_eight_nodes_join_with_one_command_at_the_founder_and_one_each(tmp_path)
     assert any(re.search(r"round number 1 merged \S+ included 8 ", output) for output in outputs)
     assert not any(secret in output for secret in secrets for output in outputs)
     assert len({(folder / "best.safetensors").read_bytes() for folder in folders}) == 1
+
+
+@pytest.mark.parametrize("options", [(), ("--validators",)], ids=["embedded", "validators"])
+def test_a_device_on_f080f565_joins_a_new_fleet_with_that_releases_draft(tmp_path, options):
+    with ExitStack() as stack:
+        released = stack.enter_context(checkout("f080f565"))
+        founder = prepare_founder(stack, tmp_path / "founder", rounds=5)
+        shutil.copy(released / "examples/node/draft.toml", founder.folder)
+        founder.start("fleet", "old", "new", "--listen", "127.0.0.1:0", *options).until("are in tickets/")
+        devices = []
+        for number, (name, tree) in enumerate({"old": released, "new": ROOT}.items()):
+            folder = prepare_device(tmp_path / name, number, founder.folder / f"tickets/{name}.ticket", tree)
+            devices.append(start_device(stack, folder, tree))
+        old, new = (re.findall(r"round number 5 merged (\S+) included 2 ", device.ends()) for device in devices)
+    assert old == new != []
 
 
 def test_a_fleet_survives_reboots_and_takes_late_and_new_devices(tmp_path):
@@ -132,7 +149,7 @@ def test_a_node_with_a_ticket_needs_no_more_memory_than_the_released_node(tmp_pa
         }
         peaks, samples, deadline = {}, {name: [] for name in devices}, time.monotonic() + LIMIT
         while running := [name for name, device in devices.items() if device.process.poll() is None]:
-            assert time.monotonic() < deadline
+            assert time.monotonic() < deadline, [device.said for device in devices.values()]
             for name in running:
                 if memory := read_memory(devices[name]):
                     peaks[name] = memory[0]

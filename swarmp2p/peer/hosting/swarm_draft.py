@@ -63,6 +63,7 @@ class SwarmDraft:
         draft = arguments.get("draft", {})
         self._source = "The swarm's settings"
         self._directory = Path()
+        self._is_file = isinstance(draft, str | PathLike)
         if isinstance(draft, str | PathLike):
             self._source = str(draft)
             self._directory = expand_user(draft).parent
@@ -112,9 +113,10 @@ class SwarmDraft:
             ("members", "founders"): [f"0x{founder.hex()}"],
             ("rounds", "sync_interval"): DEFAULT_SYNC_INTERVAL,
             ("timing", "interval"): 1,
-            ("timing", "offline_grace"): "auto",
             ("metric", "direction"): "minimize" if is_lower_better_for_metric(metric) else "maximize",
         }
+        if not self._is_file:  # A file without this key must keep creating a swarm that members on 0.2.0 can join.
+            values["timing", "offline_grace"] = "auto"
         if ("", "purpose_file") not in self._stated:
             values["", "purpose"] = DEFAULT_PURPOSE
         if stored is not None:
