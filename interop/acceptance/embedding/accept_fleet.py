@@ -67,7 +67,7 @@ def test_eight_nodes_join_with_one_command_at_the_founder_and_one_each(tmp_path)
     assert len({(folder / "best.safetensors").read_bytes() for folder in folders}) == 1
 
 
-@pytest.mark.parametrize("options", [(), ("--validators",)], ids=["embedded", "validators"])
+@pytest.mark.parametrize("options", [(), ("--validators", "--seat", "new")], ids=["embedded", "validators"])
 def test_a_device_on_f080f565_joins_a_new_fleet_with_that_releases_draft(tmp_path, options):
     with ExitStack() as stack:
         released = stack.enter_context(checkout("f080f565"))
