@@ -4,6 +4,7 @@ import os
 import subprocess
 from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from interop.support.cli_runner import Command
 
@@ -28,7 +29,7 @@ STORAGE_CONF = """
 [storage]
 driver = "overlay"
 graphroot = "{folder}/storage"
-runroot = "{folder}/run"
+runroot = "{runroot}"
 """
 
 
@@ -38,7 +39,9 @@ class Podman:
     def __init__(self, stack, folder):
         self._stack, self.folder = stack, folder
         (folder / "containers.conf").write_text(CONTAINERS_CONF.format(folder=folder))
-        (folder / "storage.conf").write_text(STORAGE_CONF.format(folder=folder))
+        # With a path of more than 50 characters, the command with which Podman restarts a container fails silently.
+        runroot = stack.enter_context(TemporaryDirectory(prefix="podman-", dir="/tmp", ignore_cleanup_errors=True))
+        (folder / "storage.conf").write_text(STORAGE_CONF.format(folder=folder, runroot=runroot))
         self.variables = os.environ | {
             "CONTAINERS_CONF": str(folder / "containers.conf"),
             "CONTAINERS_STORAGE_CONF": str(folder / "storage.conf"),
