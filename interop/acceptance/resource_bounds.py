@@ -169,7 +169,9 @@ def report(running: list[Peer], size: float, *, plain: bool) -> list[str]:
 
     `plain` means that updates are uncompressed. Otherwise the disk also holds residuals, and its use is not checked.
     """
-    wrong = [] if len({peer.head for peer in running} - {""}) == 1 else ["the peers have not ended with one head"]
+    wrong = [f"{peer.name} crashed, or did not finish within --seconds" for peer in running if not peer.head]
+    if len({peer.head for peer in running} - {""}) > 1:
+        wrong.append("the peers ended with different models")
     for peer in running:
         highest = max(peer.samples, key=lambda sample: sample.anonymous)
         print(
