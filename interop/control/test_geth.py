@@ -138,6 +138,9 @@ async def test_round_completes_after_an_rpc_node_is_killed(tmp_path: Path) -> No
             for member, contract in enumerate(contracts)
         )
         view = await contracts[0].state()
+        with trio.fail_after(PATIENCE):  # The latest state can lag one block behind the receipts.
+            while view.phase is Phase.COLLECTING:
+                view = await contracts[0].wait_for_change(view, PATIENCE)
         assert view.phase is Phase.MERGING
         merged = b"\x09" * 32
         slices = [bytes([number]) * 32 for number in range(view.k)]
