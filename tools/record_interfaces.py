@@ -41,6 +41,9 @@ SERIALIZED_CLASSES["9d4248ac"] = (  # 0.2.0
     )
     + " IssuedConsortiumTicket.replaces RoundLog.repeats TrainingScriptChange.cid ConfusionCounts.true_positives"
 )
+SERIALIZED_CLASSES["35df93b1"] = (  # 0.3.0
+    SERIALIZED_CLASSES["9d4248ac"] + " ChainHealth.spare Round.leaders BestModel.cid Result.reason Event.kind"
+)
 
 
 def record(commit: str) -> Path:
