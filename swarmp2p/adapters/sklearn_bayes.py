@@ -41,6 +41,9 @@ class GaussianNBLearner:
         ```
     """
 
+    shares_statistics = True
+    """The sums must arrive unchanged, however large they are."""
+
     def __init__(
         self,
         estimator: GaussianNB,

@@ -124,6 +124,7 @@ class PeerSettings:
         sign_invitations: The largest weight in an invitation that a founder's peer co-signs automatically.
         round_trip: The round-trip time to the farthest member or chain node.
         gossip: Whether to send round messages over the GossipSub mesh instead of directly to each member.
+        limit_updates: Whether to scale down this member's oversized updates, or None to do so in a swarm without an end.
     """
 
     leader_timeout: float = 10.0
@@ -173,6 +174,11 @@ class PeerSettings:
     """
     gossip: bool = field(default=False, kw_only=True)
     """Whether to send round messages over the GossipSub mesh instead of directly to each member, which is faster."""
+    limit_updates: bool | None = field(default=None, kw_only=True)
+    """Whether to scale down an update of this member that is far larger than usual, besides warning about it.
+
+    None enables this in a swarm that was founded without a round limit (docs/concepts/aggregation.md).
+    """
 
     def in_force(self) -> "PeerSettings":
         """Return the effective settings, with each time lengthened to suit `round_trip`.

@@ -39,6 +39,7 @@ from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.ml.merge.rule import Rule
+from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.peer.events import Event, EventBroadcaster, StepHook
 from swarmp2p.peer.ipfs import FetchFromIpfs
 from swarmp2p.peer.learner import LearnerThread
@@ -220,6 +221,7 @@ class Context:
     max_storage_mb: int | None = None
     disclosure: EvaluationDisclosureSettings = field(default_factory=EvaluationDisclosureSettings)
     """The evaluation results that this member discloses to the others."""
+    oversized_updates: OversizedUpdateLog = field(default_factory=OversizedUpdateLog)
     models: ModelCatalog = field(init=False)
     _thread_limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(4))
     _small_transfer_limiter: trio.CapacityLimiter = field(

@@ -68,6 +68,9 @@ class Learner(Protocol):
     these evaluations with `has_stateful_evaluation = True`. With `manages_rounds = True`, it declares that it takes one
     step per merge and selects its model itself. The member then votes for every merged model, whatever its metric.
 
+    An update that is far larger than usual causes a warning, and is scaled down in a swarm without an end. A learner
+    whose weights are sums or counts is exempt if it has `shares_statistics = True` or `manages_rounds = True`.
+
     A learner may have a method `privacy_spent`, which can be called from any thread. It returns the budget information
     that `swarmp2p status` shows, or None. If the swarm has a privacy budget and the learner lacks this method, the peer
     warns that compliance cannot be verified.

@@ -183,6 +183,11 @@ class LearnerCapabilities:
         """Whether the learner takes one step per merge and selects its model itself, so that the latest is the best."""
         return getattr(self._learner, "manages_rounds", None) is True
 
+    @property
+    def shares_statistics(self) -> bool:
+        """Whether the learner's weights are sums, counts or trees, whose changes have no usual size."""
+        return self.manages_rounds or getattr(self._learner, "shares_statistics", None) is True
+
     def data_version(self) -> object:
         """Return the learner's `data_version`, or its result if it is a method."""
         version = getattr(self._learner, "data_version", None)

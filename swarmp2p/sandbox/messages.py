@@ -49,6 +49,7 @@ class Hello(NamedTuple):
     """None if the learner supports a budget but has none."""
     has_stateful_evaluation: bool | Absent = Absent.KEY
     manages_rounds: bool | Absent = Absent.KEY
+    shares_statistics: bool | Absent = Absent.KEY
 
 
 @dataclass(frozen=True, slots=True)

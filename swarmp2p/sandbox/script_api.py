@@ -302,6 +302,8 @@ class ScriptSidePeerProxy:
             hello = hello._replace(has_stateful_evaluation=True)
         if self._capabilities.manages_rounds:
             hello = hello._replace(manages_rounds=True)
+        elif self._capabilities.shares_statistics:
+            hello = hello._replace(shares_statistics=True)
         self._context.has_joined = True
         try:
             self._context.connection.incoming.send(encode_message(hello))

@@ -17,11 +17,14 @@ from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     detect_array_framework,
     load_model_as_arrays_or_file,
+    memory_map_model_file,
     require_weights_match_schema,
     write_weights,
 )
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.ml.merge.validate import validate_model_update_file
+from swarmp2p.ml.oversized_updates import OversizedUpdateLog
+from swarmp2p.ml.update_guard import UpdateGuard
 from swarmp2p.peer.learner import (
     Learner,
     extract_per_case_results,
@@ -112,6 +115,9 @@ class SimulatedMember:
         self._overlap_weights = folder / "later.safetensors"
         self._overlap_batches = 0
         """The number of batches trained since the last update, which produced `_overlap_weights`."""
+        self._guard = UpdateGuard(limits=False)
+        self._oversized_updates = OversizedUpdateLog()
+        self._update_count = 0
 
     @contextmanager
     def learner(self) -> Iterator[Learner]:
@@ -228,6 +234,7 @@ class SimulatedMember:
             learner
         )  # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
         write_validated_weights(learner.get_weights(), self._weights, terms.weights_schema, terms.max_abs, hashed=False)
+        self._warn_if_oversized(learner, head)
         path = self._weights
         if not (terms.rule.wire.plain or terms.rule.wire.masked):
             path, new_residual = self._update, self._spare
@@ -243,6 +250,15 @@ class SimulatedMember:
             write_weights(learner.get_weights(), self._overlap_weights, terms.weights_schema)
             self._overlap_batches = overlap_batches
         return SimulatedModelUpdate(path, weight, trains)
+
+    def _warn_if_oversized(self, learner: Learner, head: Path) -> None:
+        """Check the saved weights as a peer does in a swarm with a round limit, which every simulation has."""
+        self._update_count += 1
+        if LearnerCapabilities(learner).shares_statistics:
+            return
+        weights, base = memory_map_model_file(self._weights), memory_map_model_file(head)
+        if oversized := self._guard.review(weights, base, is_initial_model=self._update_count == 1):
+            self._oversized_updates.record(self._update_count, self.name, oversized)
 
 
 def training_method_of(learner: object) -> TrainingMethod:

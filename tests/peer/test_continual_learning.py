@@ -120,3 +120,4 @@ async def test_five_members_follow_drifting_data_unattended(tmp_path, virtual_ti
     assert max(lags["best"]) < 8
     assert swarm.chain.model.state().phase is not Phase.STOPPED
     assert not [record for record in caplog.records if record.levelno > logging.WARNING]
+    assert "far larger than usual" not in caplog.text

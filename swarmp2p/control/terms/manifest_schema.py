@@ -592,6 +592,9 @@ The round-trip time in seconds to the farthest member or blockchain node. Set it
 See docs/guides/operations/scale-and-latency.md.""", newer=True),
         "gossip": _make_local_setting_toml_key_spec(BOOL_FORMAT, "gossip",
             "Whether to send round messages over the GossipSub mesh instead of directly to each member.", newer=True),
+        "limit_updates": _make_local_setting_toml_key_spec(BOOL_FORMAT, "limit_updates", """\
+Whether to scale down an update of this member that is far larger than usual, as after a faulty sensor reading.
+If unset, this is enabled in a swarm without a round limit.""", newer=True, example="true"),
     },
 }
 # fmt: on

@@ -35,6 +35,7 @@ from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.model_files import MergedChunkSourceTracker, in_progress_merge_slice_id
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
+from swarmp2p.peer.round.update_inspection import inspect_merged_updates
 
 CANCEL_POLL_INTERVAL = 0.1
 """Seconds between cancellation checks in a thread that is waiting for a chunk."""
@@ -306,8 +307,11 @@ class ModelSliceMerger:
             with queued[member.index]:
                 await self._updates.fetch_chunks(current, member, wanted, on_start=partial(queued.pop, member.index))
 
+        def work() -> None:
+            merge_chunks(ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged)
+            inspect_merged_updates(ctx, current, members, model_schema, job.pending)
+
         async def merge(scope: trio.CancelScope) -> None:
-            work = partial(merge_chunks, ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged)
             try:
                 await trio.to_thread.run_sync(work, limiter=self._thread_limiter)
             except (InvalidUpdateChunk, CorruptedMaskedSumError) as error:

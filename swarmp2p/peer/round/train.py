@@ -48,6 +48,7 @@ from swarmp2p.peer.learner_capabilities import StreamingLearner
 from swarmp2p.peer.model_files import ScratchFiles
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.masking import SecureAggregationMasker
+from swarmp2p.peer.round.update_limit import UpdateSizeCheck, create_update_guard
 
 _log = logging.getLogger(__name__)
 
@@ -225,6 +226,12 @@ def _write_validated_anonymous_file(
     return file
 
 
+def _validate_and_hash_file(path: Path, schema: ModelFileSchema, max_abs: float) -> Hashed:
+    validator = _ChunkValidator(schema, max_abs)
+    validator.check_file(path)
+    return validator.hashed()
+
+
 class _ChunkValidator:
     """A validator that checks a file's chunks in order and optionally hashes them. It raises `InvalidUpdate`."""
 
@@ -282,6 +289,7 @@ class LocalUpdateTrainer:
         self._residual = CompressionResidualStore(context.home.path)
         self._apply_rule = parse_model_adoption_rule(context.manifest.apply)
         self._keeps_own = mixes_local_weights_into_merged(self._apply_rule)
+        self._guard = create_update_guard(context)
         self._cut_count = 0
 
     async def train(self, action: Train) -> None:
@@ -301,7 +309,8 @@ class LocalUpdateTrainer:
             ctx.notify_change()
         ctx.report_step("train", round_)
         trained = await self._train_interval(action.base, round_)
-        write = await self._make_update_writer(action.base, trained=trained > 0)
+        size_check = UpdateSizeCheck(ctx, self._guard, action.base, round_)
+        write = await self._make_update_writer(action.base, size_check, trained=trained > 0)
         with ScratchFiles(ctx.content.scratch) as scratch:
             max_weight = self._max_weight()
 
@@ -324,9 +333,12 @@ class LocalUpdateTrainer:
             if written is None:
                 self._sit_out()
                 return
-            ctx.learner.state.on_update_written(trained)
+            # The learner's own weights are still oversized, so they must not be mixed into the next model.
+            ctx.learner.state.on_update_written(0 if size_check.is_limited else trained)
             ctx.report_step("publish", round_)
             weight = prorated_update_weight(ctx.store.weight, trained or ctx.interval, ctx.interval)
+            if size_check.is_limited and not ctx.rule.wire.masked:  # In a masked sum, it helps to hide the others.
+                weight = 1
             await self._publish(written, PublishedModelUpdate(action.base, b"", weight, trained > 0))
 
     async def _has_data_for(self, base: Digest) -> bool:
@@ -412,7 +424,7 @@ class LocalUpdateTrainer:
             ) from error
 
     async def _make_update_writer(
-        self, base: Digest, *, trained: bool
+        self, base: Digest, size_check: UpdateSizeCheck, *, trained: bool
     ) -> Callable[[Weights | StreamingLearner, ScratchFiles], _UnpublishedUpdateFile | IO[bytes]]:
         """Return a function that writes weights trained from `base` to an update file, in the learner's thread.
 
@@ -427,7 +439,12 @@ class LocalUpdateTrainer:
         def write_plain(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
             weights = scratch.new_path()
             hashed = write_validated_weights(learner_weights, weights, schema, max_abs, hashed=codec.plain)
-            self._overlap_trainer.set_update_weights(weights if overlaps else None)
+            with weights.open("r+b") as file:
+                size_check.limit(file, schema)
+            if size_check.is_limited:
+                hashed = _validate_and_hash_file(weights, schema, max_abs) if codec.plain else None
+                ctx.learner.state.on_residual_share_gone()
+            self._overlap_trainer.set_update_weights(weights if overlaps and not size_check.is_limited else None)
             is_local_model = trained and speculative_base is None and isinstance(learner_weights, StreamingLearner)
             ctx.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(weights))
             return _UnpublishedUpdateFile(weights, hashed)
@@ -436,7 +453,9 @@ class LocalUpdateTrainer:
             """Unmasked weights get no file name, so that a killed process leaves none of them on the disk."""
             try:
                 folder = ctx.content.scratch().parent
-                return scratch.close_later(_write_validated_anonymous_file(learner_weights, folder, schema, max_abs))
+                file = scratch.close_later(_write_validated_anonymous_file(learner_weights, folder, schema, max_abs))
+                size_check.limit(file, schema)
+                return file
             finally:
                 if delete := ctx.learner.capabilities.delete_weight_files:
                     delete()
@@ -448,6 +467,9 @@ class LocalUpdateTrainer:
             else:
                 weights = InMemoryWeightsReader(learner_weights, schema, max_abs)
                 self._overlap_trainer.set_update_weights(None)
+                size_check.review(weights)
+                if size_check.is_limited:
+                    weights = write_plain(learner_weights, scratch).path
             if scratch.closed:  # The call was abandoned, so the residual must stay as it is.
                 return _UnpublishedUpdateFile(scratch.new_path(), None)
             update, next_residual = scratch.new_path(), scratch.remove_later(self._residual.new_path())
@@ -463,9 +485,8 @@ class LocalUpdateTrainer:
                 encode(None, update, next_residual)
             if isinstance(weights, Path):
                 weights.unlink()
-            validator = _ChunkValidator(update_schema, max_abs)
-            validator.check_file(update)
-            return _UnpublishedUpdateFile(update, validator.hashed(), next_residual, speculative_base)
+            hashed = _validate_and_hash_file(update, update_schema, max_abs)
+            return _UnpublishedUpdateFile(update, hashed, next_residual, speculative_base)
 
         return write_for_masking if codec.masked else write_plain if codec.plain else write_encoded
 

@@ -51,6 +51,8 @@ class StatisticsLearner:
 
     weight = 1
     """The aggregation weight, which is the same for all sites because the sums already include their sizes."""
+    shares_statistics = True
+    """The sums must arrive unchanged, however large they are."""
 
     def __init__(
         self,

@@ -282,6 +282,8 @@ class SummaryStatisticsLearner(ABC, Generic[ResultT]):
 
     weight = 1
     """The merge weight, which is 1 for every member because the sums already include its number of cases."""
+    shares_statistics = True
+    """The sums must arrive unchanged, however large they are."""
 
     def __init__(self, analysis: FederatedStatisticalAnalysis[ResultT], cases: FloatArray, **names: Any) -> None:
         self._cases, self._description = cases, names

@@ -88,6 +88,7 @@ relay_rate = 10
 sign_invitations = 11
 round_trip = 12
 gossip = true
+limit_updates = false
 """
 
 MASKED = '[merge]\nrule = "weighted_mean;top=10;wire=masked"\n'

@@ -1,0 +1,212 @@
+"""The rule for oversized updates, on fleets that merge by a weighted mean in this module."""
+
+from functools import cache
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from swarmp2p.adapters.feature_scaler import SwarmScaler
+from swarmp2p.ml.merge.chunk_layout import iter_tensor_element_batches
+from swarmp2p.ml.merge.tensors import InMemoryWeightsReader, infer_weights_schema, memory_map_model_file, write_weights
+from swarmp2p.ml.update_guard import UpdateGuard, find_oversized_updates
+from swarmp2p.ml.update_size import TensorRole, UpdateNorms, measure_update, sample_batches, scale_update
+
+BAD_VALUES = (65535, -32768, 32767, 9999, -9999, -999, 1e6)
+ROUNDS, ROWS = 20, 240
+
+
+def reader_of(weights):
+    weights = weights if isinstance(weights, dict) else {"w": np.asarray(weights, np.float32)}
+    return InMemoryWeightsReader(weights, infer_weights_schema(weights), 1e30)
+
+
+def review(guard, weights, base, *, first=False):
+    return guard.review(reader_of(weights), reader_of(base), is_initial_model=first)
+
+
+def merge(guards, trained, model, *, first, masked=False):
+    """Return the next model and the members that were limited. A limited update has weight 1 unless it is masked."""
+    steps, weights, limited = [], [], []
+    for member, (guard, own) in enumerate(zip(guards, trained, strict=True)):
+        oversized = guard and review(guard, own, model, first=first)
+        steps.append((own - model) * (oversized.scale if oversized else 1))
+        weights.append(1 if oversized and not masked else ROWS)
+        limited += [member] if oversized else []
+    return np.float32(model + np.average(steps, axis=0, weights=weights)), limited
+
+
+def readings(device, count):
+    """Six sensors and a constant, from a machine that is in one of three states for 90% of the time."""
+    rng = np.random.default_rng((2024, device, count))
+    centers = np.random.default_rng(2024).normal(scale=1.2, size=(3, 6))
+    states = rng.choice(3, size=count, p=np.roll([0.9, 0.05, 0.05], device))
+    return np.float32(np.c_[centers[states] + rng.normal(size=(count, 6)), np.ones(count)]), states
+
+
+TEST_READINGS = [readings(device, 1000) for device in range(3)]
+
+
+def train_softmax(model, x, y, round_):
+    """Take 20 steps of gradient descent, without any protection against extreme values."""
+    for rows in np.arange(320 * round_, 320 * (round_ + 1)).reshape(20, 16) % len(y):
+        scores = x[rows] @ model
+        odds = np.exp(scores - scores.max(axis=1, keepdims=True))
+        model = model - 0.2 / 16 * x[rows].T @ (odds / odds.sum(axis=1, keepdims=True) - np.eye(3)[y[rows]])
+    return model
+
+
+def run_fleet(devices, change_data, *, guarded=True, masked=False, rounds=ROUNDS):
+    """Return each round's accuracy by device, and the devices that were ever limited."""
+    data = [readings(device, ROWS) for device in range(devices)]
+    guards = [UpdateGuard(limits=True) if guarded else None for _ in data]
+    model, accuracies, ever_limited = np.zeros((7, 3), np.float32), [], set()
+    for round_ in range(rounds):
+        change_data(round_, data)
+        trained = [train_softmax(model, x, y, round_) for x, y in data]
+        model, limited = merge(guards, trained, model, first=round_ == 0, masked=masked)
+        ever_limited.update(limited)
+        accuracies.append([np.mean((x @ model).argmax(axis=1) == y) for x, y in TEST_READINGS[:devices]])
+    return np.array(accuracies), ever_limited
+
+
+@cache
+def clean_accuracies(devices):
+    accuracies, limited = run_fleet(devices, lambda round_, data: None)
+    assert not limited
+    return accuracies
+
+
+def worst_loss_of_a_healthy_device(seed, **options):
+    """One reading goes bad and stays in the data. In a fifth of the cases, it is there from the start."""
+    rng = np.random.default_rng(seed)
+    devices = 3 if options.get("masked") else 2 + seed % 2
+    faulty, start = rng.integers(devices), 0 if seed % 10 < 2 else rng.integers(ROUNDS - 5)
+
+    def corrupt(round_, data):
+        if round_ == start:
+            columns = slice(6) if rng.random() < 0.3 else rng.integers(6)
+            data[faulty][0][rng.integers(ROWS), columns] = rng.choice(BAD_VALUES)
+
+    accuracies, _ = run_fleet(devices, corrupt, **options)
+    return np.delete(clean_accuracies(devices) - accuracies, faulty, axis=1).max()
+
+
+@pytest.mark.parametrize(
+    ("count", "masked"),
+    [(10, False), *(pytest.param(60, masked, marks=pytest.mark.integration) for masked in (False, True))],
+)
+def test_no_bad_reading_costs_a_healthy_device_three_points(count, masked):
+    assert max(worst_loss_of_a_healthy_device(seed, masked=masked) for seed in range(count)) <= 0.03
+
+
+def test_the_same_readings_ruin_a_fleet_without_the_guard():
+    assert any(worst_loss_of_a_healthy_device(seed, guarded=False) > 0.5 for seed in range(10))
+
+
+def test_a_converged_fleet_learns_that_the_states_have_changed_places():
+    def relabel(round_, data):
+        if round_ == 40:
+            data[:] = [(x, (y + 1) % 3) for x, y in data]
+
+    accuracies, limited = run_fleet(3, relabel, rounds=50)
+    assert not limited
+    assert accuracies[39].min() > 0.9 > 0.1 > accuracies[-1].max()  # The test readings keep the old labels.
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+def test_tiny_steps_do_not_make_a_change_within_the_models_size_suspicious(has_history):
+    guard = UpdateGuard(limits=True)
+    for _ in range(20 * has_history):
+        assert review(guard, [100.0001], [100]) is None
+    assert review(guard, [400], [100]).limit == 200
+    assert review(guard, [-90], [100]) is None
+
+
+def test_a_warm_up_from_zero_is_ordinary():
+    guard, model = UpdateGuard(limits=True), 0.0
+    for round_ in range(30):
+        step = 1e-3 * (2 * round_ + 1)
+        assert review(guard, [model + step], [model], first=round_ == 0) is None
+        model += step
+
+
+def test_steps_that_are_always_larger_than_the_model_are_ordinary():
+    guard = UpdateGuard(limits=True)
+    assert not any(review(guard, [step], [0.01]) for step in (3, -4, 2, 0.01, 12, -15))
+
+
+def test_a_lasting_fault_never_becomes_usual():
+    guard = UpdateGuard(limits=True)
+    for round_ in range(100):
+        is_bad = round_ % 5 != 4
+        assert (review(guard, [500 if is_bad else 1.1], [1]) is not None) == is_bad
+
+
+def estimate_means(means, start, *, masked):
+    guards, model = [UpdateGuard(limits=True) for _ in means], np.float32([start])
+    for round_ in range(100):
+        model, _ = merge(guards, np.float32(means)[:, None], model, first=round_ == 0, masked=masked)
+        yield model[0]
+
+
+@pytest.mark.parametrize("masked", [False, True])
+def test_a_new_scale_is_learned_if_all_members_see_it_and_not_if_one_does(masked):
+    assert [*estimate_means([1400, 1450, 1500], 0, masked=masked)][9] == pytest.approx(1450)
+    assert max(estimate_means([20, 21, 65535], 20, masked=masked)) < 22
+
+
+def test_a_guard_that_only_warns_trusts_the_first_step():
+    guard = UpdateGuard(limits=False)
+    assert review(guard, [1450], [0], first=True) is None
+    assert review(guard, [65535], [1450]).scale is None
+
+
+def test_running_statistics_are_judged_apart_from_the_weights_and_not_in_the_first_round():
+    def model(weight, variance):
+        return {"conv.weight": np.float32([weight]), "norm.running_var": np.float32([variance])}
+
+    guard = UpdateGuard(limits=True)
+    assert review(guard, model(1.1, 1e4), model(1, 1), first=True) is None
+    assert review(guard, model(1.1, 8e4), model(1, 1e4)) is None
+    assert review(guard, model(1.1, 3e7), model(1, 1e4)).norm == pytest.approx(3e7, rel=0.01)
+    assert review(guard, model(100, 1e4), model(1, 1e4)).norm == 99
+
+
+def test_counters_scalers_and_other_state_are_not_measured_and_only_state_is_scaled(tmp_path):
+    def write(name, value):
+        scaler = SwarmScaler(np.array([[0.0], [value], [3.0]])).get_weights()
+        scaler["scaler.mean"] += value
+        floats = {"w": np.float16([1, value]), "w:c": np.float64([1e6 * value])}
+        weights = floats | scaler | {"batches": np.int64([1000 * value])}
+        return write_weights(weights, tmp_path / name, untrained=["w:c"]), weights
+
+    schema, _ = write("base", 1)
+    _, trained = write("trained", 101)
+    base, weights = (memory_map_model_file(tmp_path / name) for name in ("base", "trained"))
+    norms = measure_update(schema, iter_tensor_element_batches(schema), weights.read, base.read)
+    assert norms == {TensorRole.TRAINED: UpdateNorms(100, pytest.approx(2**0.5))}
+    with (tmp_path / "trained").open("r+b") as file:
+        scale_update(file, schema, base, 0.25)
+    np.testing.assert_equal(load_file(tmp_path / "trained"), trained | {"w": [1, 26], "w:c": [26e6]})
+
+
+def test_the_largest_valid_weights_have_a_finite_norm():
+    assert review(UpdateGuard(limits=True), [3e29, 4e29], [1, 1]).norm == pytest.approx(5e29)
+
+
+def test_a_sample_covers_every_tensor_and_a_bounded_part_of_a_large_one():
+    shapes = {"large": 50_000_000, "small": 3}
+    schema = infer_weights_schema({name: np.broadcast_to(np.float32(0), size) for name, size in shapes.items()})
+    parts = [*sample_batches(schema)]
+    assert {part.tensor.name for part in parts} == shapes.keys()
+    assert sum(part.count for part in parts) < 1_500_000
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [([800], []), ([0.5, 800], [1]), ([0, 5], []), ([700, 800], []), ([900, 0.5, 800], [0, 2])],
+)
+def test_updates_of_one_round_are_compared_with_each_other(changes, expected):
+    updates = [{TensorRole.TRAINED: UpdateNorms(change, model=0)} for change in changes]
+    assert [*find_oversized_updates(updates)] == expected
