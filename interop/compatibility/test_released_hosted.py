@@ -1,17 +1,33 @@
-"""A fleet and a consortium with validators that an earlier release stopped resume through the command line."""
+"""Apps, fleets and a consortium with validators that an earlier release stopped resume and finish."""
 
 import json
+import re
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from interop.released.make_hosted import FLEET, OPEN_PORTS, ROUNDS, SEATS, start_device, start_fleet, start_site
+from interop.released import app
+from interop.released.make_hosted import (
+    APP_MEMBERS,
+    FLEET,
+    OPEN_PORTS,
+    ROUNDS,
+    SEATS,
+    start_device,
+    start_fleet,
+    start_founding_app,
+    start_joining_app,
+    start_site,
+)
 from interop.released.make_studies import extract_archive
 from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
 from swarmp2p import load_weights
+from swarmp2p.common.home import key_of
 from swarmp2p.peer.hosting.orders import Orders
+from swarmp2p.peer.saved_models import ModelKind
 
 
 def each_archive(kind):
@@ -20,15 +36,70 @@ def each_archive(kind):
     return pytest.mark.parametrize("path", paths, ids=lambda path: path.name.partition(".")[0])
 
 
+def read_archived_status(disks: Path) -> Any:
+    return json.loads((disks / "status.json").read_text())
+
+
 def audit_finished_swarm(site, disks):
     """Check that the archived swarm itself has reached its last round, and return its audited rounds."""
-    then = json.loads((disks / "status.json").read_text())
+    then = read_archived_status(disks)
     audit = json.loads(site("audit", "--json"))
     assert audit["finding"] is None
     rounds = [round_ for round_ in audit["rounds"] if round_["merged"]]
     assert len(rounds) == ROUNDS
     assert rounds[then["merged_rounds"] - 1]["merged"] == then["head"]
     return rounds
+
+
+@each_archive("apps")
+def test_apps_resume_and_keep_their_best_model_until_a_better_one_comes(tmp_path: Path, path: Path) -> None:
+    def saved_rounds(which: ModelKind) -> list[int]:
+        return [round(load_weights(tmp_path / name / app.HOME, which)["rounds"].item()) for name in APP_MEMBERS]
+
+    extract_archive(path, tmp_path)
+    assert saved_rounds("latest") == [app.ARCHIVED_ROUNDS] * 3
+    assert saved_rounds("best") == [2] * 3
+    with ExitStack() as stack:
+        founder, *members = Consortium(stack, tmp_path, APP_MEMBERS, namespaces=True).sites
+        north = start_founding_app(founder)
+        apps = [north, *(start_joining_app(member, north) for member in members)]
+        for each in apps:
+            each.until("best 2")
+        (tmp_path / "continue").touch()
+        outputs = [each.ends() for each in apps]
+        output = founder("audit", f"{app.HOME}/swarm.toml", "--home", app.HOME, "--json")
+        audit = json.loads(output.splitlines()[-1])  # A note on the local record may precede it.
+    for output in outputs:
+        assert re.findall(r"(?m)^best (\d+)", output) == ["2", "7"]
+    assert saved_rounds("latest") == [app.ROUNDS] * 3
+    assert saved_rounds("best") == [7] * 3
+    assert audit["finding"] is None
+    assert audit["rounds"][app.ARCHIVED_ROUNDS - 1]["merged"] == read_archived_status(tmp_path)["head"]
+
+
+@each_archive("fleets_with_orders")
+def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path: Path, path: Path) -> None:
+    extract_archive(path, tmp_path)
+    then = read_archived_status(tmp_path)
+    addresses = {name: f"0x{key_of(tmp_path / name / 'home').address.hex()}" for name in FLEET[1:]}
+    expiry_then = {member["address"]: member["expires"] for member in then["members"]}
+    with ExitStack() as stack:
+        founder, press, lathe, spare = Consortium(stack, tmp_path, FLEET, namespaces=True).sites
+        node = start_fleet(founder)
+        for run in [start_device(press), start_device(lathe)]:
+            run.ends()
+        node.until("Saved the best model")
+        now = json.loads(founder("status", "--json"))
+        assert json.loads(founder("audit", "--json"))["finding"] is None
+    members = {member["address"]: member for member in now["members"]}
+    assert (now["phase"], now["stop_reason"]) == ("stopped", "vote")
+    assert now["merged_rounds"] >= then["merged_rounds"]
+    assert members[addresses["spare"]]["status"] == "barred"
+    for name in ("press", "lathe"):
+        assert members[addresses[name]]["expires"] >= expiry_then[addresses[name]] + 86_400
+    models = [founder.folder / "best_model.safetensors", *(each.folder / "best.safetensors" for each in (press, lathe))]
+    assert len({model.read_bytes() for model in models}) == 1
+    assert load_weights(spare.folder / "home")["mean"].any()
 
 
 @pytest.mark.long

@@ -1,16 +1,22 @@
-"""A table project of an earlier release keeps its reading of the table, and its predictions."""
+"""A table project of an earlier release keeps its reading of the table, and its predictions, and can be finished."""
 
+import json
 import shutil
 import tarfile
+from contextlib import ExitStack
+from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
 
 from interop.released import make_boosted_project
-from interop.released.make_table_project import ARCHIVES
-from interop.support.cli_runner import run_in_process
-from swarmp2p import load_model, table
+from interop.released.make_table_project import ARCHIVES, UNFINISHED_ARCHIVES, simulate_nonlinear_patients
+from interop.support.cli_runner import Site, run_in_process
+from interop.support.namespaces import Namespace, require_tools
+from swarmp2p import load_model, load_weights, table
 from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.ml.boosting.model import kept_trees
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 
 
@@ -56,3 +62,32 @@ def test_a_recorded_migration_is_not_repeated(disks):
     shutil.copy(ARCHIVES / "table_codes.json", folder / "me")
     migrate_guessed_codes(folder, folder / "me")
     assert [suspicion.column for _, suspicion in find_undecided_codes(folder)] == ["grade", "weight"]
+
+
+@pytest.mark.needs("sandbox")
+@pytest.mark.parametrize("file", sorted(UNFINISHED_ARCHIVES.iterdir()), ids=lambda file: file.name.partition(".")[0])
+def test_an_unfinished_project_adds_to_its_trees_and_predicts(file: Path, tmp_path: Path) -> None:
+    require_tools()
+    unpack(file, tmp_path)
+    then = json.loads((tmp_path / "mail/status.json").read_text())
+    archived_trees = kept_trees(load_weights(tmp_path / "partner/heart/me"))
+    with Namespace() as host, ExitStack() as stack:
+        founder, partner = (Site(stack, tmp_path / name, within=host.within) for name in ("founder", "partner"))
+        for site in (founder, partner):
+            site.cd("heart")
+        node = founder.start("run")
+        partner("run")
+        node.until("Saved the best model to")
+        audit = json.loads(founder("audit", "--json"))
+    assert audit["finding"] is None
+    assert audit["rounds"][then["merged_rounds"] - 1]["merged"] == then["head"]
+    assert len({(site.folder / "best_model.safetensors").read_bytes() for site in (founder, partner)}) == 1
+    trees = kept_trees(load_weights(partner.folder / "me", "best"))
+    assert 0 < len(archived_trees) < len(trees)
+    np.testing.assert_array_equal(trees[: len(archived_trees)], archived_trees)
+
+    new = simulate_nonlinear_patients(seed=2, count=1000)
+    new.to_csv(tmp_path / "new.csv", index=False)
+    risk = load_model(partner.folder).predict(tmp_path / "new.csv").probability_yes
+    only_trees_know = ((new.weight - 80).abs() > 15) & (new.grade <= 2)
+    assert risk[only_trees_know].mean() > 0.7

@@ -7,16 +7,14 @@ import sys
 from pathlib import Path
 
 from interop.released.make_folders import write_archive
-from interop.released.make_table_project import simulate_patients
+from interop.released.make_table_project import simulate_nonlinear_patients
 from interop.support.cli_runner import Site
 
 ARCHIVES = Path(__file__).parent / "boosted_projects"
 
 
 def train(site: Site, partner: Site, mail: Path) -> None:
-    rows = simulate_patients(0, 600)
-    rows.loc[(rows.weight - 80).abs() > 12, "sick"] = "yes"  # Only trees can learn this.
-    rows.to_csv(site.folder / "patients.csv", index=False)
+    simulate_nonlinear_patients(0, 600).to_csv(site.folder / "patients.csv", index=False)
     site("new", "heart", "--data", "patients.csv")
     site.cd("heart")
     site("simulate", "--members", 2, "--export", "best_model.safetensors")

@@ -1,6 +1,6 @@
-"""Archive a fleet, or a consortium with validators, that the code of a commit stopped during training.
+"""Archive an app's homes, a fleet, or a consortium with validators, that the code of a commit stopped during training.
 
-python -m interop.released.make_hosted fleets|paced_fleets|consortia COMMIT
+python -m interop.released.make_hosted apps|fleets|paced_fleets|fleets_with_orders|consortia COMMIT
 """
 
 import json
@@ -8,17 +8,20 @@ import shutil
 import signal
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 from safetensors.numpy import save_file
 
+from interop.released import app
 from interop.released.make_studies import write_archive
 from interop.support import mean_learner
 from interop.support.cli_runner import Command, Site, edit, use_code
 from interop.support.study_sites import Consortium, Hospital
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
+from swarmp2p import load_weights
 from tools.revisions import checkout
 
 ROUNDS = 6
@@ -38,6 +41,7 @@ timing.interval = 1
 PACE = "timing.every = 1\ntiming.grace = 60\ntiming.offline_grace = 30\ntiming.collect_timeout = 600\n"
 SEATS = ("--validators", "--seat", "press", "--seat", "spare")
 OPEN_PORTS = NAMES[:2]
+APP_MEMBERS = NAMES[:3]
 
 
 def start_fleet(founder: Hospital, *options: str) -> Command:
@@ -63,23 +67,56 @@ def start_site(site: Hospital) -> Command:
     return site.start("serve" if site.name == "west" else "run", *(["--listen", site.address] if site.address else []))
 
 
-def save_status(site: Site, disks: Path) -> None:
-    status = site("status", "--json")
+def start_founding_app(founder: Hospital) -> Command:
+    return founder.start("python", "-P", app.__file__, "--listen", founder.address, "--invite", *APP_MEMBERS[1:])
+
+
+def start_joining_app(member: Hospital, founding_app: Command) -> Command:
+    ticket = founding_app.until(rf"ticket {member.name} (\S+)\n")[1]
+    return member.start("python", "-P", app.__file__, "--ticket", ticket)
+
+
+def save_status(site: Site, disks: Path, *arguments: str) -> None:
+    status = site("status", *arguments, "--json")
     assert 0 < json.loads(status)["merged_rounds"] < ROUNDS - 1
     (disks / "status.json").write_text(status)
 
 
-def train_fleet(stack: ExitStack, disks: Path, code: Path, *, paced: bool = False) -> list[str]:
+def train_apps(stack: ExitStack, disks: Path, code: Path) -> list[str]:
+    consortium = Consortium(stack, disks, APP_MEMBERS, namespaces=True)
+    founder, *members = sites = consortium.sites
+    for site in sites:
+        use_code(site, code)
+    north = start_founding_app(founder)
+    south, east = (start_joining_app(member, north) for member in members)
+    for command in (north, south, east):
+        command.until("best 2")
+    homes = [site.folder / app.HOME for site in sites]
+    consortium.wait(lambda: all(load_weights(home)["rounds"] == app.ARCHIVED_ROUNDS for home in homes))
+    save_status(founder, disks, f"{app.HOME}/swarm.toml")
+    east.kill()
+    south.interrupt()
+    north.interrupt()
+    return [*APP_MEMBERS]
+
+
+def found_fleet(stack: ExitStack, disks: Path, code: Path, draft: str, *options: str) -> tuple[Command, list[Hospital]]:
+    """Start the founder's node, and give each device its learner and ticket. Return that node and all sites."""
     founder, *devices = sites = Consortium(stack, disks, FLEET, namespaces=True).sites
     for site in sites:
         use_code(site, code)
-    (founder.folder / "draft.toml").write_text(FLEET_DRAFT + PACE * paced)
+    (founder.folder / "draft.toml").write_text(draft)
     save_file(mean_learner.genesis(), founder.folder / "genesis.safetensors")
-    node = start_fleet(founder, *SEATS * paced)
+    node = start_fleet(founder, *options)
     node.until("are in tickets/")
     for device in devices:
         shutil.copy(mean_learner.__file__, device.folder)
         shutil.copy(founder.folder / "tickets" / f"{device.name}.ticket", device.folder / "device.ticket")
+    return node, sites
+
+
+def train_fleet(stack: ExitStack, disks: Path, code: Path, *, paced: bool = False) -> list[str]:
+    node, (founder, *devices) = found_fleet(stack, disks, code, FLEET_DRAFT + PACE * paced, *SEATS * paced)
     press = start_device(devices[0])
     lathe = start_device(devices[1], pause_in_interval=3)
     for command in (node, press, lathe):
@@ -90,6 +127,22 @@ def train_fleet(stack: ExitStack, disks: Path, code: Path, *, paced: bool = Fals
     lathe.kill()
     press.interrupt()
     node.interrupt()
+    return [*FLEET]
+
+
+def train_fleet_with_orders(stack: ExitStack, disks: Path, code: Path) -> list[str]:
+    """Stop a fleet without an end, and then give one order of each kind, which therefore reaches no device."""
+    draft = FLEET_DRAFT.replace(f"max_rounds = {ROUNDS}", 'max_rounds = "unlimited"') + PACE + "members.initial = 3\n"
+    node, (founder, *devices) = found_fleet(stack, disks, code, draft)
+    press, lathe, spare = (start_device(device, pause_in_interval=3) for device in devices)
+    for command in (node, press, lathe, spare):
+        command.until("round number 2 ")
+    save_status(founder, disks)
+    lathe.kill()
+    for command in (press, spare, node):
+        command.interrupt()
+    orders = ("--revoke", "spare", "--extend", DAYS + 1, "--stop")
+    assert "The order is stored" in founder("fleet", *orders, code=1)
     return [*FLEET]
 
 
@@ -114,14 +167,18 @@ def train_consortium(stack: ExitStack, disks: Path, code: Path) -> list[str]:
 
 
 def main(kind: str, commit: str) -> None:
-    train = {"fleets": train_fleet, "paced_fleets": partial(train_fleet, paced=True), "consortia": train_consortium}[
-        kind
-    ]
+    trainers: dict[str, Callable[[ExitStack, Path, Path], list[str]]] = {
+        "apps": train_apps,
+        "fleets": train_fleet,
+        "paced_fleets": partial(train_fleet, paced=True),
+        "fleets_with_orders": train_fleet_with_orders,
+        "consortia": train_consortium,
+    }
     signal.signal(signal.SIGINT, signal.default_int_handler)  # The nodes of a background job would ignore Ctrl-C.
     with tempfile.TemporaryDirectory() as temporary, checkout(commit) as code:
         disks = Path(temporary)
         with ExitStack() as stack:
-            names = train(stack, disks, code)
+            names = trainers[kind](stack, disks, code)
         for cache in [*disks.rglob("__pycache__")]:
             shutil.rmtree(cache)
         write_archive(Path(__file__).parent / kind / f"{commit}.tar.xz", disks, [*names, "status.json"], code)

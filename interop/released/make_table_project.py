@@ -1,19 +1,24 @@
-"""Archive two sites' folders after a swarm on tables, as the code of a commit writes them.
+"""Archive two sites' folders after or during a swarm on tables, as the code of a commit writes them.
 
-python -m interop.released.make_table_project COMMIT
+python -m interop.released.make_table_project [--unfinished] COMMIT
 """
 
+import argparse
+import json
 import signal
-import sys
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 
 from interop.released.make_folders import write_archive
-from interop.support.cli_runner import Site, complete_draft, tickets_of
+from interop.released.make_hosted import ABANDON_AFTER, DAYS
+from interop.support.cli_runner import Site, complete_draft, edit, tickets_of
 
 ARCHIVES = Path(__file__).parent / "table_projects"
+UNFINISHED_ARCHIVES = Path(__file__).parent / "unfinished_table_projects"
+MAX_ROUNDS = 122
+ARCHIVED_ROUNDS = 13
 PARTNER_SETTINGS = """\
 privacyLedger = "ward-3"
 minCount = 12
@@ -36,6 +41,13 @@ def simulate_patients(seed: int, count: int = 200) -> pd.DataFrame:
     rows["chol"] = rng.normal(230, 40, count).round()
     sick = np.where(rng.logistic(size=count) < rows.grade - 3.5, "yes", "no")
     return rows.mask(rng.random(rows.shape) < 0.05).assign(sick=sick)
+
+
+def simulate_nonlinear_patients(seed: int, count: int) -> pd.DataFrame:
+    """Return patients whose risk is high at both low and high weights, which only trees can learn."""
+    rows = simulate_patients(seed, count)
+    rows.loc[(rows.weight - 80).abs() > 12, "sick"] = "yes"
+    return rows
 
 
 def write_tables(founder: Site, partner: Site) -> None:
@@ -70,5 +82,31 @@ def train(founder: Site, partner: Site, mail: Path) -> None:
         site("python", "-c", SAVE_READING)
 
 
+def train_halfway(founder: Site, partner: Site, mail: Path) -> None:
+    """Train the default script, a linear model with boosted trees, and stop once it has some trees."""
+    for seed, site in enumerate((founder, partner)):
+        simulate_nonlinear_patients(seed, 400).to_csv(site.folder / "patients.csv", index=False)
+    founder("new", "heart", "--data", "patients.csv")
+    complete_draft(founder.cd("heart"), rounds=MAX_ROUNDS)
+    edit(founder.folder / "draft.toml", "timing.interval", f"{ABANDON_AFTER}\ntiming.interval")
+    node = founder.start("open", "south", "--listen", "127.0.0.1:4001", "--days", DAYS)
+    partner("accept", *tickets_of(node, "south"), "--data", "patients.csv", "--yes")
+    partner.cd("heart")
+    partners_node = partner.start("run")
+    partners_node.until(f"round number {ARCHIVED_ROUNDS} ")
+    partners_node.kill()
+    status = founder("status", "--json")
+    node.interrupt()
+    assert json.loads(status)["phase"] != "stopped"
+    (mail / "status.json").write_text(status)
+
+
 if __name__ == "__main__":
-    write_archive(sys.argv[1], ARCHIVES, train, ("*/heart", "*/*.csv", "*/own.toml"))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--unfinished", action="store_true", help="stop the swarm during training")
+    parser.add_argument("commit")
+    options = parser.parse_args()
+    if options.unfinished:
+        write_archive(options.commit, UNFINISHED_ARCHIVES, train_halfway, ("*/heart", "*/*.csv", "mail"))
+    else:
+        write_archive(options.commit, ARCHIVES, train, ("*/heart", "*/*.csv", "*/own.toml"))
