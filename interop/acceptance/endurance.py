@@ -120,7 +120,7 @@ def print_recovery(rows: list[tuple[str, str, int, list[float]]]) -> None:
             print(f"| {victim} | {step} | {runs} | {median(recovered):.1f} s | {max(recovered):.1f} s |", flush=True)
 
 
-def simulator(swarms: int) -> Iterator[Outcome]:
+def simulator(swarms: int, *flags: str) -> Iterator[Outcome]:
     """Simulate swarms. The simulator itself judges violations and the share of rounds that finalize."""
     jobs = str(os.cpu_count() or 1)
     command = [
@@ -133,6 +133,7 @@ def simulator(swarms: int) -> Iterator[Outcome]:
         "0",
         "--jobs",
         jobs,
+        *flags,
     ]
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     print(done.stdout, flush=True)
@@ -175,6 +176,7 @@ def main(arguments: list[str]) -> int:
         "anvil": partial(anvil, seeds),
         "leaders": leaders,
         "simulator": partial(simulator, swarms),
+        "scores": partial(simulator, swarms // 2, "--scores"),
         "kills": partial(kills, seeds),
     }
     if unknown := [name for name in options.checks if name not in checks]:

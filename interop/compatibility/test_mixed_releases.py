@@ -163,6 +163,17 @@ def test_releases_train_in_a_swarm_that_the_first_one_founded(swarm, releases, c
     swarm.check_result(nodes, tolerance=0.01 if "wire=" in rule else 1e-6)
 
 
+@pytest.mark.parametrize(
+    "releases",
+    [(CURRENT, "a5528a94", CURRENT), *long_cases([("a5528a94", CURRENT, "a5528a94"), ("a5528a94", CURRENT)])],
+)
+def test_members_that_exchange_scores_choose_the_best_model_with_members_of_a5528a94(swarm, releases):
+    swarm.found(releases[0], len(releases))
+    nodes = [swarm.start(index, release) for index, release in enumerate(releases)]
+    swarm.check_result(nodes)
+    assert not any("Traceback" in node.said for node in nodes)
+
+
 @pytest.mark.long
 def test_gossip_does_not_disturb_a_member_of_f080f565(swarm):
     swarm.found("f080f565", 3)

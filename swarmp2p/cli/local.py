@@ -326,21 +326,44 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
 @click.option(
     "--export", type=options.OUTPUT_FILE_TYPE, metavar="FILE", help="Write the final aggregated model to FILE."
 )
+@click.option(
+    "--export-best",
+    type=options.OUTPUT_FILE_TYPE,
+    metavar="FILE",
+    help="Write the model that the members choose as the best to FILE.",
+)
+@click.option(
+    "--metric",
+    metavar="NAME",
+    help="Metric by which the members choose the best model. Requires MODULE:LEARNER.  [default: the first one]",
+)
+@click.option(
+    "--maximize/--minimize",
+    default=None,
+    help="Whether higher or lower values of the metric are better.  [default: judged by the metric's name]",
+)
+@click.option(
+    "--early-stopping",
+    type=options.IntegerRange(0),
+    metavar="PATIENCE",
+    help="Stop after this many models without improvement.  [default: never, or the project's `patience`]",
+)
 @options.sandbox_options
 @options.csv_output_option
 @options.json_output_option
 @exact_option
 def simulate_command(
     learner: str | None, data: str | None, figure: Path | None, export: Path | None, csv_file: Path | None, as_json: bool,
-    unconfined: bool, patience: float, exact: bool, **settings: Any,
+    unconfined: bool, patience: float, exact: bool, export_best: Path | None, metric: str | None, maximize: bool | None,
+    early_stopping: int | None, **settings: Any,
 ) -> None:  # fmt: skip
     """Simulate a swarm on this machine, without any networking.
 
     No blockchain is needed, and the aggregated models are bit-identical to those of a real swarm.
 
     In a project folder, each member runs the training script in its own process, on one partition of the data. The
-    number of rounds, the sync interval and the aggregation settings come from the project's configuration, unless you
-    override them.
+    number of rounds, the sync interval, the metric and the aggregation settings come from the project's configuration,
+    unless you override them.
 
     In a project with built-in analyses (analysis.toml), the command splits your table among three simulated sites,
     prints the results, and writes the report to simulated/report/.
@@ -363,7 +386,11 @@ def simulate_command(
             "--ray requires MODULE:LEARNER, because a project's data and sandbox exist only on this machine. See "
             "docs/guides/advanced/simulate-at-scale.md."
         )
-    request = SimulationOptions(settings, figure, export, csv_file, as_json, unconfined, patience, exact)
+    if learner is None and metric is not None:
+        raise click.UsageError("--metric requires MODULE:LEARNER. In a project folder, set the metric in draft.toml.")
+    selection = {"metric": metric, "maximize": maximize, "patience": early_stopping}
+    settings |= {name: value for name, value in selection.items() if value is not None}
+    request = SimulationOptions(settings, figure, export, csv_file, as_json, unconfined, patience, exact, export_best)
     if learner is None:
         kind_in(Path()).simulate(request)
     else:

@@ -75,7 +75,7 @@ class Statistics(Script):
 
         if is_builtin_statistics(TrainingScriptBundle.read(Path(TRAINING_SCRIPT_DIR)).files):
             settings = {name: request.settings[name] for name in ("members", "partition", "seed", "rounds")}
-            simulate_statistics(request.export, exact=request.exact, **settings)
+            simulate_statistics(request.export or request.export_best, exact=request.exact, **settings)
         else:
             super().simulate(request)
 

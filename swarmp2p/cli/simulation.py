@@ -44,6 +44,7 @@ class SimulationOptions:
     unconfined: bool
     patience: float
     exact: bool = False
+    export_best: Path | None = None
 
     @property
     def is_quiet(self) -> bool:
@@ -98,6 +99,8 @@ def _run_simulation(simulate: "Callable[..., History]", request: SimulationOptio
         history.plot(request.figure)
     if request.export is not None:
         history.save(request.export)
+    if request.export_best is not None:
+        history.save(request.export_best, "best")
 
 
 def _add_standard_models(history: "History", settings: dict[str, Any]) -> None:

@@ -11,7 +11,7 @@ from swarmp2p.simulation import History
 
 
 def format_simulation_results(history: History, *, is_script: bool) -> Iterator[str]:
-    """Yield the comparison with the baselines, the detailed results, and the results at held-out members, where they exist.
+    """Yield the best model, the comparison with the baselines, and the detailed and held-out results, where they exist.
 
     The calibration table alone is not printed for the last merged model, because `simulate` warns if it is bad.
 
@@ -19,6 +19,8 @@ def format_simulation_results(history: History, *, is_script: bool) -> Iterator[
         history: The result of the simulation.
         is_script: Whether the results come from a training script, whose choice of names is marked as untrusted.
     """
+    if best := history.describe_best():
+        yield best
     if comparison := history.comparison():
         yield comparison
     if history.standard_models:

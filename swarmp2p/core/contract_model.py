@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from swarmp2p.core.best_model import count_votes
 from swarmp2p.core.chain_view import RoundResult
 from swarmp2p.core.config import Config
 from swarmp2p.core.contract_state import Block, ContractState, Event, Expulsion, MemberRecord, Reverted
@@ -475,10 +476,10 @@ class ContractModel(ContractState):
         if self.reports < self.threshold or self.judged_round == self.head_round:
             return StopReason.NONE
         self.judged_round = self.head_round
-        reached = self.reached >= self.config.min_decision_signatures and is_majority(self.reached, self.reports)
-        enough = self.config.contracts < 3 or self.improved >= self.config.min_decision_signatures
-        best = reached or (enough and is_majority(self.improved, self.reports))
-        denied = not best and self.reports - self.improved >= self.config.min_decision_signatures
+        colluders = self.config.min_decision_signatures - 1
+        best, denied, reached = count_votes(
+            self.reports, self.improved, self.reached, colluders=colluders, contracts=self.config.contracts
+        )
         if best:
             self.judged_best = self.head_round
             self.stale = 0

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 from typing import Any
 
+from swarmp2p.core.best_model import ScoreComparison
 from swarmp2p.core.chain_view import Member, View, find_member_by_index
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.mask_groups import SecureAggregationGroup, groups_with_all_members_present
@@ -308,6 +309,7 @@ class LocalState:
     draft: WeightsAwaitingMasking | None = None
     """The weights from which the next masked update is made, if the swarm uses secure aggregation."""
     report: ModelValidationReport | None = None
+    """The validation result, with this member's own finding. `model_votes.cast_vote` makes the vote from it."""
     round: RoundMergeState | None = None
     started_at: float = 0.0
     """The time on the peer's monotonic clock at which this process started."""
@@ -337,6 +339,10 @@ class LocalState:
     """The agreed seconds from a merge to the next round's training. The contract does not know them."""
     sits_out_until: float | None = None
     """The time on the monotonic clock at which to look for new data again, or None if the learner last had some."""
+    comparisons: dict[Address, ScoreComparison] = field(default_factory=dict)
+    """Each member's latest comparison of a merged model with the best one, including this member's."""
+    last_denial: tuple[int, int, int] | None = None
+    """The `head_round`, `best_round` and `stale` of the view at this member's latest vote against a model."""
 
     def sealed_round(self, number: int) -> RoundMergeState:
         """Return what this peer knows about the aggregation of round `number`, which is closed to further updates.

@@ -4,6 +4,7 @@ Each action has a handler. An action that is no longer requested is canceled.
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -39,6 +40,7 @@ from swarmp2p.peer.round.retention import ContentGarbageCollector
 from swarmp2p.peer.round.train import LocalUpdateTrainer
 from swarmp2p.peer.round.transactions import TransactionSender
 from swarmp2p.peer.round_log import log_round_outcomes
+from swarmp2p.peer.score_exchange import ScoreExchange
 from swarmp2p.peer.stragglers import StragglerTracker
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
 
@@ -128,6 +130,8 @@ class PeerMainLoop:
         self.proposals = ProposalService(ctx)
         self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals)
         self._stragglers = StragglerTracker(ctx, self._delivery)
+        self._scores = ScoreExchange(ctx, self._delivery)
+        loader = ModelLoader(ctx, self._overlap_trainer, self._scores, applied, self._training.step_ahead_residual)
         self._handlers: dict[type[Action], Callable[[Any], Awaitable[None]]] = {
             act.Train: self._training.train,
             act.TrainOn: self._overlap_trainer.train,
@@ -146,8 +150,8 @@ class PeerMainLoop:
             act.SendFinalize: transactions.finalize,
             act.SendAdvance: transactions.advance,
             act.SendStop: transactions.stop,
-            act.Apply: ModelLoader(ctx, self._overlap_trainer, applied, self._training.step_ahead_residual).apply,
-            act.SendReport: transactions.report,
+            act.Apply: loader.apply,
+            act.SendReport: self._report,
             act.Keep: self._retention.collect_garbage,
             act.Finish: self._finish,
         }
@@ -182,6 +186,7 @@ class PeerMainLoop:
             nursery.start_soon(self.proposals.run)
             nursery.start_soon(self._completion.run)
             nursery.start_soon(self._stragglers.run)
+            nursery.start_soon(self._scores.run)
             nursery.start_soon(self._prefetcher.run)
             nursery.start_soon(self._slice_streamer.run)
             nursery.start_soon(TransferReceiptExchange(self._ctx, self._delivery).run)
@@ -246,7 +251,10 @@ class PeerMainLoop:
         if not self._ctx.view.closed:
             await self._stragglers.delay_submission()
             await self._completion.wait_for_training_members()
-        await self._transactions.submit(action)
+        await self._transactions.submit(replace(action, flags=await self._scores.vote(action.flags)))
+
+    async def _report(self, action: act.SendReport) -> None:
+        await self._transactions.report(replace(action, flags=await self._scores.vote(action.flags)))
 
     async def _finish(self, action: act.Finish) -> None:
         await self._retention.flush()

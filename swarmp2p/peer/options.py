@@ -37,6 +37,8 @@ DEFAULT_LISTEN_ADDRESSES = ("/ip4/0.0.0.0/tcp/0",)
 
 _INTEGER_OPTION_DESCRIPTIONS = {
     "weight": "the number of local samples",
+    "patience": "the number of models without improvement after which to stop, or 0 to continue",
+    "colluders": "the number of dishonest members to tolerate, which may be 0",
     "sync_interval": "the number of local batches per round",
     "rounds": "the number of aggregation rounds",
     "members": "the number of members",

@@ -447,15 +447,26 @@ def _with_metrics_formatted_for_display(simulated: SimulatedRound, terms: Manife
     )
 
 
-def _result_from_simulation_history(history: History) -> Result:
-    last = CID.decode(history.rounds[-1].merged)
-    return Result("max_rounds", last, last, len(history.rounds))
+def _end_simulated_script(learner: TrainingScriptProxyLearner, history: History) -> None:
+    """Tell a script that the simulation has ended, and let it export the best model as in a real swarm."""
+    export_last = learner.export
+
+    def export(which: str, path: Path) -> None:
+        if which == "best" and history.best_round != len(history.rounds):
+            path.unlink(missing_ok=True)
+            history.save(path, "best")
+        else:
+            export_last(which, path)
+
+    learner.export = export
+    last, best = (CID.decode(history.rounds[index].merged) for index in (-1, history.best_round - 1))
+    learner.notify_swarm_stopped(Result(history.stop_reason or "max_rounds", last, best, len(history.rounds)))
 
 
 def train_local_only_baseline(
     learner: TrainingScriptProxyLearner, folder: ProjectDir, terms: Manifest, home: Path
 ) -> None:
-    """Train on local data for as many batches as a swarm member would, and save the model and its metrics as a baseline."""
+    """Train on local data for as many batches as a swarm member would, and save the best model as a baseline."""
     from swarmp2p.simulation.swarm import simulate
 
     def report_round(simulated: SimulatedRound) -> None:
@@ -463,10 +474,15 @@ def train_local_only_baseline(
         print_lines(_with_metrics_formatted_for_display(simulated, terms).line(head=simulated.number == 1))
 
     history = simulate(
-        lambda: learner, members=1, rounds=terms.max_rounds, sync_interval=terms.sync_interval, on_round=report_round
+        lambda: learner,
+        members=1,
+        rounds=terms.max_rounds,
+        sync_interval=terms.sync_interval,
+        on_round=report_round,
+        metric=replace(terms.metric, target=None),
     )
-    history.save(folder / BASELINE_MODEL_FILE)
-    metrics = dict(history.rounds[-1].metrics)
+    history.save(folder / BASELINE_MODEL_FILE, "best")
+    metrics = dict(history.rounds[history.best_round - 1].metrics)
     save_command_state(home / BASELINE_METRICS_FILE, {"metrics": metrics})
     name = terms.metric.name
     metric_note = f" The model's {name} is {metrics[name]:.3g}." if name in metrics else ""
@@ -474,7 +490,7 @@ def train_local_only_baseline(
         f"Trained a baseline model on local data only, and saved it to "
         f"{os.path.relpath(folder / BASELINE_MODEL_FILE)}.{metric_note}"
     )
-    learner.notify_swarm_stopped(_result_from_simulation_history(history))
+    _end_simulated_script(learner, history)
 
 
 def _warn_if_results_dir_was_written(results: Path) -> None:
@@ -610,16 +626,22 @@ def simulate_swarm_with_script(
 
         # Each script selects its own part of its data, so the data here is only the members' indices.
         member_indices = np.arange(members)
+        selection: dict[str, Any] = {
+            "metric": terms.metric,
+            "patience": terms.patience,
+            "report": "votes" if terms.only_votes else "metric",
+            "colluders": terms.f if terms.initial_members == members else None,
+        }
         history = simulate(
             learner_for_member,
             member_indices,
             members=members,
             partition=lambda *_: [*member_indices[:, None]],
             on_round=report_round,
-            **settings,
+            **selection | settings,
         )
         for learner in () if history.interrupted else learners.values():
-            learner.notify_swarm_stopped(_result_from_simulation_history(history))
+            _end_simulated_script(learner, history)
     history.rounds = [_with_main_metric_first(simulated, terms) for simulated in history.rounds]
     return history
 

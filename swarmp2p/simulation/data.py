@@ -284,6 +284,8 @@ def _file_cid(path: Path) -> str:
 
 Metrics: TypeAlias = Mapping[str, float]
 """Metric values by name. The first entry is the primary metric."""
+UNNAMED_METRIC = "metric"
+"""The name under which a simulation records the result of an `evaluate` that returns a single number."""
 
 
 def parse_metrics(returned: Any, warn: Callable[[str], object]) -> Metrics:
@@ -293,7 +295,7 @@ def parse_metrics(returned: Any, warn: Callable[[str], object]) -> Metrics:
         LearnerFailed: If a value is not a number.
     """
     if not isinstance(returned, Mapping):
-        return peer_learner.parse_metrics(returned, "metric", warn)
+        return peer_learner.parse_metrics(returned, UNNAMED_METRIC, warn)
     return peer_learner.parse_metrics(returned, str(next(iter(returned))), warn) if returned else {}
 
 

@@ -1,10 +1,10 @@
-"""The results of a simulation: its rounds, its final model, and the local-only and centralized baselines."""
+"""The results of a simulation: its rounds, its best and final models, and the local-only and centralized baselines."""
 
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from swarmp2p.common.csv_output import format_csv
 from swarmp2p.common.extras import install_command
@@ -17,6 +17,7 @@ from swarmp2p.ml.merge.tensors import (
     write_weights_with_framework_metadata,
 )
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
+from swarmp2p.peer.saved_models import parse_model_kind
 from swarmp2p.simulation.data import Metrics
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class SimulatedRound:
 
 @dataclass(slots=True, repr=False)
 class History:
-    """The result of `simulate`: the metrics of every round, the final model and any baselines.
+    """The result of `simulate`: the metrics of every round, the best and the final model, and any baselines.
 
     Args:
         rounds: The merged rounds in order.
@@ -103,6 +104,9 @@ class History:
         details: The last merged model's calibration, threshold, subgroup and per-case results.
         held_out: Each member's metrics for the model that the other members trained without it.
         held_out_details: The detailed results of those models.
+        best: The weights of the model that the members chose as the best.
+        best_round: The round of that model.
+        stop_reason: Why the members stopped before the last round, if they did.
     """
 
     rounds: list[SimulatedRound] = field(default_factory=list)
@@ -132,6 +136,14 @@ class History:
     """The model's header metadata. `save` keeps the entries that describe it, such as its columns and classes."""
     standard_models: dict[str, Metrics] = field(default_factory=dict)
     """With `swarmp2p simulate --compare` on a table, the metrics of scikit-learn's standard models by name."""
+    best: Mapping[str, Any] = field(default_factory=dict)
+    """The weights of the model that the members chose as the best, which a real swarm would export. If the members
+    report no metric, this is the last merged model.
+    """
+    best_round: int = 0
+    """The number of the round that produced `best`."""
+    stop_reason: str | None = None
+    """Why the members stopped before the last round: "patience" or "target". None if they did not."""
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
@@ -143,16 +155,22 @@ class History:
         """The primary metric of the last merged model, or None if there is none."""
         return self.rounds[-1].metric if self.rounds else None
 
-    def save(self, path: str | Path) -> None:
-        """Write the final weights as a safetensors file.
+    @property
+    def best_metric(self) -> float | None:
+        """The primary metric of the best model, or None if there is none."""
+        return self.rounds[self.best_round - 1].metric if self.rounds else None
+
+    def save(self, path: str | Path, which: Literal["latest", "best"] = "latest") -> None:
+        """Write a model as a safetensors file.
 
         Args:
             path: The file to write.
+            which: The "latest" model, which is `final`, or the "best" one.
 
         Raises:
-            ConfigError: If `path` is not writable, or it holds a key or a manifest.
+            ConfigError: If `which` is invalid, `path` is not writable, or it holds a key or a manifest.
         """
-        weights = WeightsWithMetadata(self.final)
+        weights = WeightsWithMetadata(self.best if parse_model_kind(which) == "best" else self.final)
         weights.metadata |= {
             key: text for key, text in self.model_metadata.items() if key in MODEL_DESCRIPTION_METADATA_KEYS
         }
@@ -174,6 +192,7 @@ class History:
         optional = {"details": self.details, "held_out": self.held_out, "held_out_details": self.held_out_details}
         optional["standard_models"] = self.standard_models
         compared |= {name: value for name, value in optional.items() if value}
+        compared |= {"best_round": self.best_round, "stop_reason": self.stop_reason}
         text = json.dumps({"rounds": [asdict(round_) for round_ in self.rounds], **compared}, indent=1)
         return _write_text_if_path_given(text + "\n", path)
 
@@ -201,11 +220,13 @@ class History:
         return _write_text_if_path_given(format_csv(rows), path)
 
     def table(self) -> str:
-        """Return a text table of each round's metrics, followed by the `comparison` and the `held_out_table`, if any.
+        """Return a text table of each round's metrics, followed by any `describe_best`, `comparison` and `held_out_table`.
 
         Each row also shows the lowest and highest value of the primary metric among the members.
         """
-        compared = "".join(f"\n\n{text}" for text in (self.comparison(), self.held_out_table()) if text)
+        compared = "".join(
+            f"\n\n{text}" for text in (self.describe_best(), self.comparison(), self.held_out_table()) if text
+        )
         return "\n".join([*(round_.line(head=not position) for position, round_ in enumerate(self.rounds))]) + compared
 
     def held_out_table(self) -> str:
@@ -224,6 +245,20 @@ class History:
         ]
         widths = [max(map(_metric_column_width, column)) for column in zip(*rows, strict=True)]
         return "\n".join("  ".join(map(str.rjust, row, widths)) for row in rows)
+
+    def describe_best(self) -> str:
+        """Return a sentence about the best model and any early stop, or an empty string if the last model is the best."""
+        sentences = []
+        if self.stop_reason is not None:
+            cause = "reached its target" if self.stop_reason == "target" else "no longer improved"
+            sentences.append(f"Training stopped early, because the model {cause}.")
+        if 0 < self.best_round < len(self.rounds):
+            sentences.append(f"The members keep the model of round {self.best_round} as the best one.")
+            if self.best_metric is not None and self.metric is not None:
+                name = self.rounds[-1].metric_name
+                best, last = _format_metric(self.best_metric), _format_metric(self.metric)
+                sentences.append(f"Its {name} is {best}, and that of the last model is {last}.")
+        return " ".join(sentences)
 
     def calibration_warnings(self) -> list[str]:
         """Return a sentence for each way in which the last merged model is badly calibrated on the members' test data."""

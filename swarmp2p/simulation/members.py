@@ -64,6 +64,8 @@ class MemberModelEvaluation:
     """The detailed results, if the member's `evaluate` returned `ClassificationResults` or `SampleScores`."""
     global_results: SiteResults | None = None
     """The detailed results from the simulation's global evaluator."""
+    manages_rounds: bool = False
+    """Whether the learner selects its own model, and therefore votes for every merged one."""
 
 
 def _extract_site_results(name: str, returned: Any) -> SiteResults | None:
@@ -192,6 +194,7 @@ class SimulatedMember:
             self.weight(learner),
             _extract_site_results(self.name, local),
             _extract_site_results("the test set of `evaluate`", overall),
+            LearnerCapabilities(learner).manages_rounds,
         )
 
     def load(self, learner: Learner, model: Path, terms: ModelMergeSettings) -> None:

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.control.terms.manifest import colluders_by_default
+from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMode, colluders_by_default
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
@@ -46,6 +46,7 @@ from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
+from swarmp2p.simulation.best_model import BestModelSelector
 from swarmp2p.simulation.data import (
     MergedModelSequence,
     Metrics,
@@ -588,11 +589,14 @@ def simulate(
     on_round: Callable[[SimulatedRound], object] | None = None, on_turn: Callable[[int, str], object] | None = None,
     swarm_size: int | None = None, inner_rounds: int = 1, inner_rule: str = "weighted_mean",
     leave_one_out: bool = False, gpus: str | Sequence[int] | None = None, ray: str | None = None,
+    metric: str | Metric | None = None, maximize: bool | None = None, patience: int = 0,
+    report: ModelValidationDisclosureMode = "metric", colluders: int | None = None,
 ) -> History:  # fmt: skip
     """Simulate a swarm's training in this process, without a chain or a network.
 
-    The merged models have the same CIDs as they would among real peers. Ctrl-C ends the simulation early, and the
-    completed rounds are returned if there are any. Exceptions from the learners propagate unchanged.
+    The merged models have the same CIDs as they would among real peers, and the members choose the best one by the same
+    rule, from the results of their learners' own `evaluate` (docs/concepts/best-model.md). Ctrl-C ends the simulation
+    early, and the completed rounds are returned if there are any. Exceptions from the learners propagate unchanged.
 
     Args:
         make_learner: A `Learner` class, or a function that returns a learner. It is called for each member with that
@@ -614,7 +618,7 @@ def simulate(
         initial_model: The initial weights by name, or a safetensors file. By default, the first learner's weights.
         evaluate: A function that evaluates each merged model once for all members, on held-out data. It receives a
             learner that holds the model, and returns metrics as a learner's `evaluate` does. By default, the weighted
-            mean of the members' own metrics is used.
+            mean of the members' own metrics is used. This function has no part in choosing the best model.
         compare: Whether to also train each member alone, and one model on all data, for as many batches. If learners
             split their rows into training and test rows, the model trained on all data is evaluated on the test rows of
             its own learner.
@@ -638,9 +642,17 @@ def simulate(
             worker process that sees one GPU as "cuda" (docs/guides/advanced/simulate-at-scale.md).
         ray: The address of a running Ray cluster on which the learners run, or "auto". With `gpus="all"`, each worker
             reserves one of the cluster's GPUs.
+        metric: The name of the metric by which the members choose the best model, or a manifest's `metric`, which may
+            have a target. By default, the first one that the learners' `evaluate` returns.
+        maximize: Whether higher values of the metric are better. By default, this follows from the metric's name, with
+            a warning if that is not a known one. A single number without `metric` is maximized.
+        patience: The number of merged models without improvement after which to stop early, or 0 to run all rounds.
+        report: What the members share, as under `[metric]` in `swarm.toml`: their "metric", or only "votes".
+        colluders: The tolerated number of dishonest members, which limits the influence of single members' scores. By
+            default, that of a real swarm of this size.
 
     Returns:
-        The metrics of every round, the final weights and any baselines.
+        The metrics of every round, the best and the final weights, and any baselines.
 
     Raises:
         ConfigError: If an argument is invalid, or real peers would reject the settings.
@@ -651,7 +663,7 @@ def simulate(
         ```python
         history = simulate(MyLearner, (x, y), members=10, rounds=20, partition=by_label(alpha=0.1))
         print(history.table())
-        history.save("model.safetensors")
+        history.save("model.safetensors", "best")
         ```
     """
     rounds, sync_interval = parse_integer_option("rounds", rounds), parse_integer_option("sync_interval", sync_interval)
@@ -660,6 +672,7 @@ def simulate(
         rows = partition_data(
             data, members, partition, seed, max_simulated_member_count(swarm_size, inner_rounds, inner_rule)
         )
+        selector = BestModelSelector(len(rows), metric, maximize, patience, report, colluders)
         factory = MemberFactory(
             make_learner, data, rows, seed, folder, keep_learners, _parse_optional_training_method(method)
         )
@@ -688,11 +701,22 @@ def simulate(
                 on_evaluated=evaluations.append,
             ):
                 history.rounds.append(round_)
-                history.final = read_weights(models.head, kind, swarm.terms.weights_schema.by_name())
-                history.final = with_aliases(history.final, swarm.terms.weights_schema)
+                history.final = _read_merged_weights(swarm, models.head, kind)
                 history.model_metadata = swarm.terms.weights_schema.metadata
+                selector.judge(round_.number, evaluations[0])
+                if selector.best_round == round_.number:
+                    history.best = history.final
+                    history.best_round = round_.number
                 if on_round is not None:
                     on_round(round_)
+                if selector.stop_reason is not None and round_.number < rounds:
+                    history.stop_reason = selector.stop_reason
+                    rounds = round_.number
+                    # The members have trained on, but should end with the final model.
+                    deque(pool.map_members(partial(_load_model_at_member, model=models.head)), maxlen=0)
+                    break
+            if history.best is history.final:  # A caller may change either in place.
+                history.best = _read_merged_weights(swarm, models.head, kind)
             if compare:
                 plain_factory, pool = _prepare_plain_training_for_baselines(factory, pool, processes, stack)
                 add_baselines_to_history(history, pool, plain_factory, rounds, sync_interval * inner_rounds)
@@ -703,6 +727,17 @@ def simulate(
         others = " Other members' test data also shows bad calibration." * (len(bad_calibration) > 1)
         _log.warning("%s%s", bad_calibration[-1], others)
     return history
+
+
+def _read_merged_weights(swarm: SimulatedSwarm, model: Path, kind: ArrayFramework) -> Mapping[str, Any]:
+    schema = swarm.terms.weights_schema
+    return with_aliases(read_weights(model, kind, schema.by_name()), schema)
+
+
+def _load_model_at_member(swarm: SimulatedSwarm, index: int, *, model: Path) -> None:
+    member = swarm.members[index]
+    with member.learner() as learner:
+        member.load(learner, model, swarm.terms)
 
 
 def _move_learners_to_workers(

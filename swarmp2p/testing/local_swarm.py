@@ -23,9 +23,9 @@ from swarmp2p.control.terms.manifest import (
     Metric,
     colluders_by_default,
     default_min_updates_to_merge,
-    is_lower_better_for_metric,
 )
 from swarmp2p.control.terms.manifest_file import load_draft, render
+from swarmp2p.control.terms.metric_direction import infer_direction
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
@@ -161,9 +161,7 @@ def local_swarm(
         founder = load_key(directory / members[0] / KEY_FILE)
         settings |= {
             "sync_interval": sync_interval,
-            "metric": Metric(metric, not is_lower_better_for_metric(metric), None, 0.0)
-            if isinstance(metric, str)
-            else metric,
+            "metric": Metric(metric, infer_direction(metric), None, 0.0) if isinstance(metric, str) else metric,
         }
         terms = local_draft((founder.address,), len(members), rounds, (url,), **settings)
         if draft is not None:

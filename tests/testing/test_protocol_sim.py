@@ -2,13 +2,14 @@
 
 import subprocess
 import sys
-from functools import cache
+from functools import cache, partial
 
 import pytest
 
 from swarmp2p.testing.protocol_sim import Totals, random_scenario, run_simulation_for_seed
 from swarmp2p.testing.protocol_sim.__main__ import main
 from swarmp2p.testing.protocol_sim.mutants import MUTANTS
+from swarmp2p.testing.protocol_sim.scores import scored_scenario
 
 GIVEN_UP = 108
 """A seed for the rare case in which a speculative model is discarded because another becomes the head."""
@@ -76,6 +77,32 @@ def test_each_mutant_is_detected(plant: str) -> None:
             assert (run_unmutated(seed).violations, run_unmutated(seed).stalled) == ([], [])
             return
     raise AssertionError(f"{SEEDS_PER_MUTANT} seeds do not show: {MUTANTS[plant].description}")
+
+
+@pytest.mark.integration
+def test_false_mixed_and_missing_scores_break_no_invariant() -> None:
+    totals = Totals()
+    for seed in range(24):
+        masked = seed % 6 == 5
+        totals.add(run_simulation_for_seed(seed, masked=masked, make_scenario=partial(scored_scenario, masked=masked)))
+    assert totals.failed == totals.stalled == []
+    for fault in (
+        "liar: false scores",
+        "liar: mixed scores",
+        "liar: no scores",
+        "own score overruled",
+        "model judged as the best",
+        "model judged as stale",
+    ):
+        assert totals.faults[fault] > 0, fault
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("violation", ["better for no honest member", "counts as stale"])
+def test_an_unbounded_sum_of_scores_is_detected(violation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmp2p.core.model_votes.vote_for_model", lambda own, others, **_: own + sum(others) > 0)
+    outcomes = (run_simulation_for_seed(seed, make_scenario=scored_scenario) for seed in range(SEEDS_PER_MUTANT))
+    assert any(violation in found for outcome in outcomes for found in outcome.violations)
 
 
 def test_a_seed_replays_to_the_same_trace() -> None:

@@ -13,9 +13,10 @@ from typing import Any
 
 import trio
 
-from swarmp2p import SwarmError, SwarmPeer
+from swarmp2p import SwarmError, SwarmPeer, load_weights
 from swarmp2p.apps.demo.data import DigitImageDataset, held_out_dataset_path, training_data_path
 from swarmp2p.common.terminal import print_lines
+from swarmp2p.ml.merge.tensors import detect_array_framework
 
 
 async def run_peer(config: dict[str, Any]) -> None:
@@ -39,7 +40,9 @@ async def run_peer(config: dict[str, Any]) -> None:
             async for _ in peer.rounds():
                 pass
             nursery.cancel_scope.cancel()
-        print_event("stopped", head=str(peer.head))
+    kind = detect_array_framework(learner.get_weights())
+    learner.set_weights(load_weights(config["options"]["home"], "best", framework=kind))
+    print_event("stopped", head=str(peer.head), best_accuracy=learner.evaluate())
 
 
 async def print_peer_events(peer: SwarmPeer) -> None:

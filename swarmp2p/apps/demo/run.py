@@ -78,6 +78,8 @@ class CollectedPeerEvents:
     phase: str = "starting"
     merged: dict[int, str] = field(default_factory=dict)
     accuracy: dict[int, float] = field(default_factory=dict)
+    best_accuracy: float | None = None
+    """The accuracy of the best model, as a peer has read it from its home after the stop."""
     gas: list[int] = field(default_factory=list)
     killed: dict[str, Any] | None = None
     """Details of the killed peer, in the form that `--json` writes."""
@@ -109,6 +111,7 @@ class CollectedPeerEvents:
             self.killed_at = event["time"]
         elif kind == "stopped":
             peer.head = event["head"]
+            self.best_accuracy = event["best_accuracy"]
         elif kind == "error":
             self.errors.append(f"peer {index}: {event['message']}")
         if kind in ("train", "submit", "fetch", "claim", "attest", "finalize", "apply", "killed"):
@@ -176,7 +179,12 @@ def build_demo_results(
         "peers": options.peers,
         "rounds": last,
         "k": record.k,
-        "accuracy": {"alone": baseline["alone"], "swarm": record.accuracy.get(last), "central": baseline["central"]},
+        "accuracy": {
+            "alone": baseline["alone"],
+            "swarm": record.best_accuracy,
+            "latest": record.accuracy.get(last),
+            "central": baseline["central"],
+        },
         "head": {peer.id: peer.head for peer in record.peers},
         "contract_head": head,
         "round_seconds": record.round_seconds(),
@@ -193,14 +201,17 @@ def print_report(
     """Print the demo's results in human-readable form."""
     console = Console()
     accuracy = result["accuracy"]
-    table = Table(title="accuracy on a held-out set of all ten digits")
+    table = Table(
+        title="accuracy on a held-out set of all ten digits", caption="The swarm keeps its best model on this set."
+    )
     for heading in ("model", "trained on", "accuracy"):
         table.add_column(heading)
     for index, alone in enumerate(accuracy["alone"]):
         digits = " ".join(map(str, digit_classes_for_peer(index, options.peers)))
         table.add_row(f"peer {index} alone", digits, f"{alone:.3f}")
-    swarm = accuracy["swarm"]
-    table.add_row("the swarm", "all peers' digits (federated)", "-" if swarm is None else f"{swarm:.3f}", style="bold")
+    for label, name, style in (("the swarm", "swarm", "bold"), ("its last round", "latest", None)):
+        value = "-" if accuracy[name] is None else f"{accuracy[name]:.3f}"
+        table.add_row(label, "all peers' digits (federated)", value, style=style)
     if accuracy["central"] is not None:
         table.add_row("central", "all data pooled", f"{accuracy['central']:.3f}")
     console.print(table)

@@ -20,21 +20,13 @@ from swarmp2p.control.terms.manifest_schema import METRIC_FIXED_POINT_SCALE as M
 from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY as SECONDS_PER_DAY
 from swarmp2p.control.terms.manifest_schema import colluders_by_default as colluders_by_default
 from swarmp2p.control.terms.manifest_schema import default_min_updates_to_merge as default_min_updates_to_merge
+from swarmp2p.control.terms.metric_direction import is_lower_better_for_metric as is_lower_better_for_metric
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION, MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
 ModelValidationDisclosureMode: TypeAlias = Literal["metric", "votes"]
-
-_LOWER_IS_BETTER_METRIC_PATTERN = re.compile(
-    r"loss|err|perplexity|(^|[_\W])(r?mse|mae|mape|nll|brier|wer)([_\W]|$)", re.IGNORECASE
-)
-
-
-def is_lower_better_for_metric(metric: str) -> bool:
-    """Return whether a metric's name suggests a loss or an error, for which lower values are better."""
-    return _LOWER_IS_BETTER_METRIC_PATTERN.search(metric) is not None
 
 
 def default_validation_disclosure_mode(epsilon: float | None) -> ModelValidationDisclosureMode:
@@ -67,6 +59,10 @@ class Metric:
 
     With None, `Manifest.only_votes` decides.
     """
+
+    def has_reached_target(self, score: float) -> bool:
+        """Return whether there is a target, and `score` is at least as good."""
+        return self.target is not None and (score >= self.target if self.maximize else score <= self.target)
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from swarmp2p.control.terms.manifest import (
     validate_manifest,
 )
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY_SENTINEL, TomlKeySpec
+from swarmp2p.control.terms.metric_direction import infer_direction
 from swarmp2p.control.terms.rpc_override import resolve_rpc_endpoints
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
@@ -62,6 +63,8 @@ def build_draft(document: Mapping[str, Any], name: str, directory: Path) -> Mani
     """Do what `load_draft` does for a parsed TOML document, which errors call `name` and whose paths start at `directory`."""
     manifest = _build_draft_manifest(_parse_manifest_field_values(document, name), name)
     manifest = replace(manifest, rpc=resolve_rpc_endpoints(manifest.rpc))
+    if "direction" not in document.get("metric", {}):
+        manifest = replace(manifest, metric=replace(manifest.metric, maximize=infer_direction(manifest.metric.name)))
 
     def resolve_path(file: str | None) -> str | None:
         return None if file is None else str(directory / file)

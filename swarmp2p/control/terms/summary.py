@@ -9,10 +9,10 @@ from swarmp2p.control.terms.manifest import (
     SECONDS_PER_DAY,
     Manifest,
     Rewards,
-    is_lower_better_for_metric,
     min_updates_per_masked_sum,
     secure_aggregation_group_size,
 )
+from swarmp2p.control.terms.metric_direction import describe_reversed_direction
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS
 from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS
 from swarmp2p.core.types import Address
@@ -189,13 +189,8 @@ def sparse_update_aggregation_warning(manifest: Manifest) -> str:
 
 
 def metric_direction_warning(manifest: Manifest) -> str:
-    """Return a warning if the metric is maximized although its name suggests a loss, or else an empty string."""
-    if manifest.metric.maximize and is_lower_better_for_metric(manifest.metric.name):
-        return (
-            f"The swarm maximizes {manifest.metric.name}. If lower values are better, it will select its worst model as"
-            ' the best one. In that case, set direction = "minimize" under [metric] in the draft configuration.'
-        )
-    return ""
+    """Return a warning if the metric's direction contradicts its name, or else an empty string."""
+    return describe_reversed_direction(manifest.metric.name, maximize=manifest.metric.maximize)
 
 
 MIN_CHEATING_ROUNDS_STAKE_COVERS = 5

@@ -5,6 +5,7 @@ request and response.
 """
 
 import re
+import struct
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
 from swarmp2p import timeouts
+from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
 from swarmp2p.core.types import NO_DIGEST, Address, Digest, UpdateObjectionReason, VoteKind
@@ -93,6 +95,8 @@ _ROUND_NUMBER_CODEC, _TIMESTAMP_CODEC, _BITMAP_CODEC = (
     _int_field_codec(2**40 - 1),
     _big_int_field_codec(32),
 )
+_WEIGHT_CODEC = _int_field_codec(2**32 - 1, min_value=1)
+_GAIN_FORMAT = struct.Struct(">d")
 _ACCOUNT_ADDRESS_CODEC, _DIGEST_CODEC, _SIGNATURE_CODEC = (
     _bytes_field_codec(20),
     _bytes_field_codec(32),
@@ -262,6 +266,23 @@ def decode_model_announcement(data: bytes) -> tuple[int, str]:
         case ["model", round_, str(cid)] if re.fullmatch("b[a-z2-7]{58}", cid):
             return _ROUND_NUMBER_CODEC.read(round_), cid
     raise MessageRefused("The peer's message is not a valid announcement of a merged model.")
+
+
+def encode_score_comparison(comparison: ScoreComparison) -> bytes:
+    """Encode a member's comparison of a merged model with the best one."""
+    gain = b"" if comparison.gain is None else _GAIN_FORMAT.pack(comparison.gain)
+    return encode_cbor_list(["score", comparison.round, comparison.best_round, gain, comparison.weight])
+
+
+def decode_score_comparison(data: bytes) -> ScoreComparison:
+    """Decode a member's comparison of a merged model with the best one. Raise `MessageRefused` for any other data."""
+    match decode_cbor_list(data):
+        case ["score", round_, best_round, bytes(packed), weight] if len(packed) in (0, _GAIN_FORMAT.size):
+            gain = _GAIN_FORMAT.unpack(packed)[0] if packed else None
+            if gain is None or abs(gain) <= MAX_GAIN:
+                rounds = _ROUND_NUMBER_CODEC.read(round_), _ROUND_NUMBER_CODEC.read(best_round)
+                return ScoreComparison(*rounds, gain, _WEIGHT_CODEC.read(weight))
+    raise MessageRefused("The peer's message is not a valid comparison of validation scores.")
 
 
 def encode_invitation_or_vote(body: Invite | Vote, signature: bytes) -> bytes:

@@ -11,7 +11,7 @@ from typing import Any
 
 from swarmp2p.common.files import expand_user, read_toml
 from swarmp2p.control.admin.founding import complete_draft_manifest
-from swarmp2p.control.terms.manifest import Manifest, is_lower_better_for_metric
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import build_draft
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
 from swarmp2p.core.errors import ConfigError
@@ -106,14 +106,12 @@ class SwarmDraft:
 
     def build(self, founder: Address, stored: Manifest | None = None) -> Manifest:
         """Return the validated draft. What the caller has left out is taken from `stored`, or has its default."""
-        metric = str(self._stated.get(("metric", "name"), ""))
         values: dict[tuple[str, str], Any] = {
             ("", "name"): "swarm",
             ("model", "file"): "genesis.safetensors",
             ("members", "founders"): [f"0x{founder.hex()}"],
             ("rounds", "sync_interval"): DEFAULT_SYNC_INTERVAL,
             ("timing", "interval"): 1,
-            ("metric", "direction"): "minimize" if is_lower_better_for_metric(metric) else "maximize",
         }
         if not self._is_file:  # A file without this key must keep creating a swarm that members on 0.2.0 can join.
             values["timing", "offline_grace"] = "auto"
@@ -121,6 +119,7 @@ class SwarmDraft:
             values["", "purpose"] = DEFAULT_PURPOSE
         if stored is not None:
             values |= {("members", "initial"): stored.initial_members, ("merge", "rule"): stored.rule}
+            values["metric", "direction"] = "maximize" if stored.metric.maximize else "minimize"
         values |= self._stated
         if ("members", "initial") not in values:
             raise ConfigError(

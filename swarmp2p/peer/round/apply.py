@@ -14,7 +14,6 @@ import trio
 
 from swarmp2p.common.files import link_or_copy
 from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
-from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Apply, TrainOn
 from swarmp2p.core.errors import QuotaExceeded, SwarmError
@@ -37,6 +36,12 @@ from swarmp2p.peer.learner import (
 )
 from swarmp2p.peer.model_files import ScratchFiles, save_learner_weights
 from swarmp2p.peer.round.best_score import BestScore, to_millionths
+from swarmp2p.peer.score_exchange import ScoreExchange
+from swarmp2p.peer.score_warnings import (
+    MERGES_BEFORE_LOCAL_MODEL_EVALUATION,
+    ScoreMonitor,
+    warn_if_merged_model_much_worse,
+)
 
 MAX_TRAINING_PROGRESS_DURING_MERGE = 0.5
 """The fraction of an interval that may be trained before the merged model is known.
@@ -134,15 +139,6 @@ class DuringMergeTrainer:
 
 _log = logging.getLogger(__name__)
 
-MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
-"""The number of merges after which the learner's local model is validated once, for comparison.
-
-By then, the merged model should be close to it, even if the members' data differ greatly.
-"""
-LOCAL_VS_MERGED_METRIC_WARNING_GAP = 0.25
-"""The drop in a metric between 0 and 1 that suggests that the other members' data mean something different."""
-
-
 WeightMixingStep: TypeAlias = tuple[Callable[[Path, Path, Path], None], Path | None]
 """An `MergedModelAdoptionRule.mix` function and the file to mix in. None stands for the learner's own weights."""
 GlobalModelLoadedCallback: TypeAlias = Callable[[int, Digest, float | None], None]
@@ -161,11 +157,13 @@ class ModelLoader:
         self,
         context: Context,
         overlap_trainer: DuringMergeTrainer,
+        scores: ScoreExchange,
         applied: GlobalModelLoadedCallback,
         step_ahead_residual: Callable[[], Awaitable[Path | None]] | None = None,
     ) -> None:
         self._ctx = context
         self._overlap_trainer = overlap_trainer
+        self._scores = scores
         self._applied = applied
         self._step_ahead_residual = step_ahead_residual
         self._apply_rule = parse_model_adoption_rule(context.manifest.apply)
@@ -174,6 +172,7 @@ class ModelLoader:
         self._merge_count = 0
         """The number of merged models that were loaded after training."""
         self._best_score = BestScore(context.manifest.metric)
+        self._monitor = ScoreMonitor(context.manifest.metric)
         self._applied_round = 0
         self._requested_best: Digest | None = None
 
@@ -266,7 +265,7 @@ class ModelLoader:
                         else None
                     )
                     metric = self._load_and_evaluate(learner, digest, schema, scratch, mixes, validate=validate)
-                    _warn_if_merged_model_much_worse(local_metric, metric, metric_spec)
+                    warn_if_merged_model_much_worse(local_metric, metric, metric_spec)
                     if rebase is not None:
                         ctx.learner.state.on_batches_rebased(digest)
                     return metric
@@ -374,7 +373,9 @@ class ModelLoader:
             weight = None if ctx.is_nested else ctx.store.weight  # An inner swarm's varies with turnout.
             # Members reopen a swarm, which raises its round limit, when they have new data.
             self._best_score.set_data_version((weight, view.max_rounds, ctx.learner.capabilities.data_version()))
-            if best is None or not self._best_score.needs_rescoring(metric, is_decisive=is_decisive):
+            # New data can look like a collapse of the model.
+            must_be_right = is_decisive or (metric is not None and self._monitor.is_collapse(metric))
+            if best is None or not self._best_score.needs_rescoring(best, metric, is_decisive=must_be_right):
                 return False
             try:  # The link keeps the file if another model becomes the best in the meantime.
                 link_or_copy(ctx.content.path(best), link := scratch.new_path())
@@ -392,41 +393,25 @@ class ModelLoader:
         return metric
 
     async def _make_report(self, head: Digest, metric: float | None) -> ModelValidationReport:
-        """Compare the validation metric of the global model `head` with the best so far and with the target value, and
-        record the resulting report in the peer's on-disk journal.
+        """Compare the validation metric of the global model `head` with the best model's and with the target value.
+
+        The comparison is shared with the other members, and the report is recorded in the peer's on-disk journal.
         """
         if metric is None:
             return ModelValidationReport(head, 0, ValidationReportFlag(0))
-        journal, metric_spec = self._ctx.home.journal, self._ctx.manifest.metric
-        sign = 1 if metric_spec.maximize else -1
-        improved = self._best_score.vote(head, metric, self._ctx.view.best)
-        improved |= self._ctx.learner.capabilities.manages_rounds
-        reached = metric_spec.target is not None and sign * (metric - metric_spec.target) >= 0
+        ctx = self._ctx
+        view = ctx.view
+        if ctx.learner.capabilities.manages_rounds:  # Such a learner selects its own model.
+            improved = True
+        else:
+            suspects = ctx.oversized_updates.senders(view.head_round)
+            self._monitor.add(view.head_round, metric, self._best_score.of(view.best), suspects)
+            improved, gain = self._best_score.record(head, metric, view.best)
+            self._scores.share(gain)
+        reached = ctx.manifest.metric.has_reached_target(metric)
         flags = ValidationReportFlag.HAS_REPORT
         flags |= ValidationReportFlag.IMPROVED if improved else ValidationReportFlag(0)
         flags |= ValidationReportFlag.REACHED if reached else ValidationReportFlag(0)
-        report = ModelValidationReport(head, 0 if self._ctx.manifest.only_votes else to_millionths(metric), flags)
-        await trio.to_thread.run_sync(journal.set_report, report)
+        report = ModelValidationReport(head, 0 if ctx.manifest.only_votes else to_millionths(metric), flags)
+        await trio.to_thread.run_sync(ctx.home.journal.set_report, report)
         return report
-
-
-def _warn_if_merged_model_much_worse(local: float | None, merged: float | None, metric: Metric) -> None:
-    """Log a warning if the merged model is much worse on this member's test data than its local model was."""
-    if (
-        local is None
-        or merged is None
-        or not metric.maximize
-        or not local <= 1
-        or merged < 0
-        or local - merged < LOCAL_VS_MERGED_METRIC_WARNING_GAP
-    ):
-        return
-    _log.warning(
-        "After %d rounds, the global model's %s on this member's test data is %.2f, while the local model "
-        "reached %.2f. Check whether this site's data covers only a few kinds of samples, or whether its "
-        "labels, units or columns differ in meaning from those of other sites. See docs/guides/training/tabular-data.md",
-        MERGES_BEFORE_LOCAL_MODEL_EVALUATION,
-        metric.name,
-        merged,
-        local,
-    )

@@ -1,8 +1,9 @@
-"""A member's best validation score, which is valid only for the data on which it was measured."""
+"""A member's score of the swarm's best model, which is valid only for the data on which it was measured."""
 
 import math
 
 from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE, Metric
+from swarmp2p.core.best_model import score_gain
 from swarmp2p.core.types import Digest
 
 MAX_METRIC_IN_MILLIONTHS = 2**63 - 1
@@ -16,24 +17,25 @@ def to_millionths(metric: float) -> int:
 
 
 class BestScore:
-    """The score that a merged model must beat for this member to vote "improved".
+    """The score with which this member compares a merged model: its own score of the swarm's best model.
 
-    It is never stored, because the data may change between two runs. Whenever it is unknown, the score of the swarm's
-    best model on the current data takes its place. Data can also change without any sign, so that model is scored again
-    now and then while no model improves.
+    It is never stored, because the data may change between two runs. Whenever it is unknown, the best model is scored
+    again. Data can also change without any sign, so that happens now and then while no other model becomes the best.
+    A member that cannot score the best model compares with the best score that it has seen.
     """
 
     def __init__(self, metric: Metric) -> None:
         self._metric = metric
         self._data_version: object = None
-        self._best: float | None = None
+        self._own_record: float | None = None
         self._scores: dict[Digest, float] = {}
         """The scores of the models that are or may become the swarm's best."""
-        self._rounds_without_improvement = 0
+        self._last_best: Digest | None = None
+        self._models_since_best = 0
 
     def reset(self) -> None:
         """Forget all scores."""
-        self._best = None
+        self._own_record = None
         self._scores = {}
 
     def set_data_version(self, version: object) -> None:
@@ -42,18 +44,23 @@ class BestScore:
             self._data_version = version
             self.reset()
 
-    def needs_rescoring(self, score: float | None = None, *, is_decisive: bool) -> bool:
+    def of(self, model: Digest) -> float | None:
+        """Return the score of the swarm's best model or of the latest one, if it is known for the current data."""
+        return self._scores.get(model)
+
+    def needs_rescoring(self, swarm_best: Digest, score: float | None = None, *, is_decisive: bool) -> bool:
         """Return whether to score the swarm's best model before the next vote.
 
         Args:
+            swarm_best: The swarm's best model.
             score: The score of the model to vote on, if it is known yet.
             is_decisive: Whether no later vote could correct a wrong "not improved".
         """
-        if self._best is None:
+        if swarm_best not in self._scores:
             return True
         if score is not None:
-            return is_decisive and not self._is_improvement(score)
-        rounds = self._rounds_without_improvement
+            return is_decisive and self._gain(score, self._scores[swarm_best]) <= 0
+        rounds = self._models_since_best if swarm_best == self._last_best else 0
         return rounds > 0 and (is_decisive or rounds in (2, 4) or rounds % MAX_ROUNDS_BETWEEN_CHECKS == 0)
 
     def record_rescoring(self, swarm_best: Digest, score: float | None) -> None:
@@ -61,20 +68,27 @@ class BestScore:
         if score is None:
             self.reset()
         elif not math.isclose(score, self._scores.get(swarm_best, math.nan), rel_tol=1e-6):
-            self._best = score
+            self._own_record = score
             self._scores = {swarm_best: score}
 
-    def vote(self, model: Digest, score: float, swarm_best: Digest) -> bool:
-        """Record the score of a merged model, and return whether it is an improvement."""
-        improved = self._is_improvement(score)
-        if improved:
-            self._best = score
-        self._rounds_without_improvement = 0 if improved else self._rounds_without_improvement + 1
-        self._scores = {digest: old for digest, old in self._scores.items() if digest == swarm_best} | {model: score}
-        return improved
+    def record(self, model: Digest, score: float, swarm_best: Digest) -> tuple[bool, float | None]:
+        """Record the score of a merged model.
 
-    def _is_improvement(self, score: float) -> bool:
-        if self._best is None:
-            return True
-        change = to_millionths(score) - to_millionths(self._best)
-        return (change if self._metric.maximize else -change) > self._metric.min_delta * METRIC_FIXED_POINT_SCALE
+        Returns:
+            Whether the score is an improvement for this member, and its gain over the swarm's best model. The gain is
+            None if that model's score is unknown.
+        """
+        is_own_record = self._own_record is None or self._gain(score, self._own_record) > 0
+        if is_own_record:
+            self._own_record = score
+        gain = self._gain(score, self._scores[swarm_best]) if swarm_best in self._scores else None
+        self._scores = {digest: old for digest, old in self._scores.items() if digest == swarm_best} | {model: score}
+        if swarm_best != self._last_best:
+            self._last_best = swarm_best
+            self._models_since_best = 0
+        if model != swarm_best:
+            self._models_since_best += 1
+        return (is_own_record if gain is None else gain > 0), gain
+
+    def _gain(self, score: float, reference: float) -> float:
+        return score_gain(score, reference, maximize=self._metric.maximize, min_delta=self._metric.min_delta)

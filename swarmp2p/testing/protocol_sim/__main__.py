@@ -12,6 +12,7 @@ from swarmp2p.core.contract_model import MAX_MEMBERS
 from swarmp2p.testing.protocol_sim.masking_invariants import SECURE_AGGREGATION_MUTANTS
 from swarmp2p.testing.protocol_sim.mutants import MUTANTS
 from swarmp2p.testing.protocol_sim.scenario import Outcome, make_scenario_with_member_count
+from swarmp2p.testing.protocol_sim.scores import scored_scenario
 from swarmp2p.testing.protocol_sim.world import (
     MIN_FINALIZED_ROUND_FRACTION,
     Totals,
@@ -26,7 +27,7 @@ DEFAULT_SIMULATED_ROUND_COUNT = 3
 def main(arguments: list[str] | None = None) -> int:
     """Run the simulator's command line, and return 0 if all invariants hold and enough rounds finalize, or else 1."""
     options = _parse_arguments(arguments)
-    make_scenario = None
+    make_scenario = partial(scored_scenario, masked=options.masked) if options.scores else None
     if options.members:
         conditions = {"away": options.away, "distance": options.delay, "faults": options.faults}
         make_scenario = partial(
@@ -74,6 +75,7 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--secure-aggregation", dest="masked", action="store_true", help="simulate swarms that use secure aggregation"
     )
+    parser.add_argument("--scores", action="store_true", help="let members exchange scores, and some lie about them")
     parser.add_argument("--masked", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
         "--plant", metavar="FAULT", help="inject the named protocol bug to confirm that the simulator detects it"
@@ -104,10 +106,10 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     if options.members is None:
         if options.away or options.delay or options.faults or options.rounds != DEFAULT_SIMULATED_ROUND_COUNT:
             parser.error("--rounds, --away, --delay and --faults require --members")
-    elif not 2 <= options.members <= MAX_MEMBERS or options.rounds < 1 or options.masked:
+    elif not 2 <= options.members <= MAX_MEMBERS or options.rounds < 1 or options.masked or options.scores:
         parser.error(
             f"--members must be between 2 and {MAX_MEMBERS}, requires --rounds of at least 1, and cannot be "
-            f"used with --secure-aggregation"
+            f"used with --secure-aggregation or --scores"
         )
     elif not (
         options.away == options.delay == 0
@@ -151,7 +153,8 @@ def _print_summary(totals: Totals, options: argparse.Namespace) -> None:
         f"({100 * totals.finalized_share:.3f}%). The test passes only if at least "
         f"{100 * MIN_FINALIZED_ROUND_FRACTION:.0f}% of them complete."
     )
-    replay_flags = (" --secure-aggregation" if options.masked else "") + (
+    replay_flags = " --scores" if options.scores else ""
+    replay_flags += (" --secure-aggregation" if options.masked else "") + (
         f" --plant {options.plant}" if options.plant else ""
     )
     if options.members:

@@ -22,7 +22,7 @@ from swarmp2p.core.model_slices import chunk_range_of_slice, slice_of_chunk
 from swarmp2p.core.pacing import prorated_update_weight
 from swarmp2p.core.types import Bitmap, Digest, ValidationReportFlag, bitmap_of
 from swarmp2p.peer.round.masking import masking_group_public_keys, require_enough_owners_in_masking_group
-from swarmp2p.testing.protocol_sim import byzantine
+from swarmp2p.testing.protocol_sim import byzantine, scores
 from swarmp2p.testing.protocol_sim.chain import ContractCall, SimulatedSleep, Transaction
 from swarmp2p.testing.protocol_sim.content import (
     ContentPieceId,
@@ -146,6 +146,8 @@ async def send_transaction(peer: SimPeer, action: ContractCall) -> None:
     """
     while isinstance(action, act.SendUpdate) and not peer.honest and byzantine.withholds_update(peer):
         await SimulatedSleep(1.0)
+    if isinstance(action, act.SendUpdate | act.SendReport):
+        action = replace(action, flags=await scores.vote(peer, action.flags))
     if peer.chain_latency:
         await SimulatedSleep(2 * ROUND_TRIPS_PER_TRANSACTION * peer.chain_latency)
     transaction = Transaction(peer.address, action)
@@ -356,7 +358,7 @@ async def simulate_model_loading(peer: SimPeer, action: act.Apply) -> None:
 
 
 def _validate_global_model(peer: SimPeer, head: Digest) -> ModelValidationReport:
-    better = peer.world.is_better(head)
+    better = peer.world.is_better(head) if peer.world.plan.score_spread is None else scores.share_comparison(peer)
     if not peer.honest:
         better = byzantine.reports_model_as_improved(peer, better)
     flags = ValidationReportFlag.HAS_REPORT | (ValidationReportFlag.IMPROVED if better else ValidationReportFlag(0))

@@ -51,12 +51,17 @@ class ByzantineBehavior(Enum):
     WITHHOLD = "joins a secure aggregation round but submits no update"
     GARBAGE = "submits masked updates that corrupt the aggregated sum"
     RENAME = "changes its signing key in each secure aggregation round to avoid suspension"
+    FALSE_SCORES = "sends a huge score that points the wrong way"
+    MIXED_SCORES = "sends different scores to different members"
+    NO_SCORES = "withholds most of its scores"
 
 
 SECURE_AGGREGATION_ATTACKS = frozenset(
     {ByzantineBehavior.WITHHOLD, ByzantineBehavior.GARBAGE, ByzantineBehavior.RENAME}
 )
 """The Byzantine behaviors that apply only to swarms with secure aggregation."""
+SCORE_ATTACKS = frozenset({ByzantineBehavior.FALSE_SCORES, ByzantineBehavior.MIXED_SCORES, ByzantineBehavior.NO_SCORES})
+"""The Byzantine behaviors that apply only to swarms that exchange scores."""
 UNMASKED_SWARM_SIZE_CHOICES, MASKED_SWARM_SIZE_CHOICES = (
     (2, 3, 3, 4, 4, 4, 5, 6, 7, 8, 10, 12, 16),
     (4, 4, 5, 6, 7, 8, 8, 9),
@@ -142,6 +147,8 @@ class Scenario:
     """The simulated seconds after which the simulation ends in any case."""
     distance: float = 0.0
     """The one-way latency to the distant peers in seconds."""
+    score_spread: int | None = None
+    """How far the members' scores of one model differ, or None if members exchange no scores."""
 
 
 def fake_digest(*parts: object) -> Digest:
@@ -348,6 +355,7 @@ def _add_byzantine_members(
     # A majority of the founders stays honest, so that the swarm can still function.
     count = min(rng.randint(1, f), (len(founders) - 1) // 2)
     colluding = rng.random() < 0.3
+    behaviors = [behavior for behavior in behaviors if behavior not in SCORE_ATTACKS]
     for attacker in rng.sample(founders, count):
         chosen = set(rng.sample(behaviors, rng.randint(1, 3)))
         attacker.misbehaviors = frozenset(chosen | {ByzantineBehavior.COLLUDE} if colluding else chosen)

@@ -30,6 +30,7 @@ from swarmp2p.testing.protocol_sim.scenario import (
     fake_digest,
     random_scenario,
 )
+from swarmp2p.testing.protocol_sim.scores import BestModelChecker
 
 
 class SwarmSimulation(SimEnvironment):
@@ -52,6 +53,7 @@ class SwarmSimulation(SimEnvironment):
         ]
         self.by_address = {peer.address: peer for peer in self.peers}
         self.checker = MaskingInvariantChecker(self) if plan.config.mask_group else InvariantChecker(self)
+        self._best_model_checker = None if plan.score_spread is None else BestModelChecker(self)
         self._seen_events = len(model.events)  # Skip the deployment's events, which opened round 1.
 
     def run(self) -> Outcome:
@@ -93,6 +95,8 @@ class SwarmSimulation(SimEnvironment):
         events = self.chain.model.events[self._seen_events :]
         self._seen_events += len(events)
         self.checker.check_transaction(transaction, error, events)
+        if self._best_model_checker is not None:
+            self._best_model_checker.check(self.chain.model)
         if isinstance(transaction.call, RegisterNodeKeyCall) and not error:
             peer.change_key(transaction.call.key)
 

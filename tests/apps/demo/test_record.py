@@ -63,7 +63,7 @@ def test_the_last_round_lasts_until_the_swarm_has_stopped(record: CollectedPeerE
 
 def test_json_results_have_the_expected_keys_and_values(record: CollectedPeerEvents) -> None:
     for index in range(4):
-        record.add_event(index, {"kind": "stopped", "time": 1010.0, "head": "h"})
+        record.add_event(index, {"kind": "stopped", "time": 1010.0, "head": "h", "best_accuracy": 0.4})
     result = json.loads(
         json.dumps(build_demo_results(DemoOptions(), record, {"alone": [0.3] * 4, "central": 0.9}, "h", 15))
     )
@@ -71,7 +71,7 @@ def test_json_results_have_the_expected_keys_and_values(record: CollectedPeerEve
         "peers", "rounds", "k", "accuracy", "head", "contract_head", "round_seconds", "phases", "killed",
         "transactions", "gas_per_submit",
     ]  # fmt: skip
-    assert result["accuracy"] == {"alone": [0.3] * 4, "swarm": 0.3, "central": 0.9}
+    assert result["accuracy"] == {"alone": [0.3] * 4, "swarm": 0.4, "latest": 0.3, "central": 0.9}
     assert result["head"] == {f"id {index}": "h" for index in range(4)}
     assert result["killed"] is None
     assert result["gas_per_submit"] == [70_000] * 12

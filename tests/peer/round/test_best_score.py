@@ -112,12 +112,18 @@ async def test_a_member_without_the_best_model_fetches_it(tmp_path):
     assert 1 in learner.evaluated[:2]
 
 
-def test_a_check_that_finds_the_same_data_keeps_the_members_own_record():
+def test_a_model_is_compared_with_the_swarms_best_and_not_with_the_members_own_record():
     score = BestScore(LOSS)
-    assert score.vote(b"1", 5.0, swarm_best=b"1")
-    assert score.vote(b"2", 3.0, swarm_best=b"1")  # The other members disagree.
-    score.record_rescoring(b"1", 5.0)
-    assert not score.vote(b"3", 4.0, swarm_best=b"1")
+    assert score.record(b"1", 5.0, swarm_best=b"1") == (True, None)
+    assert score.record(b"2", 3.0, swarm_best=b"1") == (True, 2.0)  # The other members disagree.
+    assert score.record(b"3", 4.0, swarm_best=b"1") == (True, 1.0)
+    assert score.record(b"4", 4.5, swarm_best=b"3") == (False, -0.5)
+
+
+def test_without_a_score_of_the_swarms_best_model_the_members_own_record_counts():
+    score = BestScore(LOSS)
+    found = [score.record(bytes([index]), loss, swarm_best=b"lost") for index, loss in enumerate((5.0, 3.0, 4.0))]
+    assert found == [(True, None), (True, None), (False, None)]
 
 
 def test_a_huge_loss_is_clamped():

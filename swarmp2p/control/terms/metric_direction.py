@@ -1,0 +1,93 @@
+"""Whether higher or lower values of a metric are better, judged by its name."""
+
+import logging
+import re
+
+_log = logging.getLogger(__name__)
+
+DEFAULT_METRIC_NAME = "accuracy"
+
+_LOSSES = """
+    loss losses error errors err cost regret distance deviation residual residuals divergence entropy crossentropy
+    xent xentropy ce bce cce nll logloss deviance perplexity ppl bpc bpb bpd mse rmse msle rmsle nrmse sse mae mape smape
+    wape mase medae mad l1 l2 huber hinge logcosh pinball crps brier ece kl kld wer cer eer fpr fnr fdr misclassification
+    hamming fid kid lpips hausdorff hd hd95 assd epe aic bic falsepositive falsenegative
+"""
+_SCORES = """
+    accuracy acc auc auroc aucroc rocauc auprc aupr aucpr prauc ap map map50 f1 f2 fbeta fscore fmeasure precision recall
+    sensitivity specificity ppv npv tpr tnr predictivevalue negativepredictive truepositive
+    truenegative mcc kappa dice dsc iou miou jaccard
+    r2 rsquared explainedvariance correlation corr corrcoef pearson pearsonr spearman spearmanr concordance cindex
+    cstatistic likelihood loglikelihood loglik elbo bleu sacrebleu rouge rouge1 rouge2 rougel meteor chrf exactmatch
+    ndcg mrr hitrate psnr ssim snr similarity silhouette reward
+"""
+_IS_HIGHER_BETTER = dict.fromkeys(_LOSSES.split(), False) | dict.fromkeys(_SCORES.split(), True)
+_AMBIGUOUS_WORDS = frozenset(
+    {"minus", "inv", "inverse", "not", "no", "free", "drop", "gap", "reduction", "improvement"}
+)
+"""Words that may reverse a direction, as in `error_free_rate` or `accuracy_drop`."""
+_WORD = re.compile(r"[A-Z]?[a-z]+\d*|[A-Z]+(?![a-z])\d*|\d+")
+_LOOKS_LIKE_A_LOSS = re.compile(r"loss|err|perplexity|(^|[_\W])(r?mse|mae|mape|nll|brier|wer)([_\W]|$)", re.IGNORECASE)
+
+
+def known_direction(name: str) -> bool | None:
+    """Return whether higher values are better, or None if `name` is not a usual name of a loss or a score.
+
+    Prefixes and suffixes are ignored, as in `val_loss`, `eval/top5Accuracy` or `recall@10`. A name with words of both
+    kinds is known only if it ends in "loss" or "error", as `dice_loss` does. `neg_log_loss` is the opposite of a loss.
+    """
+    words = _split_into_words(name)
+    known = [word for word in words if word in _IS_HIGHER_BETTER]
+    if known and known[-1] in ("loss", "error"):
+        known = known[-1:]
+    if len({_IS_HIGHER_BETTER[word] for word in known}) != 1 or not _AMBIGUOUS_WORDS.isdisjoint(words):
+        return None
+    is_higher_better = _IS_HIGHER_BETTER[known[0]]
+    if "neg" not in words and "negative" not in words:
+        return is_higher_better
+    # In `negative_class_recall` or `loss_neg`, the word names a class.
+    is_negation = words[-1] not in ("neg", "negative") and "class" not in words
+    return not is_higher_better if is_negation and (not is_higher_better or "lik" in known[0]) else None
+
+
+def _split_into_words(name: str) -> list[str]:
+    """Split a name at punctuation and capitals, and join two words that are known together, such as `c_index`."""
+    words: list[str] = []
+    for part in re.split(r"[^A-Za-z0-9]+", name.replace("²", "2")):
+        for word in [part] if part.lower() in _IS_HIGHER_BETTER else _WORD.findall(part):
+            if words and words[-1] + word.lower() in _IS_HIGHER_BETTER:
+                words[-1] += word.lower()
+            else:
+                words.append(word.lower())
+    return words
+
+
+def is_lower_better_for_metric(metric: str) -> bool:
+    """Return whether to minimize a metric whose direction is not stated. For an unknown name, this is a guess."""
+    direction = known_direction(metric)
+    return _LOOKS_LIKE_A_LOSS.search(metric) is not None if direction is None else not direction
+
+
+def infer_direction(name: str) -> bool:
+    """Return whether to maximize a metric whose direction is not stated, and log a warning if that is a guess."""
+    maximize = not is_lower_better_for_metric(name)
+    if known_direction(name) is None:
+        _log.warning(
+            "The metric %r is not a known loss or score, so %s values are taken as better. If that is wrong, the worst "
+            "model is kept as the best. To state the direction, pass maximize=True or maximize=False, or set "
+            'direction = "maximize" or "minimize" under [metric] in the draft.',
+            name,
+            "higher" if maximize else "lower",
+        )
+    return maximize
+
+
+def describe_reversed_direction(name: str, *, maximize: bool) -> str:
+    """Return a warning if a metric's direction contradicts its name, or else an empty string."""
+    if known_direction(name) in (None, maximize):
+        return ""
+    verb, better, opposite = ("maximizes", "lower", "minimize") if maximize else ("minimizes", "higher", "maximize")
+    return (
+        f"The swarm {verb} {name}. If {better} values are better, it will select its worst model as the best one. In "
+        f'that case, create it with maximize={not maximize}, or with direction = "{opposite}" under [metric] in the draft.'
+    )

@@ -1,0 +1,71 @@
+"""A peer's vote on the head, from the score comparisons in its local state (docs/reference/protocol.md, section 9)."""
+
+from swarmp2p.core.best_model import ScoreComparison, vote_for_model
+from swarmp2p.core.chain_view import Member, View
+from swarmp2p.core.config import Config
+from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.types import Address, Phase, ValidationReportFlag
+
+SCORE_TIMEOUT = 5.0
+"""Seconds for which a member that is ready to vote waits for the others' comparisons."""
+
+
+def is_current_comparison(view: View, comparison: ScoreComparison) -> bool:
+    """Return whether a comparison refers to the head or to a model that this peer may soon see as the head."""
+    return view.head_round <= comparison.round <= view.round + 1
+
+
+def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
+    """Return the members whose comparison of the head is worth waiting for.
+
+    Such a member has sent one before, and the round waits for its vote anyway. Once the grace period runs, waiting
+    could cost this member its place in the round.
+    """
+    is_stopped = view.phase is Phase.STOPPED
+    if _weighted_gain(view, store, view.member(store.me)) is None or view.judged_round == view.head_round:
+        return []
+    if view.seal_at and not is_stopped:
+        return []
+    pending = view.active & ~view.reported if is_stopped else view.wait_for & ~view.submitted
+    return [
+        member.address
+        for member in view.members
+        if pending >> member.index & 1
+        and member.address not in store.offline
+        and member.address in store.comparisons
+        and store.comparisons[member.address].round < view.head_round
+    ]
+
+
+def cast_vote(view: View, store: LocalState, config: Config, flags: ValidationReportFlag) -> ValidationReportFlag:
+    """Return the `flags` of this member's report on the head with its final vote, and remember a denial.
+
+    Members that are still awaited are not awaited again until they send another comparison.
+    """
+    own = _weighted_gain(view, store, view.member(store.me))
+    if own is None or not flags & ValidationReportFlag.HAS_REPORT:
+        return flags
+    for address in awaited_comparisons(view, store):
+        del store.comparisons[address]
+    others = [_weighted_gain(view, store, member) for member in view.members if member.address != store.me]
+    if vote_for_model(
+        own,
+        [gain for gain in others if gain is not None],
+        members=view.active.bit_count(),
+        colluders=config.f,
+        has_blocked=store.last_denial == (view.judged_round, view.best_round, view.stale),
+    ):
+        return flags | ValidationReportFlag.IMPROVED
+    store.last_denial = (view.head_round, view.best_round, view.stale)
+    return flags & ~ValidationReportFlag.IMPROVED
+
+
+def _weighted_gain(view: View, store: LocalState, member: Member | None) -> float | None:
+    if member is None or not member.status.enrolled or member.is_observer:
+        return None
+    comparison = store.comparisons.get(member.address)
+    if comparison is None or comparison.gain is None:
+        return None
+    if (comparison.round, comparison.best_round) != (view.head_round, view.best_round):
+        return None
+    return comparison.gain * min(comparison.weight, member.max_weight)

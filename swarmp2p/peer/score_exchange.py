@@ -1,0 +1,70 @@
+"""The exchange of validation scores between members, from which each derives its vote on the head.
+
+A member sends its comparison as soon as it has validated a merged model, and votes with its next update, so the
+messages travel while it trains (docs/reference/protocol.md, section 9). In a swarm that shares only votes, nothing is
+sent or received.
+"""
+
+import trio
+
+from swarmp2p import timeouts
+from swarmp2p.core.best_model import ScoreComparison
+from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.model_votes import SCORE_TIMEOUT, awaited_comparisons, cast_vote, is_current_comparison
+from swarmp2p.core.types import Address, ValidationReportFlag
+from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_score_comparison
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.message_delivery import MessageDelivery
+
+SCORES_TOPIC = "scores"
+RESEND_INTERVAL = 1.0
+"""Seconds after which a waiting member sends its comparison again to the members that lack it."""
+
+
+class ScoreExchange:
+    """The service that shares this member's comparisons with the best model, and collects those of the others."""
+
+    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
+        self._ctx = context
+        self._delivery = delivery
+
+    async def run(self) -> None:
+        """Receive the other members' comparisons until cancelled."""
+        if not self._ctx.manifest.only_votes:
+            await self._delivery.subscribe(SCORES_TOPIC, self._is_valid, self._on_comparison, wakes=False)
+
+    def _is_valid(self, author: Address, data: bytes) -> bool:
+        try:
+            comparison = decode_score_comparison(data)
+        except MessageRefused:
+            return False
+        return self._ctx.view.member(author) is not None and is_current_comparison(self._ctx.view, comparison)
+
+    def _on_comparison(self, author: Address, data: bytes) -> None:
+        if author != self._ctx.store.me:
+            self._ctx.store.comparisons[author] = decode_score_comparison(data)
+            self._ctx.notify_change()
+
+    def share(self, gain: float | None) -> None:
+        """Record this member's `gain` of the head over the best model, and send it if the swarm shares its metric."""
+        view, store = self._ctx.view, self._ctx.store
+        store.comparisons[store.me] = ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight))
+        self._send()
+
+    def _send(self) -> None:
+        ctx = self._ctx
+        me = ctx.view.member(ctx.store.me)
+        if not ctx.manifest.only_votes and me is not None and not me.is_observer:
+            self._delivery.send(SCORES_TOPIC, encode_score_comparison(ctx.store.comparisons[ctx.store.me]))
+
+    async def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
+        """Wait briefly for the others' comparisons, and return the `flags` of this member's report with its vote."""
+        ctx = self._ctx
+        with trio.move_on_after(timeouts.adapt(SCORE_TIMEOUT)):
+            while flags and awaited_comparisons(ctx.view, ctx.store):
+                with trio.move_on_after(timeouts.adapt(RESEND_INTERVAL)) as interval:
+                    await ctx.wait_for_change()
+                if interval.cancelled_caught:
+                    self._send()
+                    ctx.notify_change()  # The main loop then checks which members are offline.
+        return cast_vote(ctx.view, ctx.store, ctx.config, flags)

@@ -1,0 +1,150 @@
+"""Warnings about a member's validation scores of the merged models, for peers and simulations."""
+
+import logging
+from collections import deque
+from collections.abc import Sequence
+from itertools import pairwise
+
+from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, describe_reversed_direction, known_direction
+from swarmp2p.core.best_model import score_gain
+
+_log = logging.getLogger(__name__)
+
+LARGE_DROP = 0.25
+"""The drop from which a score is far worse than another. For a score above 1, it is a fraction of that score."""
+LARGE_LOSS_FACTOR = 5.0
+"""The factor from which a loss is far worse than another."""
+RECENT_SCORES = 3
+"""The number of scores below all of which a collapse must fall, so that a noisy score causes no warning."""
+DECLINING_SCORES = 5
+"""The number of scores after which a decline suggests that the metric's direction is wrong."""
+OUTVOTED_MODELS = 5
+"""The number of consecutive models that must be far better than the swarm's best one, for this member."""
+MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
+"""The number of merges after which the learner's local model is validated once, for comparison.
+
+By then, the merged model should be close to it, even if the members' data differ greatly.
+"""
+
+
+class ScoreMonitor:
+    """A record of one member's recent scores, which warns if they collapse, only decline, or are outvoted.
+
+    It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning.
+    """
+
+    def __init__(self, metric: Metric, subject: str = "this member's validation data") -> None:
+        self._metric = metric
+        self._subject = subject
+        self._scores = deque[float](maxlen=DECLINING_SCORES)
+        self._first: float | None = None
+        self._largest_magnitude = 0.0
+        self._may_be_reversed = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
+        """Whether the direction is a default, and no score has been better than the first."""
+        self._outvoted_models = 0
+        if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
+            _log.warning("%s", warning)
+
+    def is_collapse(self, score: float) -> bool:
+        """Return whether the next `score` is far worse than the recent ones, and falls far faster than they did."""
+        recent = [*self._scores][-RECENT_SCORES:]
+        if len(recent) < 2 or not all(self._is_far_worse(score, earlier) for earlier in recent):
+            return False
+        return all(self._gain(score, recent[-1]) < 2 * self._gain(new, old) for old, new in pairwise(recent))
+
+    def add(self, round_: int, score: float, best: float | None, suspects: Sequence[str] = ()) -> None:
+        """Record the score of a round's merged model, and warn about it if necessary.
+
+        Args:
+            round_: The round that produced the model.
+            score: The model's score.
+            best: The score of the swarm's best model on the same data, if it is known. If that has fallen too, the data
+                has changed, and the model has not collapsed.
+            suspects: The members that are known to have sent an oversized update in that round.
+        """
+        if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
+            self._warn_of_collapse(round_, score, suspects)
+        self._scores.append(score)
+        self._largest_magnitude = max(self._largest_magnitude, abs(score))
+        self._check_direction(score)
+        self._check_best(score, best)
+
+    def _gain(self, score: float, reference: float) -> float:
+        return score_gain(score, reference, maximize=self._metric.maximize)
+
+    def _is_far_worse(self, score: float, reference: float) -> bool:
+        drop = -self._gain(score, reference)
+        if self._metric.maximize and reference > -1:
+            return drop >= LARGE_DROP * max(1.0, reference)
+        # A loss near zero can multiply without harm, so it must also lose much of its progress.
+        return drop > (LARGE_LOSS_FACTOR - 1) * abs(reference) and drop > self._largest_magnitude / 2
+
+    def _warn_of_collapse(self, round_: int, score: float, suspects: Sequence[str]) -> None:
+        cause = (
+            f"In that round, the update of {' and '.join(suspects)} was far larger than usual. Check the data there."
+            if suspects
+            else "Check the members' data for an extreme value or another unit, and their learning rates."
+        )
+        _log.warning(
+            "Round %d: the merged model's %s on %s has collapsed from %.3g to %.3g. %s Until it recovers, use the best "
+            "model instead of the latest one. See docs/concepts/aggregation.md#oversized-updates",
+            round_,
+            self._metric.name,
+            self._subject,
+            self._scores[-1],
+            score,
+            cause,
+        )
+
+    def _check_direction(self, score: float) -> None:
+        if self._first is None:
+            self._first = score
+        self._may_be_reversed &= self._gain(score, self._first) <= 0
+        if not self._may_be_reversed or len(self._scores) < DECLINING_SCORES:
+            return
+        steps = [self._gain(new, old) for old, new in pairwise(self._scores)]
+        declines = sum(step < 0 for step in steps)
+        has_fallen_far = -self._gain(score, self._first) >= LARGE_DROP * abs(self._first)
+        if declines == len(steps) or (declines == len(steps) - 1 and has_fallen_far):
+            self._may_be_reversed = False
+            _log.warning(
+                "The metric on %s keeps getting worse, from %.3g to %.3g, so the first model may remain the best. The "
+                "swarm calls it %r, and takes %s values as better. If that is wrong, start a new swarm with the "
+                "metric's name in `metric` and with maximize=%s, or set name and direction under [metric] in the draft.",
+                self._subject,
+                self._first,
+                score,
+                self._metric.name,
+                "higher" if self._metric.maximize else "lower",
+                not self._metric.maximize,
+            )
+
+    def _check_best(self, score: float, best: float | None) -> None:
+        is_outvoted = best is not None and self._is_far_worse(best, score)
+        self._outvoted_models = self._outvoted_models + 1 if is_outvoted else 0
+        if self._outvoted_models == OUTVOTED_MODELS:
+            _log.warning(
+                "On %s, the latest model's %s is %.3g, but that of the swarm's best model is only %.3g. Too few other "
+                "members have found an improvement. Consider using the latest model. "
+                "See docs/concepts/best-model.md",
+                self._subject,
+                self._metric.name,
+                score,
+                best,
+            )
+
+
+def warn_if_merged_model_much_worse(local: float | None, merged: float | None, metric: Metric) -> None:
+    """Log a warning if the merged model is much worse on this member's test data than its local model was."""
+    if local is None or merged is None or not metric.maximize or local > 1 or merged < 0 or local - merged < LARGE_DROP:
+        return
+    _log.warning(
+        "After %d rounds, the global model's %s on this member's test data is %.2f, while the local model "
+        "reached %.2f. Check whether this site's data covers only a few kinds of samples, or whether its "
+        "labels, units or columns differ in meaning from those of other sites. See docs/guides/training/tabular-data.md",
+        MERGES_BEFORE_LOCAL_MODEL_EVALUATION,
+        metric.name,
+        merged,
+        local,
+    )

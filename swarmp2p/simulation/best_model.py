@@ -1,0 +1,171 @@
+"""The choice of the best model and early stopping in a simulation, with the rule that real peers use."""
+
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMode
+from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, colluders_by_default, default_min_updates_to_merge
+from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, infer_direction
+from swarmp2p.core.best_model import count_votes, vote_for_model
+from swarmp2p.core.config import LATEST_CONTRACT_VERSION
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.peer.options import parse_integer_option
+from swarmp2p.peer.round.best_score import BestScore
+from swarmp2p.peer.score_warnings import ScoreMonitor
+from swarmp2p.simulation.data import UNNAMED_METRIC, weighted_mean_metrics
+from swarmp2p.simulation.members import MemberModelEvaluation
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass
+class _Voter:
+    best_score: BestScore
+    last_denial: tuple[int, int, int] | None = None
+    """The same as `LocalState.last_denial`."""
+
+
+@dataclass
+class BestModelSelector:
+    """The votes of a simulated swarm's members, and the contract's count of them. The arguments are those of `simulate`.
+
+    Raises:
+        ConfigError: If an argument is invalid.
+    """
+
+    members: int
+    metric: str | Metric | None = None
+    maximize: bool | None = None
+    patience: int = 0
+    report: ModelValidationDisclosureMode = "metric"
+    colluders: int | None = None
+    best_round: int = field(default=0, init=False)
+    """The round of the best model. Until enough members have reported on a model, this is the latest round."""
+    stop_reason: str | None = field(default=None, init=False)
+
+    def __post_init__(self) -> None:
+        self.patience = parse_integer_option("patience", self.patience, minimum=0)
+        default = colluders_by_default(self.members)
+        self._f = default if self.colluders is None else parse_integer_option("colluders", self.colluders, minimum=0)
+        if self._f >= self.members:
+            raise ConfigError(
+                f"`colluders` is {self._f}, but there are {self.members} members.", "Pass a lower number."
+            )
+        if self.report not in ("metric", "votes"):
+            raise ConfigError(f"Invalid value for `report`: {self.report!r:.60}.", 'Pass "metric" or "votes".')
+        if not isinstance(self.maximize, bool | None):
+            raise ConfigError(f"Invalid value for `maximize`: {self.maximize!r:.60}.", "Pass True or False.")
+        if not isinstance(self.metric, str | Metric | None):
+            raise ConfigError(f"Invalid value for `metric`: {self.metric!r:.60}.", "Pass the name of a metric.")
+        self._min_reports = max(
+            default_min_updates_to_merge(self.members, self._f, "weighted_mean"),
+            math.ceil(MANIFEST_SCHEMA["rounds"]["fraction"].default * self.members),
+        )
+        self._judged_round = 0
+        self._stale = 0
+        self._voters: list[_Voter] = []
+        self._has_warned = False
+        if self.metric is not None:
+            self._set_metric(self.metric)
+
+    def _set_metric(self, metric: str | Metric) -> None:
+        if isinstance(metric, str):
+            metric = Metric(metric, infer_direction(metric) if self.maximize is None else self.maximize, None, 0.0)
+        self._metric = metric if self.maximize is None else replace(metric, maximize=self.maximize)
+        self._voters = [_Voter(BestScore(self._metric)) for _ in range(self.members)]
+        self._monitor = ScoreMonitor(self._metric, "the members' validation data")
+
+    def judge(self, round_: int, evaluations: Sequence[MemberModelEvaluation]) -> None:
+        """Let the members vote on a round's merged model, and update `best_round` and `stop_reason`."""
+        scores = self._read_scores(evaluations)
+        if not self._judged_round and len(scores) < self._min_reports:
+            self.best_round = round_
+        if not scores:
+            self._warn_if_never_reported(evaluations)
+            return
+        votes = self._collect_votes(round_, scores, evaluations)
+        if len(votes) < self._min_reports:
+            return
+        verdict = count_votes(
+            len(votes),
+            sum(votes),
+            sum(map(self._metric.has_reached_target, scores.values())),
+            colluders=self._f,
+            contracts=LATEST_CONTRACT_VERSION,
+        )
+        self._judged_round = round_
+        self._stale = 0 if verdict.is_best else self._stale + verdict.is_stale
+        if verdict.is_best:
+            self.best_round = round_
+        if verdict.has_reached_target:
+            self.stop_reason = "target"
+        elif verdict.is_stale and 0 < self.patience <= self._stale:
+            self.stop_reason = "patience"
+
+    def _read_scores(self, evaluations: Sequence[MemberModelEvaluation]) -> dict[int, float]:
+        """Return the scores by member index. Without `metric`, the first metric that a member reports counts."""
+        if not self._voters:
+            first = next((name for evaluation in evaluations for name in evaluation.metrics), None)
+            if first is None:
+                return {}
+            self._set_metric(DEFAULT_METRIC_NAME if first == UNNAMED_METRIC else first)
+        scores = (each.metrics.get(self._metric.name, each.metrics.get(UNNAMED_METRIC)) for each in evaluations)
+        return {index: score for index, score in enumerate(scores) if score is not None}
+
+    def _collect_votes(
+        self, round_: int, scores: dict[int, float], evaluations: Sequence[MemberModelEvaluation]
+    ) -> list[bool]:
+        if any(evaluation.manages_rounds for evaluation in evaluations):  # Such learners select their own model.
+            return [True] * len(scores)
+        model = _model_id(round_)
+        best = _model_id(self.best_round) if self._judged_round else model
+        self._check_trend(round_, best, scores, evaluations)
+        findings = {index: self._voters[index].best_score.record(model, scores[index], best) for index in scores}
+        gains = {index: gain * evaluations[index].weight for index, (_, gain) in findings.items() if gain is not None}
+        votes = []
+        for index, (vote, _) in findings.items():
+            voter = self._voters[index]
+            if index in gains:
+                vote = vote_for_model(
+                    gains[index],
+                    [gain for other, gain in gains.items() if other != index and self.report == "metric"],
+                    members=self.members,
+                    colluders=self._f,
+                    has_blocked=voter.last_denial == (self._judged_round, self.best_round, self._stale),
+                )
+                if not vote:
+                    voter.last_denial = (round_, self.best_round, self._stale)
+            votes.append(vote)
+        return votes
+
+    def _check_trend(
+        self, round_: int, best: bytes, scores: dict[int, float], evaluations: Sequence[MemberModelEvaluation]
+    ) -> None:
+        weights = [evaluations[index].weight for index in scores]
+
+        def mean(values: Sequence[float | None]) -> float | None:
+            metrics = [{} if value is None else {"": value} for value in values]
+            return weighted_mean_metrics(metrics, weights).get("")
+
+        if (score := mean([*scores.values()])) is not None:
+            self._monitor.add(round_, score, mean([self._voters[index].best_score.of(best) for index in scores]))
+
+    def _warn_if_never_reported(self, evaluations: Sequence[MemberModelEvaluation]) -> None:
+        names = [*dict.fromkeys(name for evaluation in evaluations for name in evaluation.metrics)]
+        if self._has_warned or self._judged_round or not (names or self.patience):
+            return
+        self._has_warned = True
+        if names:
+            _log.warning(
+                "No member reported the metric %r, so the latest model counts as the best. Set `metric` to one of: %s",
+                self._metric.name,
+                ", ".join(names),
+            )
+        else:
+            _log.warning("`patience` has no effect, because the learners' own `evaluate` returns no metric.")
+
+
+def _model_id(round_: int) -> bytes:
+    return str(round_).encode()

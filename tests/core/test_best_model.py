@@ -1,0 +1,73 @@
+"""The rule by which a member votes on a merged model, and the contract's count of those votes."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmp2p.core.best_model import MAX_GAIN, count_votes, score_gain, vote_for_model
+
+GAINS = st.sampled_from([-50.0, -3.0, -1.0, 0.0, 0.0, 1.0, 2.0, 50.0])
+LIES = st.sampled_from([-MAX_GAIN * 2**32, -50.0, -1.0, 0.0, 1.0, 50.0, MAX_GAIN * 2**32])
+
+
+def votes(gains, colluders=1):
+    """Return each member's vote if all know all gains."""
+    return [
+        vote_for_model(own, gains[:index] + gains[index + 1 :], members=len(gains), colluders=colluders)
+        for index, own in enumerate(gains)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("gains", "colluders", "is_better"),
+    [
+        ([5, 4, -1, -1], 1, True),
+        ([5, 4, 0, 0, 0, -1], 1, True),
+        ([1, 1, 1, -4, -5], 1, False),
+        ([900, -1, -1, -1], 1, False),
+        ([-900, 1, 1, 1], 1, True),
+        ([900, -1, -1, -1], 0, True),
+        ([0, 0, 0], 1, False),
+        ([1, 0], 1, True),
+        ([0, 0], 1, False),
+        ([-1, 0], 1, False),
+    ],
+)
+def test_all_members_follow_the_bounded_sum(gains, colluders, is_better):
+    assert votes(gains, colluders) == [is_better] * len(gains)
+
+
+def test_a_single_member_cannot_overrule_another():
+    assert votes([900, -1]) == [True, False]
+    assert votes([900, 0, 0]) == [True, False, False]
+
+
+@pytest.mark.parametrize(("members", "has_blocked", "vote"), [(2, True, True), (2, False, False), (3, True, False)])
+def test_without_scores_one_of_two_members_does_not_block_twice_for_a_tie(members, has_blocked, vote):
+    assert vote_for_model(0, [], members=members, colluders=1, has_blocked=has_blocked) is vote
+    assert not vote_for_model(-1, [], members=members, colluders=1, has_blocked=has_blocked)
+
+
+@given(st.lists(GAINS, min_size=1, max_size=9), st.integers(1, 3), st.data())
+def test_an_honest_vote_has_the_support_of_an_honest_score(honest, colluders, data):
+    """Each member hears from any subset of the others, and gets lies of its own."""
+    members = len(honest) + colluders
+    own = honest[0]
+    heard = [gain for gain in honest[1:] if data.draw(st.booleans())] + data.draw(st.lists(LIES, max_size=colluders))
+    if vote_for_model(own, heard, members=members, colluders=colluders, has_blocked=data.draw(st.booleans())):
+        assert max(honest) > 0 or (own == 0 and members <= 2 * colluders)
+    else:
+        assert min(honest) <= 0
+
+
+@pytest.mark.parametrize(
+    ("reports", "improved", "is_best", "is_stale"), [(2, 2, True, False), (2, 1, False, False), (4, 2, False, True)]
+)
+def test_either_verdict_needs_more_votes_than_there_are_colluders(reports, improved, is_best, is_stale):
+    assert count_votes(reports, improved, 0, colluders=1, contracts=3) == (is_best, is_stale, False)
+
+
+def test_gains_are_floats_of_any_size():
+    assert score_gain(1e-12, 2e-12, maximize=False) == 1e-12
+    assert score_gain(0.75, 0.5, maximize=True, min_delta=0.25) == 0
+    assert score_gain(1e308, -1e308, maximize=False) == -MAX_GAIN

@@ -1,0 +1,174 @@
+"""Peers choose the best model by their combined score, and choose the same one as their simulation."""
+
+import math
+import struct
+
+import numpy as np
+import pytest
+import trio
+from safetensors.numpy import load_file
+from sklearn.datasets import load_digits
+
+from swarmp2p import simulate
+from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.core.best_model import ScoreComparison
+from swarmp2p.core.errors import MessageRefused
+from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_cbor_list, encode_score_comparison
+from swarmp2p.peer import score_exchange
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from tests.peer.memory_swarm_support import NAMES, PATIENT
+from tests.peer.swarm_support import START, Average
+
+
+class Scripted(Average):
+    """The model of round n holds n, and scores `scores[n - 1]`."""
+
+    weight = 10
+
+    def __init__(self, scores):
+        super().__init__(0)
+        self.scores = scores
+
+    def train(self, interval):
+        self.mean = self.mean + 1
+
+    def evaluate(self):
+        return self.scores[round(float(self.mean[0])) - 1]
+
+
+async def train(swarm, learners):
+    """Run all members, and return the best and the latest model that the first one exports."""
+    first, *others = learners
+    async with trio.open_nursery() as nursery:
+        if others:
+            nursery.start_soon(run_all, swarm, learners, others)
+        async with swarm.peer(first, learners[first]) as peer:
+            await peer.run()
+            return [load_file(await peer.export(swarm.folder / which, which)) for which in ("best", "latest")]
+
+
+async def choose(folder, scores, *, report="metric", patience=0, name="accuracy", **settings):
+    """Return the rounds of the best and the latest model, after checking that a simulation agrees."""
+    learners = dict(zip(NAMES, map(Scripted, scores), strict=False))
+    metric = Metric(name, name == "accuracy", None, 0.0, report)
+    rounds = len(scores[0])
+    settings |= {"settings": PATIENT, "sync_interval": 1, "min_updates": len(scores), "patience": patience}
+    async with open_memory_swarm(START, [*learners], rounds=rounds, folder=folder, metric=metric, **settings) as swarm:
+        kept = [round(float(model["mean"][0])) for model in await train(swarm, learners)]
+    history = simulate(
+        lambda member: Scripted(scores[member]), members=len(scores), rounds=rounds, sync_interval=1,
+        metric=name, report=report, patience=patience,
+    )  # fmt: skip
+    assert [history.best_round, len(history.rounds)] == kept
+    return kept
+
+
+TWO_GAIN_MUCH = [[0.5, 0.7, 0.9], [0.5, 0.7, 0.9], [0.9, 0.89, 0.88], [0.9, 0.9, 0.9]]
+
+
+@pytest.mark.parametrize("settings", [{}, {"rule": "weighted_mean/1;wire=masked"}], ids=["plain", "masked"])
+async def test_large_gains_outweigh_small_losses(tmp_path, settings):
+    assert await choose(tmp_path, TWO_GAIN_MUCH, **settings) == [3, 3]
+
+
+async def test_with_votes_only_a_majority_decides_and_no_score_is_sent(tmp_path, monkeypatch):
+    sent = []
+    monkeypatch.setattr(score_exchange, "encode_score_comparison", sent.append)
+    assert await choose(tmp_path, TWO_GAIN_MUCH, report="votes") == [1, 3]
+    assert sent == []
+
+
+@pytest.mark.parametrize("report", ["metric", "votes"])
+async def test_an_early_record_of_one_member_does_not_block_later_models(tmp_path, report):
+    scores = [[0.5, 0.9, 0.4, 0.6], [0.5, 0.4, 0.9, 0.6]]
+    assert await choose(tmp_path, scores, report=report) == [4, 4]
+
+
+@pytest.mark.parametrize("report", ["metric", "votes"])
+async def test_a_member_with_a_perfect_score_blocks_neither_its_partner_nor_the_stop(tmp_path, report):
+    scores = [[1.0] * 7, [0.4, 0.5, 0.7, 0.6, 0.6, 0.6, 0.6]]
+    assert await choose(tmp_path, scores, report=report, patience=2) == [3, 5]
+
+
+@pytest.mark.parametrize("members", [2, 4])
+async def test_one_member_can_neither_choose_the_model_nor_stop_the_swarm(tmp_path, members):
+    honest, false = [0.5, 0.6, 0.7, 0.4], [0, -1e30, -2e30, 1e30]
+    kept = await choose(tmp_path, [honest] * (members - 1) + [false], patience=1)
+    assert kept == ([3, 4] if members == 4 else [1, 4])
+
+
+async def test_a_loss_below_a_millionth_improves(tmp_path):
+    assert await choose(tmp_path, [[3e-7, 2e-8, 5e-10, 6e-10]], name="mse") == [3, 4]
+
+
+async def test_a_member_without_a_score_is_left_out(tmp_path):
+    learners = dict(zip(NAMES, map(Scripted, [*TWO_GAIN_MUCH[:3], [None] * 3]), strict=True))
+    async with open_memory_swarm(START, NAMES, rounds=3, folder=tmp_path, settings=PATIENT, sync_interval=1) as swarm:
+        await run_all(swarm, learners)
+        assert swarm.chain.model.best_round == 3
+
+
+class Softmax:
+    """A linear classifier that validates on a fifth of its rows."""
+
+    def __init__(self, x, y):
+        self.x, self.y, self.validation = x, y, len(y) // 5
+        self.weight = len(y) - self.validation
+        self.w = np.zeros((64, 10), np.float32)
+        self.rng = np.random.default_rng(0)
+
+    def train(self, interval):
+        for rows in self.rng.integers(self.validation, len(self.y), (interval, 32)):
+            error = np.exp(self.x[rows] @ self.w)
+            error /= error.sum(axis=1, keepdims=True)
+            error[np.arange(32), self.y[rows]] -= 1
+            self.w = self.w - self.x[rows].T @ error / 320
+
+    def evaluate(self):
+        return float(((self.x[: self.validation] @ self.w).argmax(axis=1) == self.y[: self.validation]).mean())
+
+    def get_weights(self):
+        return {"w": self.w}
+
+    def set_weights(self, weights):
+        self.w = np.array(weights["w"])
+
+
+@pytest.mark.integration
+async def test_on_skewed_digits_the_best_model_is_as_good_as_the_latest(tmp_path):
+    x, y = load_digits(return_X_y=True)
+    x = (x / 16).astype(np.float32)
+    rng = np.random.default_rng(0)
+    test, rest = np.split(rng.permutation(len(y)), [450])
+    owner = (rng.random((len(rest), 1)) > rng.dirichlet([0.3] * 4, 10).cumsum(axis=1)[y[rest]]).sum(axis=1)
+    learners = {name: Softmax(x[rest[owner == index]], y[rest[owner == index]]) for index, name in enumerate(NAMES)}
+    first = learners["alice"].get_weights()
+    async with open_memory_swarm(first, NAMES, rounds=30, folder=tmp_path, settings=PATIENT, sync_interval=20) as swarm:
+        best, latest = (
+            ((x[test] @ model["w"]).argmax(axis=1) == y[test]).mean() for model in await train(swarm, learners)
+        )
+    assert best >= latest - 0.01
+    assert best > 0.9
+
+
+@pytest.mark.parametrize("gain", [None, 0.0, -1e-300, 0.1])
+def test_a_comparison_keeps_every_bit(gain):
+    comparison = ScoreComparison(7, 3, gain, 120)
+    assert decode_score_comparison(encode_score_comparison(comparison)) == comparison
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *([7, 3, struct.pack(">d", gain), 1] for gain in (math.nan, math.inf, -1e300)),
+        [7, 3, 0.5, 1],
+        [7, 3, b"\0", 1],
+        [7, 3, b"", 0],
+        [7, 3, b"", 2**32],
+        [-1, 3, b"", 1],
+        [7, 3, b""],
+    ],
+)
+def test_an_invalid_comparison_is_refused(fields):
+    with pytest.raises(MessageRefused):
+        decode_score_comparison(encode_cbor_list(["score", *fields]))

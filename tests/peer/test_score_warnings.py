@@ -1,0 +1,76 @@
+"""Warnings about scores that collapse, only decline, or are outvoted, and none about ordinary ones."""
+
+import pytest
+
+from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.peer.score_warnings import ScoreMonitor
+
+ACCURACY = Metric("accuracy", True, None, 0.0)
+LOSS = Metric("loss", False, None, 0.0)
+R2 = Metric("r2", True, None, 0.0)
+
+
+def watch(metric, scores, best=None, suspects=()):
+    monitor = ScoreMonitor(metric)
+    for round_, score in enumerate(scores, 1):
+        monitor.add(round_, score, best, suspects)
+
+
+@pytest.mark.parametrize(
+    ("metric", "scores"),
+    [
+        (ACCURACY, [0.9, 0.94, 0.95, 0.12, 0.11, 0.13, 0.12]),
+        (ACCURACY, [60, 85, 93, 26]),
+        (LOSS, [0.6, 0.4, 0.3, 9.0, 8.5]),
+        (LOSS, [3e-7, 2e-8, 1e-8, 4e-3]),
+        (R2, [0.5, 0.7, 0.72, -40]),
+    ],
+)
+def test_a_collapse_is_reported_once_with_its_round_and_cause(metric, scores, caplog):
+    watch(metric, scores, suspects=["lathe"])
+    (warning,) = caplog.messages
+    assert warning.startswith("Round 4:")
+    assert "collapsed" in warning
+    assert "lathe" in warning
+
+
+@pytest.mark.parametrize(
+    ("metric", "scores"),
+    [
+        (ACCURACY, [0.2, 0.7, 0.3, 0.8, 0.4, 0.9, 0.8]),
+        (ACCURACY, [0.5, 0.9, 0.88, 0.86, 0.84, 0.8, 0.7]),
+        (LOSS, [2.3, 1e-6, 1e-7, 1e-7, 1e-4, 0.0, 0.0, 0.0, 0.01]),
+        (LOSS, [0.5, 0.6, 0.7, 0.8, 0.9, 1.0]),
+        (R2, [-0.01, 0.0, -0.001, -0.1]),
+    ],
+)
+def test_noise_and_overfitting_are_not_reported(metric, scores, caplog):
+    watch(metric, scores)
+    assert caplog.messages == []
+
+
+def test_harder_data_is_no_collapse(caplog):
+    watch(ACCURACY, [0.9, 0.94, 0.95, 0.4], best=0.45)
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    "losses", [[14.06, 7.9, 4.4, 2.5, 1.4, 0.8], [0.69, 0.68, 0.67, 0.66, 0.65], [2, 1.5, 1.6, 1, 0.9]]
+)
+def test_a_loss_without_a_name_is_reported_once(losses, caplog):
+    watch(ACCURACY, losses)
+    (warning,) = caplog.messages
+    assert "maximize=False" in warning
+
+
+def test_a_maximized_loss_is_reported_at_once(caplog):
+    ScoreMonitor(Metric("cross_entropy", True, None, 0.0))
+    (warning,) = caplog.messages
+    assert "maximize=False" in warning
+
+
+def test_a_member_learns_that_the_best_model_is_far_worse_on_its_data(caplog):
+    watch(ACCURACY, [0.38, 0.5, *[0.72] * 9], best=0.38)
+    (warning,) = caplog.messages
+    assert "0.72" in warning
+    assert "0.38" in warning

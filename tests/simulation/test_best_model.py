@@ -1,0 +1,97 @@
+"""`simulate` offers the best model and stops early. tests/peer/test_score_exchange.py compares it with real peers."""
+
+import json
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from swarmp2p import ConfigError, simulate
+from swarmp2p.control.terms.manifest import Metric
+
+
+class Counter:
+    """The model of round n holds n."""
+
+    weight = 10
+
+    def __init__(self, score):
+        self.score = score
+        self.count = np.zeros(1, np.float32)
+
+    def train(self, interval):
+        self.count = self.count + 1
+
+    def evaluate(self):
+        return self.score(float(self.count[0]))
+
+    def get_weights(self):
+        return {"count": self.count}
+
+    def set_weights(self, weights):
+        self.count = weights["count"]
+
+
+def run(score, **options):
+    return simulate(lambda: Counter(score), members=3, rounds=8, **options)
+
+
+def test_the_best_model_is_offered_beside_the_final_one(tmp_path, caplog):
+    history = run(lambda n: {"loss": abs(n - 3), "accuracy": n / 10})
+    assert (history.best_round, history.best_metric, history.metric, history.stop_reason) == (3, 0, 5, None)
+    history.save(tmp_path / "best", "best")
+    history.save(tmp_path / "final")
+    assert [load_file(tmp_path / name)["count"][0] for name in ("best", "final")] == [3, 8]
+    assert json.loads(history.to_json())["best_round"] == 3
+    assert "round 3 as the best" in history.table()
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("options", "best_round"),
+    [({"metric": "accuracy"}, 8), ({"metric": "accuracy", "maximize": False}, 1), ({"metric": "loss"}, 3)],
+)
+def test_the_metric_and_its_direction_can_be_stated(options, best_round):
+    assert run(lambda n: {"other": 0, "loss": abs(n - 3), "accuracy": n / 10}, **options).best_round == best_round
+
+
+@pytest.mark.parametrize(
+    ("options", "rounds", "reason"),
+    [({"metric": "loss", "patience": 2}, 5, "patience"), ({"metric": Metric("loss", False, 0.5, 0.0)}, 3, "target")],
+)
+def test_an_early_stop_leaves_the_learners_with_the_final_model(options, rounds, reason):
+    learners = [Counter(lambda n: abs(n - 3)) for _ in range(3)]
+    history = simulate(lambda member: learners[member], members=3, rounds=8, **options)
+    assert (len(history.rounds), history.best_round, history.stop_reason) == (rounds, 3, reason)
+    assert [history.final["count"][0], *(learner.count[0] for learner in learners)] == [rounds] * 4
+
+
+def test_the_test_set_has_no_part_in_the_choice(caplog):
+    history = run(lambda n: None, evaluate=lambda learner: -abs(learner.count[0] - 3), patience=2)
+    assert history.best_round == len(history.rounds) == 8
+    assert history.best["count"] == history.final["count"]
+    assert history.best["count"] is not history.final["count"]
+    (warning,) = caplog.messages
+    assert "`patience`" in warning
+
+
+@pytest.mark.parametrize(
+    ("score", "options", "named"),
+    [
+        (lambda n: 1 / n, {}, "maximize=False"),
+        (lambda n: {"objective": n}, {}, "maximize=False"),
+        (lambda n: {"loss": 1 / n}, {"metric": "los", "maximize": False}, "one of: loss"),
+    ],
+)
+def test_a_doubtful_metric_causes_one_warning(score, options, named, caplog):
+    run(score, **options)
+    (warning,) = caplog.messages
+    assert named in warning
+
+
+@pytest.mark.parametrize(
+    "options", [{"patience": -1}, {"colluders": 3}, {"report": "scores"}, {"maximize": "no"}, {"metric": len}]
+)
+def test_an_invalid_argument_is_named(options):
+    with pytest.raises(ConfigError, match=f"`{next(iter(options))}`"):
+        run(lambda n: n, **options)
