@@ -47,6 +47,12 @@ def select_shared_tensor_names(
     return selected
 
 
+def is_excluded_by_name(name: str, share: SharedTensorSelector) -> bool:
+    """Return whether `share` has a pattern with a leading `!` that matches the name of an unshared tensor."""
+    patterns = [] if share is None or callable(share) else [share] if isinstance(share, str) else share
+    return any(pattern.startswith("!") and fnmatchcase(name, pattern[1:]) for pattern in patterns)
+
+
 def _make_shared_tensor_name_filter(trainable: Collection[str], share: SharedTensorSelector) -> Callable[[str], bool]:
     if share is None:
         return lambda _: True

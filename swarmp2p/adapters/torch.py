@@ -16,6 +16,7 @@ from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_cal
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_rank_loop import MultiRankTrainingLoop
 from swarmp2p.adapters.torch_replicas import RANK_ZERO_WAIT_TIMEOUT, DataParallelReplicaGroup  # noqa: F401 - released here
+from swarmp2p.adapters.torch_spectral_norm import refresh_spectral_norm
 from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
 from swarmp2p.adapters.training_loop import PostTrainingParticipationMode
 from swarmp2p.common.extras import require_package_extra_installed
@@ -29,7 +30,7 @@ from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks
 
-__all__ = ["PrivacyBudget", "SwarmCallback", "save_initial_model"]
+__all__ = ["PrivacyBudget", "SwarmCallback", "refresh_spectral_norm", "save_initial_model"]
 
 _log = logging.getLogger(__name__)
 

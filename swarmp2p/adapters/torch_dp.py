@@ -4,6 +4,7 @@ Opacus clips each example's gradient, and each optimizer step adds noise to thei
 """
 
 import hashlib
+import logging
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -17,11 +18,14 @@ from opacus.validators import ModuleValidator
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler, SequentialSampler
 
+from swarmp2p.adapters.torch_batches import discard_persistent_workers
 from swarmp2p.adapters.torch_weights import unwrap_module
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.accountant import PrivacyAccountant
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.secure_rng import SecureRng, to_open_unit_interval
+
+_log = logging.getLogger(__name__)
 
 DATASET_FINGERPRINT_SAMPLE_SIZE, MAX_DATASET_FINGERPRINT_HASHES = 256, 64
 """The number of examples that are hashed, and the number of those hashes that are stored beside a privacy ledger."""
@@ -37,6 +41,12 @@ class PoissonBatchSampler(Sampler[list[int]]):
         self.batches_drawn = 0
         """The number of batches sampled so far, including those that the loader has only prefetched."""
 
+    def resize(self, examples: int, rate: float, batches: int) -> None:
+        """Sample from a dataset of another size from now on."""
+        self.examples = examples
+        self.rate = rate
+        self._batches = batches
+
     def __len__(self) -> int:
         return self._batches
 
@@ -46,11 +56,47 @@ class PoissonBatchSampler(Sampler[list[int]]):
             yield np.flatnonzero(self._rng.uniform(self.examples) < self.rate).tolist()
 
 
+class _PoissonLoader(DataLoader[Any]):
+    """A copy of a `DataLoader` that uses Poisson sampling, and follows the size of its dataset.
+
+    The budget is charged for the initial sampling rate, so the rate never exceeds it. It falls as the dataset grows,
+    which keeps the batch size and can only lower the privacy loss.
+    """
+
+    def __init__(self, original: DataLoader[Any], sampler: PoissonBatchSampler, **options: Any) -> None:
+        super().__init__(original.dataset, batch_sampler=sampler, **options)
+        self._original = original
+        self._poisson_sampler = sampler
+        self._max_rate = sampler.rate
+
+    def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        self._follow_size()
+        batches = super().__iter__()
+        for _ in range(len(self)):
+            if self._follow_size():  # Worker processes have prefetched batches from their copies of the old dataset.
+                batches = super().__iter__()
+            try:
+                yield next(batches)
+            except StopIteration:
+                return
+
+    def _follow_size(self) -> bool:
+        """Adapt the sampler to the dataset, and return whether its size has changed."""
+        original: Any = self._original
+        examples = len(original.dataset)
+        if examples == self._poisson_sampler.examples:
+            return False
+        rate = min(self._max_rate, original.batch_size / max(1, examples))
+        self._poisson_sampler.resize(examples, rate, len(original))
+        discard_persistent_workers(self)
+        return True
+
+
 def make_poisson_loader(data: DataLoader[Any], rng: SecureRng) -> tuple[DataLoader[Any], PoissonBatchSampler]:
     """Return a copy of a `DataLoader` that uses Poisson sampling, along with its sampler.
 
     Raises:
-        ConfigError: If the loader has a custom sampler, an iterable dataset or no batch size.
+        ConfigError: If the loader has a custom sampler, an iterable or empty dataset, or no batch size.
     """
     has_default_sampler = isinstance(data, DataLoader) and type(data.sampler) in (RandomSampler, SequentialSampler)
     if not has_default_sampler or isinstance(data.dataset, IterableDataset) or not data.batch_size:
@@ -61,12 +107,17 @@ def make_poisson_loader(data: DataLoader[Any], rng: SecureRng) -> tuple[DataLoad
         )
     dataset: Any = data.dataset
     examples = len(dataset)
+    if not examples:
+        raise ConfigError(
+            "The dataset is empty, so the sampling rate of differentially private training cannot be chosen.",
+            "Start the private training once the dataset has examples. It may grow afterward.",
+        )
     sampler = PoissonBatchSampler(examples, min(1.0, data.batch_size / examples), len(data), rng)
     collate = wrap_collate_with_empty(collate_fn=data.collate_fn)
     collate([dataset[0]])  # This call teaches the collate function the structure of an empty batch.
     copied_options = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "prefetch_factor", "persistent_workers")
     options = {name: getattr(data, name) for name in (*copied_options, "multiprocessing_context", "generator")}
-    return DataLoader(dataset, batch_sampler=sampler, collate_fn=collate, **options), sampler
+    return _PoissonLoader(data, sampler, collate_fn=collate, **options), sampler
 
 
 def fingerprint_dataset(dataset: Any) -> frozenset[str]:
@@ -195,6 +246,8 @@ class DifferentialPrivacyHooks:
         hashes = frozenset[str]() if budget.data is None else fingerprint_dataset(data.dataset)
         self.account = PrivacyAccountant(budget, examples=examples, rate=rate, steps=steps, hashes=hashes)
         """The accountant that charges the training steps to the privacy budget."""
+        self._delta = budget.delta_of(examples)
+        self._has_warned_about_delta = self._delta * examples >= 1  # The accountant has warned in that case.
         # PyTorch warns about this hook when a model's input needs no gradient, although the hook works correctly.
         warnings.filterwarnings("ignore", "Full backward hook is firing", UserWarning)
         self._hooks = GradSampleHooks(model)
@@ -223,10 +276,23 @@ class DifferentialPrivacyHooks:
                 "Wrap evaluation and other inference code in `with torch.no_grad():`.",
             )
         if self._charge_step():
+            self._dp_optimizer.expected_batch_size = self._sampler.rate * self._sampler.examples
+            self._warn_if_delta_is_outgrown()
             self._dp_optimizer.pre_step()
             return
         for parameter in self._dp_optimizer.params:
             parameter.grad = None
+
+    def _warn_if_delta_is_outgrown(self) -> None:
+        if self._delta * self._sampler.examples >= 1 and not self._has_warned_about_delta:
+            self._has_warned_about_delta = True
+            _log.warning(
+                "The dataset has grown to %d examples, for which the privacy budget's delta=%g is too large: the "
+                "guarantee would allow one example to be disclosed completely. Pass PrivacyBudget(…, delta=…) with a "
+                "value far below 1 / (the largest number of examples that you expect).",
+                self._sampler.examples,
+                self._delta,
+            )
 
     def _after_step(self, *_: Any) -> None:
         for parameter in self._dp_optimizer.params:

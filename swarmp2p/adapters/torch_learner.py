@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callable
+from swarmp2p.adapters.torch_batches import cycle_batches
 from swarmp2p.adapters.torch_distributed import require_single_process
+from swarmp2p.adapters.torch_modes import TrainingModes
 from swarmp2p.adapters.torch_non_iid_methods import Ditto
 from swarmp2p.adapters.torch_weights import TorchModel, get_class_labels
 from swarmp2p.common.extras import require_package_extra_installed
@@ -28,8 +30,10 @@ class TorchLearner(TorchModel):
     function.
 
     Args:
-        model: The module to train.
-        batches: An iterable of batches, such as a `DataLoader`. It is iterated repeatedly.
+        model: The module to train. Submodules that are in evaluation mode stay in it, unless the whole model is (see
+            docs/guides/training/pytorch.md).
+        batches: An iterable of batches, such as a `DataLoader`. It is iterated repeatedly, and its dataset may grow or
+            shrink between two batches.
         step: A function that trains the model on one batch. A batch that is a tuple or a list is unpacked into
             arguments.
         evaluate: A function that returns the metric on validation data. It runs in evaluation mode and without
@@ -87,7 +91,9 @@ class TorchLearner(TorchModel):
         self.privacy_budget = privacy
         if privacy is not None:
             batches = self._make_private(privacy, optimizer, batches)
-        self._batches = _cycle_batches(batches)
+        self._batches = cycle_batches(batches)
+        self._modes = TrainingModes(model)
+        self._has_trained = False
         self._step = step
         self._evaluate = _bind_model_if_required(require_callable("evaluate", evaluate), model)
         self._optimizer = optimizer
@@ -96,7 +102,7 @@ class TorchLearner(TorchModel):
 
     @property
     def weight(self) -> int:
-        """This member's weight in the merge. Unless it was set, it grows with the dataset."""
+        """This member's weight in the merge. Unless it was set, it is the dataset's current length."""
         return _count_samples(self._counted_batches) if self._fixed_weight is None else self._fixed_weight
 
     @weight.setter
@@ -195,14 +201,18 @@ class TorchLearner(TorchModel):
             interval: The number of batches to train.
 
         Returns:
-            A `PartialTrainingResult` object with the number of batches trained if the budget ran out, and otherwise `None`.
+            A `PartialTrainingResult` object with the number of batches trained if the budget ran out or the dataset
+            was emptied, and otherwise `None`.
 
         Raises:
             ConfigError: If `batches` yields no batch, or private training bypassed the private optimizer.
         """
-        self.model.train()
+        self._modes.enter_training()
         for self._remaining_batches in range(interval, 0, -1):
+            if self._is_dataset_emptied():
+                return PartialTrainingResult(interval - self._remaining_batches)
             batch = next(self._batches)
+            self._has_trained = True
             self.by_method.train_batch(partial(self._step, *(batch if isinstance(batch, tuple | list) else (batch,))))
             if self._private_training is not None:
                 self._private_training.require_private()
@@ -210,6 +220,10 @@ class TorchLearner(TorchModel):
                 self.weight = 1  # From now on, this member only submits the swarm's own model.
                 return PartialTrainingResult(interval - self._remaining_batches)
         return None
+
+    def _is_dataset_emptied(self) -> bool:
+        """Return whether the dataset has lost all its rows, so that the weight of 0 makes this member sit out."""
+        return self._has_trained and self._fixed_weight is None and not self.weight
 
     def evaluate(self) -> Any:
         """Evaluate the swarm's model on local validation data.
@@ -257,17 +271,3 @@ def _count_samples(batches: Any) -> int:
             "Cannot determine the number of training samples from the batches.",
             "Pass the number of samples as weight=….",
         ) from None
-
-
-def _cycle_batches(batches: Iterable[Any]) -> Iterator[Any]:
-    while True:
-        count = 0
-        for batch in batches:
-            yield batch
-            count += 1
-        if not count:
-            raise ConfigError(
-                "The training data yielded no batches.",
-                "Pass a DataLoader or a list, not a generator. If the dataset is smaller than one batch, do not "
-                "set drop_last=True.",
-            )

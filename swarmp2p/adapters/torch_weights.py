@@ -4,11 +4,12 @@ import hashlib
 import json
 import logging
 import re
+from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.nn.modules.loss import _Loss
@@ -17,8 +18,10 @@ from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, FrozenTens
 from swarmp2p.adapters.tensor_selection import (
     NormalizationRunningStatistics,
     SharedTensorSelector,
+    is_excluded_by_name,
     select_shared_tensor_names,
 )
+from swarmp2p.adapters.torch_constants import describe_constants, quantized_state
 from swarmp2p.adapters.torch_distributed import (
     MULTI_GPU_GUIDE,
     gather_tensor,
@@ -29,7 +32,15 @@ from swarmp2p.adapters.torch_distributed import (
     wait_for_all_ranks,
 )
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
+from swarmp2p.adapters.torch_modes import preserving_modes
+from swarmp2p.adapters.torch_names import (
+    CHECKPOINT_WRAPPER_NAME_PREFIX,  # noqa: F401 - released here
+    TORCH_COMPILE_NAME_PREFIX,
+    tensors_by_shared_name,
+    to_shared_name,
+)
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, unshared_tensor_name_prefixes
+from swarmp2p.adapters.torch_spectral_norm import SpectralNormEstimates
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import parse_training_method
@@ -37,10 +48,6 @@ from swarmp2p.ml.tied_tensors import LOCAL_TENSORS_METADATA_KEY, TIED_TENSORS_ME
 
 _log = logging.getLogger(__name__)
 
-TORCH_COMPILE_NAME_PREFIX = "_orig_mod."
-"""The prefix that `torch.compile` adds to the names of a module's tensors."""
-CHECKPOINT_WRAPPER_NAME_PREFIX = "_checkpoint_wrapped_module."
-"""The prefix that activation checkpointing adds to the names of parameters, but not to the keys of the state dict."""
 SAMPLED_VALUES_PER_PARAMETER = 256
 CHECKSUM_DTYPE_BY_ITEM_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 CLASS_WEIGHTS_NAME = re.compile(r"(class|pos|loss)_?weights?$")
@@ -89,17 +96,21 @@ class TorchModel:
                 f"Train without fully_shard. See {MULTI_GPU_GUIDE}.",
             )
         self._module = inner = unwrap_module(module)
+        self._module_with_wrappers = module
         self._keeps_buffers = keeps_buffers
         if isinstance(share, Iterable) and not isinstance(share, str):
             share = list(share)
+        self._share = share
+        state = inner.state_dict()
+        packed = quantized_state(inner, state)
         # A module's get_extra_state can add values to the state dict that are not tensors.
         tensors = {
-            _strip_torch_compile_prefix(name): name
-            for name, value in inner.state_dict().items()
-            if isinstance(value, torch.Tensor)
+            to_shared_name(name): name
+            for name, value in state.items()
+            if isinstance(value, torch.Tensor) and name not in packed
         }
         parameters = inner.named_parameters(remove_duplicate=False)
-        trainable = {_strip_torch_compile_prefix(name) for name, parameter in parameters if parameter.requires_grad}
+        trainable = {to_shared_name(name) for name, parameter in parameters if parameter.requires_grad}
         selected = set(select_shared_tensor_names(tensors, trainable, share))
         self._statistics = NormalizationRunningStatistics(_normalization_buffer_names(inner) & tensors.keys(), share)
         selected |= self._statistics.names
@@ -118,7 +129,7 @@ class TorchModel:
 
     def _set_method(self, text: str) -> None:
         method = parse_training_method(text)
-        local_prefixes = tuple(map(_strip_torch_compile_prefix, unshared_tensor_name_prefixes(method, self._module)))
+        local_prefixes = tuple(map(to_shared_name, unshared_tensor_name_prefixes(method, self._module)))
         names = {
             shared_name: name
             for shared_name, name in self._selected_names.items()
@@ -131,7 +142,7 @@ class TorchModel:
                 "Set `share` to include layers other than BatchNorm.",
             )
         parameters = {
-            _strip_torch_compile_prefix(name): parameter
+            to_shared_name(name): parameter
             for name, parameter in self._module.named_parameters()
             if parameter.requires_grad
         }
@@ -142,15 +153,41 @@ class TorchModel:
         self._trained_names = [names[shared_name] for shared_name in shared]
         self.by_method: FedAvg = TRAINING_METHOD_CLASSES[method.name](method, self._module, shared)
         """The object that implements the training method."""
+        self._spectral_norms = SpectralNormEstimates(self._module, names)
         self._frozen_buffer_names = self._shared_buffer_names() if self._keeps_buffers else set()
         self._received_buffers: dict[str, torch.Tensor] = {}
-        """The values of the frozen buffers as they were received from the swarm."""
+        """The buffers that are submitted as they were when the swarm's model was loaded."""
         self._base_digest = self._compute_base_digest()
         self._frozen_check = self._create_frozen_check(local_prefixes)
+        self._constants_metadata = describe_constants(self._find_constants(local_prefixes))
+
+    def _find_constants(self, personal_prefixes: tuple[str, ...]) -> dict[str, Any]:
+        """Return the unshared buffers and quantized weights that should be the same for all members, by name."""
+        tensors = tensors_by_shared_name(self._module)
+        shared = {id(tensors[name]) for name in self._shared_names.keys() & tensors.keys()}
+        unshared = {
+            name: tensor
+            for name, tensor in tensors.items()
+            if id(tensor) not in shared and not name.startswith(personal_prefixes)
+        }
+        if any(tensor.requires_grad for tensor in unshared.values()):  # The members' models differ on purpose.
+            return {}
+        names = {name for name, tensor in unshared.items() if not isinstance(tensor, torch.nn.Parameter)}
+        names -= _normalization_buffer_names(self._module) | _loss_buffer_names(self._module)
+        names -= self._spectral_norms.vector_names
+        state = self._module.state_dict()
+        names |= {*map(to_shared_name, quantized_state(self._module, state))}
+        return {
+            name: value
+            for key, value in state.items()
+            if (name := to_shared_name(key)) in names
+            if not (CLASS_WEIGHTS_NAME.search(name) or is_excluded_by_name(name, self._share))
+        }
 
     def _create_frozen_check(self, personal_prefixes: tuple[str, ...]) -> FrozenTensorCheck:
-        tensors = _tensors_by_shared_name(self._module)
+        tensors = tensors_by_shared_name(self._module)
         exempt = {id(tensors[name]) for name in {*self._shared_names, *_loss_buffer_names(self._module)} & {*tensors}}
+        exempt |= {id(tensors[name]) for name in self._spectral_norms.vector_names}
         # An embedding with `max_norm` rescales its rows on use, with the same result at every site.
         exempt |= {
             id(getattr(layer, "weight", None))
@@ -178,9 +215,7 @@ class TorchModel:
         for name, parameter in self._module.named_parameters():
             # PEFT keeps an unused copy of a layer from before training.
             if not (
-                parameter.requires_grad
-                or _strip_torch_compile_prefix(name) in self._shared_names
-                or ".original_module." in name
+                parameter.requires_grad or to_shared_name(name) in self._shared_names or ".original_module." in name
             ):
                 if parameter.is_meta or not parameter.is_floating_point():
                     return None
@@ -215,6 +250,7 @@ class TorchModel:
             base=self._base_digest,
             optional=optional,
         )
+        weights.metadata |= self._constants_metadata
         if self._aliases and self._omits_aliases:
             weights.metadata[TIED_TENSORS_METADATA_KEY] = json.dumps(self._aliases, sort_keys=True)
         if self._loss_buffers:
@@ -270,13 +306,25 @@ class TorchModel:
         self._statistics.warn_if_missing((self._shared_names.keys() - names.keys()) & self._statistics.names)
         self._warn_if_settings_are_replaced(weights)
         loaded = self.shard_tensors((shared_name, weights[shared_name]) for shared_name in names)
-        self._module.load_state_dict({names[shared_name]: value for shared_name, value in loaded.items()}, strict=False)
+        self._load_state({names[shared_name]: value for shared_name, value in loaded.items()})
+        vectors = self._spectral_norms.refresh(names)
         torch.clear_autocast_cache()  # Inside an autocast block, it holds casts of the previous weights.
         self._frozen_check.start()
         self.by_method.on_weights_loaded(weights)
         self._received_buffers = {
             name: torch.as_tensor(weights[name]).clone() for name in self._frozen_buffer_names & names.keys()
         }
+        # The members' own vectors may point in opposite directions, so their average could make a saved model explode.
+        self._received_buffers |= {name: vector.cpu() for name, vector in vectors.items() if name in names}
+
+    def _load_state(self, tensors: Mapping[str, Any]) -> None:
+        """Load a part of the state dict."""
+        state: Any = OrderedDict(tensors)
+        own = self._module.state_dict()
+        if packed := quantized_state(self._module, own):
+            state.update(packed)
+            state._metadata = getattr(own, "_metadata", None)  # It has the versions of the layers' formats.
+        self._module.load_state_dict(state, strict=False)
 
     def _warn_if_settings_are_replaced(self, weights: Mapping[str, Any]) -> None:
         for name in sorted(self._unchecked_settings & weights.keys()):
@@ -293,14 +341,10 @@ class TorchModel:
     @contextmanager
     def evaluating(self) -> Iterator[None]:
         """Restore the training mode of every submodule after an evaluation."""
-        modes = [(module, module.training) for module in self._module.modules()]
-        try:
-            # With a privacy budget, the gradients of an evaluation would be mistaken for those of the next step.
-            with torch.set_grad_enabled(torch.is_grad_enabled() and not self._keeps_buffers):
-                yield
-        finally:
-            for module, training in modes:
-                module.training = training
+        # With a privacy budget, the gradients of an evaluation would be mistaken for those of the next step.
+        allows_gradients = torch.is_grad_enabled() and not self._keeps_buffers
+        with preserving_modes(self._module_with_wrappers), torch.set_grad_enabled(allows_gradients):
+            yield
 
     def untrained(self) -> set[str]:
         """Return the names of the shared tensors that no optimizer trains: buffers such as running statistics, and
@@ -309,7 +353,7 @@ class TorchModel:
         return self._shared_buffer_names() | self.by_method.extra_names
 
     def _shared_buffer_names(self) -> set[str]:
-        buffers = {_strip_torch_compile_prefix(name) for name, _ in self._module.named_buffers(remove_duplicate=False)}
+        buffers = {to_shared_name(name) for name, _ in self._module.named_buffers(remove_duplicate=False)}
         return buffers & self._shared_names.keys()
 
     def whole(self, weights: Mapping[str, Any]) -> dict[str, Any]:
@@ -325,9 +369,13 @@ class TorchModel:
         model_weights = {
             alias: weights[name] for alias, name in self._aliases.items() if name in weights
         } | model_weights
-        return {
-            _strip_torch_compile_prefix(name): value for name, value in self._module.state_dict().items()
-        } | model_weights
+        own = self._module.state_dict()
+        state: Any = OrderedDict((to_shared_name(name), value) for name, value in own.items())
+        state.update(model_weights)
+        state.update(self._spectral_norms.estimate(state))
+        if quantized_state(self._module, own):
+            state._metadata = getattr(own, "_metadata", None)
+        return cast(dict[str, Any], state)
 
 
 def save_initial_model(
@@ -399,21 +447,16 @@ def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]
     names = {
         shared_name: first_names.setdefault(id(parameter), shared_name)
         for name, parameter in module.named_parameters(remove_duplicate=False)
-        if (shared_name := _strip_torch_compile_prefix(name)) in shared_names
+        if (shared_name := to_shared_name(name)) in shared_names
     }
     return {alias: name for alias, name in names.items() if alias != name}
 
 
-def _tensors_by_shared_name(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    tensors = (*module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False))
-    return {_strip_torch_compile_prefix(name): tensor for name, tensor in tensors}
-
-
 def _fingerprint_tensors(module: torch.nn.Module, names: Collection[str]) -> dict[str, TensorFingerprint]:
-    trainable = {name for name, tensor in _tensors_by_shared_name(module).items() if tensor.requires_grad}
+    trainable = {name for name, tensor in tensors_by_shared_name(module).items() if tensor.requires_grad}
     fingerprints = {}
     for key, value in module.state_dict().items():
-        if (name := _strip_torch_compile_prefix(key)) not in names:
+        if (name := to_shared_name(key)) not in names:
             continue
         tensor = value.to_local() if is_sharded_tensor(value) else value
         is_plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided and not tensor.is_meta
@@ -431,7 +474,7 @@ def _fingerprint_tensors(module: torch.nn.Module, names: Collection[str]) -> dic
 def _loss_buffer_names(module: torch.nn.Module) -> set[str]:
     """Return the names of the buffers of loss functions. A layer with parameters, such as `NetWithLoss`, is a model."""
     return {
-        _strip_torch_compile_prefix(name)
+        to_shared_name(name)
         for prefix, layer in module.named_modules(remove_duplicate=False)
         if isinstance(layer, _Loss) or type(layer).__name__.endswith(("Loss", "Criterion"))
         if prefix and next(layer.parameters(), None) is None
@@ -442,15 +485,8 @@ def _loss_buffer_names(module: torch.nn.Module) -> set[str]:
 def _normalization_buffer_names(module: torch.nn.Module) -> set[str]:
     """Return the names of the buffers that normalization layers update in training mode, even if they are frozen."""
     return {
-        _strip_torch_compile_prefix(name)
+        to_shared_name(name)
         for prefix, layer in module.named_modules(remove_duplicate=False)
         if getattr(layer, "track_running_stats", False) or isinstance(layer, ScalerLayer)
         for name, _ in layer.named_buffers(prefix, recurse=False)
     }
-
-
-def _strip_torch_compile_prefix(name: str) -> str:
-    """Remove the prefixes of `torch.compile` and activation checkpointing from anywhere in a name, since submodules may
-    be wrapped too.
-    """
-    return name.replace(TORCH_COMPILE_NAME_PREFIX, "").replace(CHECKPOINT_WRAPPER_NAME_PREFIX, "")

@@ -37,6 +37,7 @@ from swarmp2p.core.tensor_schema import (
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, parse_json_string_list
 from swarmp2p.ml.merge.chunk_layout import UNSUPPORTED_DTYPE_HINT, MemoryMappedModelFile, TensorElementRange
+from swarmp2p.ml.merge.constant_digests import CONSTANT_DIGESTS_METADATA_KEY, warn_if_constants_differ
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
 from swarmp2p.ml.merge.validate import require_finite_in_range_tensor_values
@@ -60,6 +61,7 @@ MODEL_DESCRIPTION_METADATA_KEYS = (
     BASE_MODEL_DIGEST_METADATA_KEY,
     TOKENIZER_METADATA_KEY,
     CHAT_TEMPLATE_METADATA_KEY,
+    CONSTANT_DIGESTS_METADATA_KEY,
 )
 OPTIONAL_TENSORS_METADATA_KEY = "swarmp2p.optional"
 """The metadata key that lists tensors which a learner shares only if the swarm's model has them."""
@@ -197,6 +199,9 @@ def compare_model_metadata(own: Mapping[str, str], swarm: Mapping[str, str]) -> 
     """
     for key in MODEL_DESCRIPTION_METADATA_KEYS:
         local_names, swarm_names = parse_json_string_list(own.get(key, "")), parse_json_string_list(swarm.get(key, ""))
+        if key == CONSTANT_DIGESTS_METADATA_KEY:
+            warn_if_constants_differ(local_names or (), swarm_names or ())
+            continue
         kind = key.rpartition(".")[2].replace("_", " ")
         if local_names is None or swarm_names is None:
             if (named := local_names or swarm_names) and key not in _METADATA_MISMATCH_WARNINGS:

@@ -133,7 +133,7 @@ def train(folder: Path) -> None:
         while not callback.stopped:
             for batch in loader:
                 optimizer.zero_grad()
-                loss(model.train()(batch["image"].to(DEVICE)), batch["label"].to(DEVICE)).backward()
+                loss(model(batch["image"].to(DEVICE)), batch["label"].to(DEVICE)).backward()
                 optimizer.step()
                 callback.on_batch_end()
                 if callback.stopped:
