@@ -4,7 +4,7 @@ import logging
 import re
 import threading
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -27,6 +27,7 @@ from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import (
     NormalizationRunningStatistics,
     SharedTensorSelector,
+    is_excluded_by_name,
     require_matching_shapes,
     select_shared_tensor_names,
 )
@@ -39,6 +40,13 @@ from swarmp2p.adapters.training_loop import (
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
+from swarmp2p.ml.merge.constant_digests import (
+    constants_metadata,
+    describe_constant,
+    is_comparable_constant,
+    sample_constant,
+    select_constants,
+)
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
 
 _log = logging.getLogger(__name__)
@@ -72,6 +80,8 @@ class KerasModel:
                 "Start the model with keras.Input(…), or call it once on a batch.",
             )
         self._model = model
+        if isinstance(share, Iterable) and not isinstance(share, str):
+            share = list(share)
         variables = {_tensor_name(index, variable): variable for index, variable in enumerate(model().weights)}
         trainable = {name for name, variable in variables.items() if variable.trainable}
         statistic_ids = {id(variable) for variable in _moving_statistics_variables(model())}
@@ -80,14 +90,18 @@ class KerasModel:
         )
         shared_names = self._statistics.names.union(select_shared_tensor_names(variables, trainable, share))
         self.variables = {name: variable for name, variable in variables.items() if name in shared_names}
+        changing_ids = statistic_ids | {id(variable) for variable in _spectral_norm_vectors(model())}
         self._frozen = {
             name: variable
             for name, variable in variables.items()
-            if name not in shared_names and not variable.trainable and id(variable) not in statistic_ids
+            if name not in shared_names and not variable.trainable and id(variable) not in changing_ids
         }
         self._frozen_check = FrozenTensorCheck(
             self._fingerprint_tensors, required=self._frozen if share == "trainable" else (), expected=self._frozen
         )
+        constants = {name: variable for name, variable in self._frozen.items() if not is_excluded_by_name(name, share)}
+        has_personal_layers = not trainable <= shared_names  # The members' models then differ on purpose.
+        self._constants_metadata = {} if has_personal_layers else _describe_constants(constants)
         self._finalized_weights: list[bytes] = []
 
     def _fingerprint_tensors(self, names: Collection[str]) -> dict[str, TensorFingerprint]:
@@ -111,7 +125,9 @@ class KerasModel:
         self._model()
         self._frozen_check.check()
         weights = {name: keras.ops.convert_to_numpy(variable) for name, variable in self.variables.items()}
-        return WeightsWithMetadata(weights, optional=self._statistics.names)
+        described = WeightsWithMetadata(weights, optional=self._statistics.names)
+        described.metadata |= self._constants_metadata
+        return described
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights into the shared variables.
@@ -324,6 +340,24 @@ def _moving_statistics_variables(model: keras.Model) -> Iterator[Any]:
         is_updated = isinstance(layer, keras.layers.BatchNormalization) and layer.trainable
         if is_updated or isinstance(layer, keras.layers.Normalization):
             yield from layer.non_trainable_weights
+
+
+def _spectral_norm_vectors(model: keras.Model) -> Iterator[Any]:
+    """Yield the vectors with which `SpectralNormalization` rescales a kernel in training. Predictions do not use them."""
+    for layer in model._flatten_layers():
+        if isinstance(layer, keras.layers.SpectralNormalization) and layer.built:
+            yield layer.vector_u
+
+
+def _describe_constants(variables: Mapping[str, Any]) -> dict[str, str]:
+    """Return the metadata with which members compare variables that they do not exchange."""
+    entries = []
+    for name in select_constants({name: variable.shape for name, variable in variables.items()}):
+        variable = variables[name]
+        sample = sample_constant(np.ravel(keras.ops.convert_to_numpy(variable)))
+        if is_comparable_constant(variable.dtype, sample.size):
+            entries.append(describe_constant(name, variable.shape, variable.dtype, sample))
+    return constants_metadata(entries)
 
 
 def _tensor_name(index: int, variable: Any) -> str:

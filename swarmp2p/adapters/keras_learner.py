@@ -1,6 +1,6 @@
 """A learner that trains a compiled Keras model on in-memory arrays."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from typing import Any
 
 import keras
@@ -19,7 +19,7 @@ class KerasLearner(KerasModel):
     Args:
         model: A compiled model that already has weights. Start it with `keras.Input`.
         x: This member's training inputs, as an array. NumPy's global generator shuffles the samples in each epoch.
-        y: This member's training targets, as an array.
+        y: This member's training targets, as an array. Resizable `x` and `y` may grow or shrink together between rounds.
         batch_size: The number of samples in a batch.
         validation_data: The inputs and targets on which the model's metrics are reported. With `None`, no metrics are
             reported.
@@ -49,14 +49,26 @@ class KerasLearner(KerasModel):
     ) -> None:
         super().__init__(lambda: model, share)
         self.model, self._description = model, WeightsWithMetadata({}, **names)
-        self.weight = len(y)
-        if not self.weight:
+        self._x, self._y = x, y
+        self._require_samples()
+        self._fixed_weight: int | None = None
+        self._batches = _shuffled_batches(y, batch_size)
+        self._validation_data = validation_data
+
+    @property
+    def weight(self) -> int:
+        """This member's weight in the merge. Unless it was set, it is the current number of samples."""
+        return len(self._y) if self._fixed_weight is None else self._fixed_weight
+
+    @weight.setter
+    def weight(self, weight: int) -> None:
+        self._fixed_weight = weight
+
+    def _require_samples(self) -> None:
+        if not len(self._y):
             raise ConfigError(
                 "The training data passed to KerasLearner is empty.", "Pass at least one sample in `x` and `y`."
             )
-        self._x, self._y = x, y
-        self._batches = _shuffled_batches(len(y), batch_size)
-        self._validation_data = validation_data
 
     def get_weights(self) -> dict[str, Any]:
         """Return copies of the variables that are shared with the swarm, by name, with the data's column names, class
@@ -67,6 +79,7 @@ class KerasLearner(KerasModel):
     def train(self, interval: int) -> None:
         """Train the model on the next `interval` batches."""
         for _ in range(interval):
+            self._require_samples()
             rows = next(self._batches)
             self.model.train_on_batch(self._x[rows], self._y[rows])
 
@@ -80,7 +93,11 @@ class KerasLearner(KerasModel):
         return {**metrics, "loss": loss}
 
 
-def _shuffled_batches(num_samples: int, batch_size: int) -> Iterator[NDArray[np.int64]]:
+def _shuffled_batches(samples: Sized, batch_size: int) -> Iterator[NDArray[np.int64]]:
+    """Yield the indices of each batch. A change in the number of samples starts a new epoch."""
     while True:
-        order = np.random.permutation(num_samples)
-        yield from (order[start : start + batch_size] for start in range(0, num_samples, batch_size))
+        order = np.random.permutation(len(samples))
+        for start in range(0, len(order), batch_size):
+            if len(samples) != len(order):
+                break
+            yield order[start : start + batch_size]

@@ -1,12 +1,14 @@
 """Swarm learning with PyTorch Lightning, through a callback for the `Trainer`."""
 
 import logging
+from collections.abc import Sized
 from pathlib import Path
 from typing import Any, Unpack
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.nn import Module
 from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DistributedSampler, SequentialSampler
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
 from swarmp2p.adapters.keywords import CallbackKeywords
@@ -61,6 +63,8 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         super().__init__(manifest, metric, share, options)
         self._last_global_step: int | None = None
         """The optimizer steps counted so far, or `None` if this training run does not take part in the swarm."""
+        self._reachable_rows: int | None = None
+        """The number of rows beyond which the trainer will never read, if there is such a limit."""
 
     @simplify_user_facing_errors()
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -75,21 +79,22 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
             _log.warning(
                 "Weight averaging sees only this site's weights, so the swarm's final model will replace its result."
             )
-        dataset = getattr(trainer.train_dataloader, "dataset", None)
         # Lightning catches SIGTERM and exits only after the batch, which may be waiting for other members.
         trainer.should_stop = self._join_swarm(
-            pl_module, dataset, lambda: _run_validation(trainer), lambda: trainer.received_sigterm
+            pl_module, _training_dataset(trainer), lambda: _run_validation(trainer), lambda: trainer.received_sigterm
         )
         self._last_global_step = trainer.global_step
+        self._reachable_rows = _count_reachable_rows(trainer)
 
     @simplify_user_facing_errors()
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Count an optimizer step, and merge with the swarm if the sync interval is complete."""
         if self._last_global_step is None:
             return
+        self._warn_if_new_rows_are_ignored(trainer)
         has_stepped = trainer.global_step != self._last_global_step  # Gradients may still be accumulating.
         self._last_global_step = trainer.global_step
-        if has_stepped and self._after_optimizer_step():
+        if has_stepped and self._after_optimizer_step(_training_dataset(trainer)):
             trainer.should_stop = True
         # Finish here, before `on_train_end`, so that the last validation and the last checkpoint use the final model.
         elif _is_final_training_step(trainer):
@@ -109,6 +114,16 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
             self._last_global_step = None
             self._load_final_model()
 
+    def _warn_if_new_rows_are_ignored(self, trainer: Trainer) -> None:
+        if self._reachable_rows is not None and (rows := len(_training_dataset(trainer))) > self._reachable_rows:
+            _log.warning(
+                "The training dataset has grown from %d to %d rows, but Lightning keeps the length of an epoch, so it "
+                "does not reach the new rows. Pass reload_dataloaders_every_n_epochs=1 to the Trainer.",
+                self._reachable_rows,
+                rows,
+            )
+            self._reachable_rows = None
+
     def _replace_averaged_models(self, trainer: Trainer) -> None:
         """Give the final model to weight averaging callbacks, which validate and save their own copies."""
         if self.loop.stopped:
@@ -120,6 +135,19 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         self.close()
         if isinstance(exception, SwarmError):  # The message is enough, and Lightning's many frames add nothing.
             exception.__traceback__ = strip_library_frames(exception.__traceback__, LIGHTNING_PACKAGE_NAMES)
+
+
+def _training_dataset(trainer: Trainer) -> Any:
+    return getattr(trainer.train_dataloader, "dataset", None)
+
+
+def _count_reachable_rows(trainer: Trainer) -> int | None:
+    """Return the dataset's length if the trainer will never draw rows that are added to it."""
+    sampler, dataset = getattr(trainer.train_dataloader, "sampler", None), _training_dataset(trainer)
+    is_fixed = isinstance(sampler, SequentialSampler | DistributedSampler)
+    if is_fixed and isinstance(dataset, Sized) and not trainer.reload_dataloaders_every_n_epochs:  # type: ignore[attr-defined]
+        return len(dataset)
+    return None
 
 
 def _averaged_models(trainer: Trainer) -> list[Module]:

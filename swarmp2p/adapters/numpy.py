@@ -34,6 +34,10 @@ class ArrayDictModel(LoopModel):
         self._merged_checksums: dict[str, int] = {}
         """The checksums of the arrays after the last merge."""
         self._has_trained = self._change_check_done = False
+        self._constants = {
+            name for name, value in weights.items() if isinstance(value, np.ndarray) and not value.flags.writeable
+        }
+        """The names of the read-only arrays, which training is not expected to change."""
 
     def trained(self) -> None:
         """Record that a batch has been trained."""
@@ -56,14 +60,16 @@ class ArrayDictModel(LoopModel):
         if not self._has_trained or not self._merged_checksums:
             return
         unchanged = [
-            name for name, checksum in self._merged_checksums.items() if checksum == _array_checksum(self.weights[name])
+            name
+            for name, checksum in self._merged_checksums.items()
+            if name not in self._constants and checksum == _array_checksum(self.weights[name])
         ]
         self._merged_checksums, self._change_check_done = {}, True
         if unchanged:
             _log.warning(
                 "Training has not changed the array %s in the weights dict since the last aggregation. Either "
                 "store each new array back in the dict, or update the existing array in place (`w -= …` instead "
-                "of `w = w - …`).",
+                "of `w = w - …`). If the array is a constant, mark it with `setflags(write=False)`.",
                 unchanged[0],
             )
 

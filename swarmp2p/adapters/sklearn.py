@@ -1,5 +1,6 @@
 """Swarm learning with scikit-learn estimators that train incrementally through `partial_fit`."""
 
+import logging
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -23,6 +24,8 @@ from swarmp2p.adapters.tensor_selection import require_callable, require_callbac
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
+
+_log = logging.getLogger(__name__)
 
 MERGEABLE_ESTIMATORS = {
     "SGDClassifier", "SGDRegressor", "Perceptron", "PassiveAggressiveClassifier", "PassiveAggressiveRegressor",
@@ -252,6 +255,8 @@ class SklearnLearner(FittedEstimatorAdapter):
         evaluate: Callable[[], Any] | None = None,
     ) -> None:
         classes = get_pandas_column_categories(y) if classes is None else classes
+        self._given_rows = x if isinstance(x, list) or hasattr(x, "iloc") else None
+        """The caller's list or DataFrame, until it is found to have been resized in place."""
         x, y = indexable(x if hasattr(x, "shape") else np.asarray(x), np.asarray(y))
         self._outer_estimator, self._target_scaler = estimator, None
         if isinstance(estimator, TransformedTargetRegressor):
@@ -278,7 +283,8 @@ class SklearnLearner(FittedEstimatorAdapter):
         require_matching_feature_count(estimator, self._preprocessing.zero_row)
         if not hasattr(estimator, "n_features_in_"):
             _initialize_coefficients(estimator, self._preprocessing.zero_row, y, fit_arguments)
-        self._x, self._y = x, y
+        # Rows that the caller drops from a DataFrame in place must not shift the others against their targets.
+        self._x, self._y = x.copy(deep=False) if hasattr(x, "iloc") else x, y
         self._batches = _batch_indices(estimator, len(y), size) if len(y) else None
         self._description: dict[str, Any] = {
             "columns": self._preprocessing.columns,
@@ -296,6 +302,7 @@ class SklearnLearner(FittedEstimatorAdapter):
             raise ConfigError(
                 "The training data passed to SklearnLearner is empty.", "Pass at least one sample in `x` and `y`."
             )
+        self._warn_if_resized()
         self._preprocessing.mark_used()
         y = self._y if self._target_scaler is None else self._target_scaler.scale_for_training()
         for start in range(0, interval, BATCHES_PER_PREPROCESSING_CALL):
@@ -305,6 +312,16 @@ class SklearnLearner(FittedEstimatorAdapter):
             ends = np.cumsum([len(batch) for batch in batches])
             for batch, end in zip(batches, ends, strict=True):
                 self.estimator.partial_fit(getattr(x, "iloc", x)[end - len(batch) : end], y[batch])
+
+    def _warn_if_resized(self) -> None:
+        if self._given_rows is not None and len(self._given_rows) != len(self._y):
+            _log.warning(
+                "`x` now has %d rows, but SklearnLearner keeps training on the %d rows that it was created with. To "
+                "train on changing data, call partial_fit in your own loop with the scikit-learn SwarmCallback.",
+                len(self._given_rows),
+                len(self._y),
+            )
+            self._given_rows = None
 
     def evaluate(self) -> Any:
         """Return the validation metric from the user's `evaluate` function, or `None` if no such function was given."""

@@ -42,6 +42,18 @@ def sharded_training_unsupported_error() -> ConfigError:
     )
 
 
+class _DatasetLength:
+    """A member's default weight, which the training thread keeps equal to the length of the trainer's dataset."""
+
+    def __init__(self, length: int) -> None:
+        self.declared = length
+        """The initial length, which the member's invitation must allow."""
+        self.current = length
+
+    def __call__(self) -> int:
+        return self.current
+
+
 class BaseTrainerSwarmCallback:
     """The base class of the swarm callbacks for Lightning and the Hugging Face `Trainer`.
 
@@ -79,6 +91,7 @@ class BaseTrainerSwarmCallback:
                 warn_if_maximizing_loss(metric, terms.metric)
         self._manifest, self._share = manifest, share
         self._metric = metric
+        self._default_weight: _DatasetLength | None = None
         self._loop: TrainingLoop | None = None
         self._unstarted_loop = UnstartedLoop()
         self._replicas: DataParallelReplicaGroup | None = None
@@ -119,7 +132,7 @@ class BaseTrainerSwarmCallback:
                     "Cannot determine the number of training samples, because the dataset has no length.",
                     "Pass the number of samples as `weight`.",
                 )
-            options["weight"] = len(dataset)
+            options["weight"] = self._default_weight = _DatasetLength(len(dataset))
         replica = TorchModel(model, self._share)
         loop_model: LoopModel = replica
         self._replicas = None
@@ -142,10 +155,12 @@ class BaseTrainerSwarmCallback:
         _active_callback_thread_local.open = self
         return stopped
 
-    def _after_optimizer_step(self) -> bool:
-        """Count an optimizer step, merge the weights with the swarm after every `sync_interval` steps, and return
-        whether the swarm has stopped.
+    def _after_optimizer_step(self, dataset: Any) -> bool:
+        """Count an optimizer step on `dataset`, merge the weights with the swarm after every `sync_interval` steps, and
+        return whether the swarm has stopped.
         """
+        if self._default_weight is not None and isinstance(dataset, Sized):
+            self._default_weight.current = len(dataset)
 
         def merge() -> bool:
             try:

@@ -824,8 +824,9 @@ class AggregationWeightProvider:
     """
 
     def __init__(self, weight: int | Callable[[], int], has_no_contribution: Callable[[], bool]) -> None:
-        self.declared = None if callable(weight) else parse_integer_option("weight", weight)
-        """The fixed weight that the member's invitation must allow, or `None` if the weight is a function."""
+        declared = getattr(weight, "declared", None) if callable(weight) else weight
+        self.declared = None if callable(weight) and declared is None else parse_integer_option("weight", declared)
+        """The weight that the member's invitation must allow, or `None` if the weight is a function that declares none."""
         self._weight, self._has_no_contribution = weight, has_no_contribution
 
     def __call__(self) -> int:

@@ -5,6 +5,7 @@ import logging
 from pathlib import Path
 from typing import Any, Unpack
 
+from torch.nn import Module
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, IntervalStrategy, SaveStrategy
@@ -12,6 +13,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, IntervalStrategy, 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
 from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
+from swarmp2p.adapters.torch_modes import normalization_layers_kept_in_evaluation_mode
 from swarmp2p.adapters.torch_trainer import BaseTrainerSwarmCallback, sharded_training_unsupported_error
 from swarmp2p.adapters.torch_weights import get_class_labels
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
@@ -74,6 +76,8 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
             metric = f"eval_{metric}"
         super().__init__(manifest, metric, share, options)
         self._trainer = trainer
+        self._kept_layers: dict[str, Module] = {}
+        """The normalization layers that the user has put in evaluation mode, until the first step is over."""
 
     def last_checkpoint(self) -> str | None:
         """Find the trainer's last complete checkpoint, for `trainer.train(resume_from_checkpoint=...)`.
@@ -110,6 +114,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
             "vocabulary": vocabulary if hasattr(vocabulary, "get_vocab") else None,
         }
         self._options = defaults | self._options
+        self._kept_layers = normalization_layers_kept_in_evaluation_mode(at["model"])
         control.should_training_stop = self._join_swarm(at["model"], self._trainer.train_dataset, self._run_evaluation)
         return control
 
@@ -118,7 +123,8 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **at: Any
     ) -> TrainerControl:
         """Count an optimizer step, merge if the sync interval is complete, and stop training when the swarm stops."""
-        if self._after_optimizer_step() and not control.should_training_stop:
+        self._warn_if_modes_were_overridden()
+        if self._after_optimizer_step(self._trainer.train_dataset) and not control.should_training_stop:
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == IntervalStrategy.STEPS
             control.should_save |= args.save_strategy == SaveStrategy.STEPS
@@ -132,6 +138,16 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         """Take part in the remaining rounds until the swarm stops, and leave the swarm's model in the trainer."""
         self._finish_training()
         self._load_final_model(best=args.load_best_model_at_end)
+
+    def _warn_if_modes_were_overridden(self) -> None:
+        if switched := [name for name, layer in self._kept_layers.items() if layer.training]:
+            _log.warning(
+                "The Trainer has switched the layer %s from evaluation mode to training mode, so its running "
+                "statistics follow this site's data. To keep them fixed, override your model's train() method, and "
+                "call eval() on the layer there.",
+                switched[0],
+            )
+        self._kept_layers = {}
 
     def _run_evaluation(self) -> dict[str, float]:
         """Run `Trainer.evaluate` without notifying other callbacks, and return its metrics.

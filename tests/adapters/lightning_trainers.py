@@ -5,7 +5,9 @@ import os
 import signal
 import traceback
 from contextlib import suppress
+from logging.handlers import BufferingHandler
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -16,6 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from swarmp2p import LearnerFailed
 from swarmp2p.adapters.lightning import SwarmLightningCallback
+from swarmp2p.adapters.training_loop import AggregationWeightProvider
 from swarmp2p.testing.local_swarm import LocalSwarm
 
 torch.set_num_threads(1)
@@ -200,3 +203,29 @@ def told_to_end_while_waiting(swarm: LocalSwarm, name: str) -> str:
     except SystemExit as end:
         return type(end).__name__
     return "nothing"
+
+
+def train_on_growing_data(swarm: LocalSwarm, name: str, reloads: bool) -> dict[str, Any]:
+    """Train with one layer in evaluation mode, on 32 rows that become 64 during the second step."""
+    model, rows, modes = Net(), [*zip(*sums(0, 32).tensors, strict=True)], set()
+    model.layers[1].eval()
+
+    class Grow(Callback):
+        def on_train_batch_start(self, trainer: Trainer, *_: Any) -> None:
+            modes.add(tuple(layer.training for layer in model.layers))
+            if trainer.global_step == 1:
+                rows.extend(rows[:])
+
+    logging.getLogger("swarmp2p.adapters.lightning").addHandler(log := BufferingHandler(100))
+    callback = SwarmLightningCallback(swarm.manifest, metric="val_loss", **swarm.options(name))
+    trainer = Trainer(max_epochs=9, callbacks=[Grow(), callback], reload_dataloaders_every_n_epochs=reloads, **QUIET)
+    data: Any = rows
+    weights, read_weight = list[int](), AggregationWeightProvider.__call__
+
+    def record_weight(provider: AggregationWeightProvider) -> int:
+        weights.append(read_weight(provider))
+        return weights[-1]
+
+    with patch.object(AggregationWeightProvider, "__call__", record_weight):
+        trainer.fit(model, DataLoader(data, BATCH), DataLoader(sums(0, 16), BATCH))
+    return {"modes": modes, "weights": weights, "warnings": [record.getMessage() for record in log.buffer]}

@@ -11,6 +11,7 @@ import pytest
 from swarmp2p import simulate
 from swarmp2p.adapters.keras_learner import KerasLearner
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.ml.merge.tensors import infer_weights_schema, require_weights_match_schema
 
 pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # From torch.
 
@@ -49,3 +50,46 @@ def test_another_models_weights_are_refused() -> None:
         mine.set_weights(weights | {"004.dense.kernel": np.ones((4, 1))})
     with pytest.raises(SchemaMismatch, match=r"the tensor 000\S* is missing"):
         mine.set_weights({})
+
+
+@pytest.mark.parametrize("size", [8, 40])
+def test_resized_arrays_are_followed(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    x, y, drawn = np.zeros((32, 4), np.float32), np.arange(32), list[int]()
+    learner = make_learner(x, y)
+    monkeypatch.setattr(learner.model, "train_on_batch", lambda _, targets: drawn.extend(targets))
+    learner.train(1)
+    x.resize((size, 4), refcheck=False)
+    y.resize(size, refcheck=False)
+    y[:] = range(size)
+    drawn.clear()
+    learner.train(-(-size // 16))
+    assert sorted(drawn) == [*range(size)]
+    assert learner.weight == size
+
+
+def on_frozen_base(seed: int, share: str = "trainable") -> KerasLearner:
+    keras.utils.set_random_seed(seed)
+    base = [keras.layers.Dense(4, trainable=False), keras.layers.BatchNormalization(trainable=False)]
+    model = keras.Sequential([keras.Input((4,)), *base, keras.layers.SpectralNormalization(keras.layers.Dense(1))])
+    model.compile(keras.optimizers.SGD(0.1), "mse")
+    return KerasLearner(model, X, X[:, :1], share=share)
+
+
+def test_spectral_normalization_trains_on_a_frozen_base(caplog: pytest.LogCaptureFixture) -> None:
+    learner = on_frozen_base(0)
+    learner.set_weights(before := learner.get_weights())
+    learner.train(2)
+    after = learner.get_weights()
+    assert [name.rpartition(".")[2] for name in after] == ["kernel", "bias"]
+    assert not any(np.array_equal(after[name], before[name]) for name in after)
+    assert not learner.model.layers[1].moving_mean.numpy().any()
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(("seed", "share", "is_warned"), [(0, "trainable", 0), (1, "trainable", 1), (1, "!000.*", 0)])
+def test_another_frozen_base_causes_a_warning(
+    seed: int, share: str, is_warned: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    schema = infer_weights_schema(on_frozen_base(0, share).get_weights())
+    require_weights_match_schema(schema, on_frozen_base(seed, share).get_weights())
+    assert caplog.text.count("constant tensor 000.dense.kernel") == is_warned

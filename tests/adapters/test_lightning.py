@@ -83,3 +83,14 @@ def test_sigterm_interrupts_the_wait_for_other_members(tmp_path: Path, chain_url
     first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
     with local_swarm(first, ["alice", "bob"], rounds=5, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
         assert in_processes(PROGRAMS, "told_to_end_while_waiting", (swarm, "alice")) == ["SIGTERMException"]
+
+
+@pytest.mark.parametrize("reloads", [True, False])
+def test_modes_are_kept_and_the_weight_follows_the_dataset(reloads: bool, tmp_path: Path, chain_url: str) -> None:
+    first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
+    metric = Metric("loss", False, None, 0.0)
+    with local_swarm(first, ["a"], rounds=3, sync_interval=1, folder=tmp_path, rpc=chain_url, metric=metric) as swarm:
+        done = in_processes(PROGRAMS, "train_on_growing_data", (swarm, "a", reloads))[0]
+    assert done["modes"] == {(True, False, True)}
+    assert done["weights"][:3] == [32, 64, 64]
+    assert ["reload_dataloaders_every_n_epochs" in text for text in done["warnings"]] == ([] if reloads else [True])

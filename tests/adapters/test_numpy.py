@@ -111,3 +111,14 @@ def test_checksums_are_skipped_if_the_step_returns_its_arrays() -> None:
         learner.train(3)
         learner.set_weights(learner.get_weights())
     assert not checksum.called
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_a_read_only_array_is_shared_as_a_constant(is_marked: bool, caplog: pytest.LogCaptureFixture) -> None:
+    projection = np.zeros(2)
+    projection.setflags(write=not is_marked)
+    learner = NumpyLearner({"w": np.zeros(2), "projection": projection}, lambda weights: weights["w"].fill(1))
+    learner.set_weights({"w": np.zeros(2), "projection": np.full(2, 7.0)})
+    learner.train(1)
+    assert learner.get_weights()["projection"].tolist() == [7, 7]
+    assert ("projection" in caplog.text) != is_marked

@@ -322,3 +322,20 @@ def test_another_models_weights_are_refused() -> None:
     with pytest.raises(SchemaMismatch, match=r"the tensor coefs_\.0 is missing"):
         SklearnLearner(MLPClassifier(), X, Y, classes=[0, 1]).set_weights(two)
     three.set_weights({name: np.float32(value) for name, value in three.get_weights().items()})
+
+
+@pytest.mark.filterwarnings("ignore:The inplace keyword")
+@pytest.mark.parametrize("change", ["drop", "append"])
+def test_resizing_a_dataframe_in_place_warns_and_keeps_rows_with_their_targets(
+    change: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    frames = [pandas.DataFrame({"x": np.linspace(-1, 1, 20)}) for _ in range(2)]
+    resized, untouched = (SklearnLearner(SGDRegressor(random_state=0), frame, 3 * frame["x"]) for frame in frames)
+    if change == "drop":
+        frames[0].drop(range(5), inplace=True)
+    else:
+        frames[0].loc[20] = 9.0
+    for learner in (resized, untouched, resized, untouched):
+        learner.train(2)
+    assert resized.estimator.coef_ == untouched.estimator.coef_
+    assert caplog.text.count("the 20 rows") == 1

@@ -136,3 +136,9 @@ def test_import_without_transformers_shows_the_install_command() -> None:
         "ModuleNotFoundError: SwarmTrainerCallback requires Hugging Face Transformers. Install it with: "
         + install_command("transformers")
     )
+
+
+def test_a_normalization_layer_that_the_trainer_switches_to_training_mode_is_named(tmp_path: Path) -> None:
+    warnings = in_processes(PROGRAMS, "warnings_about_modes", (tmp_path,))[0]
+    assert ["the layer norm " in text for text in warnings.pop("kept")] == [True]
+    assert warnings == {"insists": [], "whole": []}

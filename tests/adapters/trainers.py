@@ -7,6 +7,7 @@ from contextlib import suppress
 from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -321,3 +322,38 @@ def what_is_said_of_tokenizers(swarm: LocalSwarm, name: str) -> dict[str, str]:
         finally:
             member.close()
     return said
+
+
+class NormalizedRegression(torch.nn.Module):
+    """A model with a frozen normalization layer in evaluation mode, which it may keep there by overriding `train`."""
+
+    def __init__(self, insists: bool = False) -> None:
+        super().__init__()
+        self.norm = torch.nn.BatchNorm1d(2).requires_grad_(False).eval()
+        self.head = torch.nn.Linear(2, 1)
+        self._insists = insists
+
+    def train(self, mode: bool = True) -> "NormalizedRegression":
+        super().train(mode)
+        self.norm.train(mode and not self._insists)
+        return self
+
+    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"loss": self.head(self.norm(x)).square().mean()}
+
+
+def warnings_about_modes(folder: Path) -> dict[str, list[str]]:
+    """Return the callback's warnings after two steps of several models, in swarms that are mocked."""
+    models = {"kept": NormalizedRegression(), "insists": NormalizedRegression(True), "whole": NormalizedRegression()}
+    models["whole"].head.eval()
+    warnings = {}
+    for name, model in models.items():
+        logging.getLogger("swarmp2p.adapters.transformers").addHandler(log := BufferingHandler(100))
+        own = trainer(folder, model, [{"x": torch.randn(2)} for _ in range(BATCH)], max_steps=2)
+        own.compute_loss_func = None
+        own.add_callback(SwarmTrainerCallback(trainer=own, home=folder, create={"invite": []}))
+        with patch("swarmp2p.adapters.torch_trainer.TrainingLoop") as loop:
+            loop.return_value.stopped = loop.return_value.__enter__.return_value.stopped = False
+            own.train()
+        warnings[name] = [record.getMessage() for record in log.buffer]
+    return warnings
