@@ -3,14 +3,17 @@
 import sys
 
 import numpy as np
-from learner import NUM_SENSORS, STATES, predict_probabilities  # type: ignore[import-not-found]
+from learner import SENSORS, STATES, predict_probabilities, require_plausible  # type: ignore[import-not-found]
 
 from swarmp2p import SwarmError, load_weights
 
-if len(sys.argv) != 2 + NUM_SENSORS:
-    sys.exit(f"usage: python predict.py HOME VALUE... ({NUM_SENSORS} sensor values)")
+if len(sys.argv) != 2 + len(SENSORS):
+    sys.exit(f"usage: python predict.py HOME {' '.join(SENSORS).upper()}")
 try:
-    (probabilities,) = predict_probabilities(load_weights(sys.argv[1]), np.array([sys.argv[2:]], np.float32))
+    model = load_weights(sys.argv[1])
+    reading = np.array(sys.argv[2:], np.float64)
+    require_plausible(model, reading)
 except (SwarmError, ValueError) as error:
     sys.exit(str(error))
+(probabilities,) = predict_probabilities(model, reading[np.newaxis])
 print(", ".join(f"{state} {probability:.2f}" for state, probability in zip(STATES, probabilities, strict=True)))

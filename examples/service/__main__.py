@@ -17,7 +17,8 @@ from swarmp2p import BlockingSwarmPeer
 def trial_swarm(folder: Path, rounds: int) -> Iterator[dict[str, str]]:
     """Create a swarm whose founder is another device, and yield the environment variables with which the service joins."""
     for number, name in enumerate(["service", "device"]):
-        (folder / f"{name}.csv").write_text("\n".join([CSV_HEADER, *readings(number)]), encoding="utf-8")
+        lines = [CSV_HEADER, *readings(number, physical=True)]
+        (folder / f"{name}.csv").write_text("\n".join(lines) + "\n", encoding="utf-8")
     learner = MachineState(folder / "device.csv")
     with BlockingSwarmPeer.create(
         home=folder / "device", learner=learner, members=2, rounds=rounds, listen="127.0.0.1:0"

@@ -15,7 +15,15 @@ import numpy as np
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel, Field, FiniteFloat
 
-from examples.node.learner import NUM_SENSORS, STATES, FloatArray, MachineState, initial_model, predict_probabilities
+from examples.node.learner import (
+    NUM_SENSORS,
+    STATES,
+    FloatArray,
+    MachineState,
+    initial_model,
+    predict_probabilities,
+    require_plausible,
+)
 from swarmp2p import SwarmError, SwarmPeer, load_weights
 
 HOME = os.environ.get("SWARMP2P_HOME", "home")
@@ -77,7 +85,7 @@ app = FastAPI(lifespan=lifespan)
 
 
 class Reading(BaseModel):
-    """One value from each of a machine's sensors."""
+    """One value from each of a machine's sensors, in the order of `SENSORS` and in the units of the training data."""
 
     sensors: Annotated[list[FiniteFloat], Field(min_length=NUM_SENSORS, max_length=NUM_SENSORS)]
 
@@ -85,7 +93,13 @@ class Reading(BaseModel):
 @app.post("/predict")
 async def predict(reading: Reading) -> dict[str, Any]:
     """Return the probability of each state, and the round of the model that computed it."""
-    (probabilities,) = predict_probabilities(service.weights, np.array([reading.sensors], np.float32))
+    values = np.array(reading.sensors)
+    if service.round != 0:  # The untrained model does not know the sensors' ranges.
+        try:
+            require_plausible(service.weights, values)
+        except ValueError as error:
+            raise HTTPException(422, str(error)) from None
+    (probabilities,) = predict_probabilities(service.weights, values[np.newaxis])
     return {"probabilities": dict(zip(STATES, probabilities.tolist(), strict=True)), "round": service.round}
 
 

@@ -1,9 +1,10 @@
-"""The example node's learner, and two devices that train with its `run` script."""
+"""The example node in real swarms. tests/examples/test_node.py has the tests of its reader and its training."""
 
 import os
 import shutil
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +12,8 @@ import pytest
 from safetensors.numpy import load_file
 
 from examples.node import learner, simulate_readings
-from swarmp2p import BlockingSwarmPeer
+from interop.support.cli_runner import Command
+from swarmp2p import BlockingSwarmPeer, load_weights
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.reader.blocks import ROOT, blocks_of
 
@@ -21,8 +23,8 @@ NODE = Path(learner.__file__).parent
 def device(folder: Path, number: int) -> Path:
     """A device's folder with its readings in it."""
     shutil.copytree(NODE, folder, ignore=shutil.ignore_patterns("__pycache__"))
-    lines = [simulate_readings.CSV_HEADER, *simulate_readings.readings(number)]
-    (folder / "readings.csv").write_text("\n".join(lines))
+    lines = [simulate_readings.CSV_HEADER, *simulate_readings.readings(number, physical=True)]
+    (folder / "readings.csv").write_text("\n".join(lines) + "\n")
     return folder
 
 
@@ -30,36 +32,6 @@ def device(folder: Path, number: int) -> Path:
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> learner.MachineState:
     monkeypatch.setenv("READINGS", str(device(tmp_path / "device", 0) / "readings.csv"))
     return learner.MachineState()
-
-
-def test_training_improves_the_metric_and_is_deterministic(machine: learner.MachineState) -> None:
-    twin = learner.MachineState()
-    before = machine.evaluate()
-    machine.train(60)
-    twin.train(40)
-    twin.train(20)
-    assert machine.evaluate() > before
-    for name, value in machine.get_weights().items():
-        assert value.dtype == np.float32
-        np.testing.assert_array_equal(value, twin.get_weights()[name])
-
-
-def test_only_new_complete_lines_end_the_sitting_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    def append(text: str) -> int:
-        with path.open("a") as file:
-            file.write(text)
-        return node.weight
-
-    (path := tmp_path / "readings.csv").touch()
-    node = learner.NewReadings(path)
-    assert (node.weight, node.evaluate()) == (0, None)
-    first = append("\r\n".join([simulate_readings.CSV_HEADER, *simulate_readings.readings(1), "0.512,-1.0"]))
-    assert 200 < first < 300
-    node.train(1)
-    assert (append("4"), caplog.text) == (0, "")
-    assert append("\n".join(["\0\0", "1,2,3,4,5,nan,1", "1,2,3,4,5,6,7", "1,2,3,#DIV/0!,5,6,1", ""])) == first
-    assert "not valid readings" in caplog.text
-    assert first < append("\n".join(20 * simulate_readings.readings(2))) < 2500
 
 
 def test_the_guides_script_adds_a_class_to_the_old_weights(tmp_path: Path, chain_url: str, machine) -> None:
@@ -74,39 +46,45 @@ def test_the_guides_script_adds_a_class_to_the_old_weights(tmp_path: Path, chain
     np.testing.assert_array_equal(weight[:, :-1], machine.get_weights()["weight"])
 
 
-def test_set_weights_copies_its_input(machine: learner.MachineState) -> None:
-    given = {name: np.ones_like(value) for name, value in machine.get_weights().items()}
-    machine.set_weights(given)
-    machine.train(1)
-    assert all((value == 1).all() for value in given.values())
-
-
-def test_readings_differ_by_device_and_are_the_same_each_time() -> None:
-    assert simulate_readings.readings(1) == simulate_readings.readings(1)
-    assert simulate_readings.readings(1) != simulate_readings.readings(2)
-
-
-def test_devices_started_with_the_run_script_end_with_the_same_model(tmp_path: Path, chain_url: str) -> None:
+def test_devices_started_with_the_run_script_wait_for_readings_and_end_with_the_same_model(
+    tmp_path: Path, chain_url: str
+) -> None:
     names = ["device0", "device1"]
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     folders = {name: device(tmp_path / "devices" / name, number) for number, name in enumerate(names)}
-    folder = tmp_path / "swarm"
-    with local_swarm(learner.initial_model(), names, rounds=4, sync_interval=10, folder=folder, rpc=chain_url) as swarm:
-        running = {}
-        try:
-            for name, folder in folders.items():
-                configure(folder, swarm.manifest, swarm.invitation(name), swarm.home(name))
-                running[name] = subprocess.Popen([folder / "run"], env=environment, stdout=subprocess.PIPE, text=True)
-            told = {name: process.communicate(timeout=600)[0] for name, process in running.items()}
-        finally:
-            for process in running.values():
-                process.kill()
-                process.communicate()
-    assert [process.returncode for process in running.values()] == [0, 0], told
-    best = [load_file(folder / "best.safetensors") for folder in folders.values()]
-    for other in best[1:]:
-        np.testing.assert_array_equal(best[0]["weight"], other["weight"])
-    assert np.abs(best[0]["weight"]).max() > 0
+    early, late = folders.values()
+    genesis = learner.MachineState(early / "readings.csv").get_weights()
+    (late / "readings.csv").rename(late / "later.csv")
+    with (
+        local_swarm(genesis, names, rounds=4, sync_interval=10, folder=tmp_path / "swarm", rpc=chain_url) as swarm,
+        ExitStack() as stack,
+    ):
+        nodes = []
+        for name, folder in folders.items():
+            configure(folder, swarm.manifest, swarm.invitation(name), swarm.home(name))
+            nodes.append(Command([str(folder / "run")], folder, "", environment))
+            stack.callback(nodes[-1].kill)
+        nodes[1].until("started")
+        (late / "later.csv").rename(late / "readings.csv")
+        outputs = [node.ends() for node in nodes]
+    assert [output.count("Waiting for readings in readings.csv") for output in outputs] == [0, 1]
+    assert outputs[1].count("included 2") == 4
+    assert (early / "best.safetensors").read_bytes() == (late / "best.safetensors").read_bytes()
+    model = load_weights(late / "home")
+    np.testing.assert_allclose(model["scale"], genesis["scale"], rtol=1e-6)
+
+    def predict(*values: object) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "predict.py", "home", *map(str, values)]
+        return subprocess.run(command, cwd=late, capture_output=True, text=True, check=False)
+
+    table = np.loadtxt(simulate_readings.readings(4, physical=True), delimiter=",")
+    worn = table[table[:, -1] == 1, :-1].mean(axis=0)
+    (expected,) = learner.predict_probabilities(model, worn[np.newaxis])
+    assert expected[1] > 0.5
+    assert f"worn {expected[1]:.2f}" in predict(*worn).stdout
+    refused = predict(65535, *worn[1:])
+    assert (refused.returncode, refused.stdout) == (1, "")
+    assert "temperature is outside" in refused.stderr
 
 
 def configure(folder: Path, manifest: Path, invitation: Path, home: Path) -> None:

@@ -68,15 +68,18 @@ def test_eight_nodes_join_with_one_command_at_the_founder_and_one_each(tmp_path)
 
 
 @pytest.mark.parametrize("options", [(), ("--validators", "--seat", "new")], ids=["embedded", "validators"])
-def test_a_device_on_f080f565_joins_a_new_fleet_with_that_releases_draft(tmp_path, options):
+def test_a_device_on_f080f565_joins_a_new_fleet_with_that_releases_draft_and_model(tmp_path, options):
     with ExitStack() as stack:
         released = stack.enter_context(checkout("f080f565"))
         founder = prepare_founder(stack, tmp_path / "founder", rounds=5)
         shutil.copy(released / "examples/node/draft.toml", founder.folder)
+        founder("python", released / "examples/node/learner.py", "genesis.safetensors")
         founder.start("fleet", "old", "new", "--listen", "127.0.0.1:0", *options).until("are in tickets/")
         devices = []
         for number, (name, tree) in enumerate({"old": released, "new": ROOT}.items()):
             folder = prepare_device(tmp_path / name, number, founder.folder / f"tickets/{name}.ticket", tree)
+            if tree == ROOT:
+                edit(folder / "node.conf", "UNSCALED_MODEL=no", "UNSCALED_MODEL=yes")
             devices.append(start_device(stack, folder, tree))
         old, new = (re.findall(r"round number 5 merged (\S+) included 2 ", device.ends()) for device in devices)
     assert old == new != []
@@ -134,11 +137,13 @@ def test_a_node_with_a_ticket_needs_no_more_memory_than_the_released_node(tmp_pa
         for extension in ROOT.glob("swarmp2p/**/*.so"):
             shutil.copy(extension, released / extension.relative_to(ROOT))
         founder = prepare_founder(stack, tmp_path / "founder", rounds=12, initial=4)
+        founder("python", released / "examples/node/learner.py", "genesis.safetensors")
         founder.start("fleet", "--devices", 4, "--listen", "127.0.0.1:0").until("are in tickets/")
         folders = {}
         for number in (1, 2):
             ticket = founder.folder / "tickets" / f"device-{number}.ticket"
             folders["new", number] = prepare_device(tmp_path / f"new-{number}", number, ticket)
+            edit(folders["new", number] / "node.conf", "UNSCALED_MODEL=no", "UNSCALED_MODEL=yes")
             old = folders["released", number] = prepare_device(tmp_path / f"old-{number}", number, tree=released)
             address = founder("key", "new", "--home", old / "home").split()[1]
             founder("invite", address, "--max-weight", 1000, "--out", old / "invitation.json")

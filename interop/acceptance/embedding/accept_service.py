@@ -22,7 +22,7 @@ ROUNDS = 20
 MAX_SHUTDOWN_SECONDS = 3.0
 RESPONSE_TIMEOUT = 5.0
 """Seconds after which a request fails. Response times depend on the machine's load, so they are only printed."""
-READINGS = np.loadtxt(readings(2), delimiter=",")
+READINGS = np.loadtxt(readings(2, physical=True), delimiter=",")
 """The readings of a device that is not in the swarm."""
 
 
@@ -71,6 +71,7 @@ def test_the_service_answers_throughout_twenty_rounds_stops_on_sigterm_and_resum
         service, http = start_service(stack, settings)
         seconds, merged = serve_until(http, ROUNDS + 1)
         answers = [predict(http, row) for row in READINGS[:50]]
+        failed_measurement = http.post("/predict", json={"sensors": [65535, *READINGS[0, 1:-1]]})
         shutdown = terminate(service)
 
         service, http = start_service(stack, settings)
@@ -82,6 +83,8 @@ def test_the_service_answers_throughout_twenty_rounds_stops_on_sigterm_and_resum
     print(f"{len(seconds)} predictions: median {median:.0f} ms, 99th percentile {p99:.0f} ms, longest {longest:.0f} ms")
     print(f"shutdown: {shutdown:.2f} s")
     assert set(merged) >= set(range(ROUNDS + 1)), "a request was answered during every round"
+    assert failed_measurement.status_code == 422
+    assert "temperature is outside" in failed_measurement.text
     assert all(answer["round"] > 0 for answer in answers)
     states = [STATES.index(max(STATES, key=answer["probabilities"].get)) for answer in answers]
     assert np.mean(states == READINGS[:50, -1]) > 0.5, "the untrained model is right for one reading in twenty"
@@ -104,7 +107,7 @@ def test_the_service_answers_with_its_stored_model_while_the_swarm_is_unreachabl
 
 def test_the_service_keeps_answering_after_training_has_failed(tmp_path):
     with ExitStack() as stack:
-        service, http = start_service(stack, {"READINGS": str(tmp_path / "missing.csv")})
+        service, http = start_service(stack, {"SWARMP2P_HOME": str(tmp_path), "TICKET": "not a ticket"})
         service.until("Training has failed")
         assert predict(http, READINGS[0])["round"] == 0
         assert http.get("/training").status_code == 503
