@@ -1,5 +1,6 @@
-"""A stratified split into training samples and held-out test samples."""
+"""A stratified split into training samples and held-out test samples, and validation samples for each member."""
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -22,3 +23,23 @@ def stratified_split(strata: Any, seed: int, *, tuning: bool = False) -> tuple[R
     if tuning:
         train, test = train_test_split(train, test_size=1 / 3, stratify=strata[train], random_state=seed)
     return train, test
+
+
+def with_validation(make_learner: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    """Make each member report its accuracy on every fifth of its samples, so that the swarm chooses a best model.
+
+    A learner from `make_learner` gets the other samples, and needs a method `predict` that returns class probabilities.
+    """
+
+    def make(x: Any, y: Any) -> Any:
+        is_validation = np.arange(len(y)) % 5 == 0
+        learner = make_learner(x[~is_validation], y[~is_validation])
+
+        def evaluate() -> dict[str, float]:
+            predicted = np.asarray(learner.predict(x[is_validation])).argmax(axis=1)
+            return {"accuracy": float((predicted == np.asarray(y[is_validation])).mean())}
+
+        learner.evaluate = evaluate
+        return learner
+
+    return make

@@ -4,17 +4,25 @@ The tasks come from examples/, use the peers' merge code, and are evaluated on h
 mean over the seeds misses its bound. Use --tuning to choose settings: it validates on a part of the training data, so
 that the held-out data stays unseen.
 
-Each swarm is trained a second time with the codec that --beside names, and may then lose at most `MAX_CODEC_LOSS`, or
+A swarm's figure is that of the best model, which its members would export. In the examples, members report no metric,
+so that is the latest model. Each swarm is therefore trained again with members that validate on a fifth of their rows,
+and their best model is shown beside their latest one. Any warning about an oversized update or a collapsed score is a
+failure, because nothing is wrong in these tasks.
+
+Each swarm is also trained with the codec that --beside names, and may then lose at most `MAX_CODEC_LOSS`, or
 `MAX_TOPK_LOSS` with `topk`. To compare only float32 and `topk`, without the baselines, pass --swarm.
 """
 
 import argparse
 import json
+import logging
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from inspect import signature
+from logging.handlers import BufferingHandler
 from statistics import mean
 from typing import Any
 
@@ -27,10 +35,13 @@ import examples.breast_cancer.__main__ as breast_cancer
 import examples.fashion.__main__ as fashion
 import examples.heart.__main__ as heart
 import examples.thyroid.__main__ as thyroid
-from examples.held_out import stratified_split
+from examples.held_out import stratified_split, with_validation
 from examples.network import ClassifierLearner
 from swarmp2p import simulate
 from swarmp2p.apps.demo.data import DIGIT_CLASSES_FOR_FOUR_PEERS
+from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.ml import oversized_updates
+from swarmp2p.peer import score_warnings
 from swarmp2p.simulation import History, by_column
 
 MAX_CODEC_LOSS = 0.005
@@ -61,6 +72,7 @@ def digits(
     apply: str = "nesterov;momentum=0.9",
     tuning: bool = False,
     compare: bool = True,
+    validate: bool = False,
 ) -> History:
     """Train four members that each have only two or three of the ten digits, as in `make demo`."""
     x, y, owner = digit_images()
@@ -69,8 +81,9 @@ def digits(
     def evaluate(learner: ClassifierLearner) -> dict[str, float]:
         return {"accuracy": float((learner.predict(x[test]).argmax(1) == y[test]).float().mean())}
 
+    make = with_validation(digit_learner) if validate else digit_learner
     return simulate(
-        digit_learner, (x[train], y[train]), partition=by_column(owner[train]),
+        make, (x[train], y[train]), partition=by_column(owner[train]),
         rule=rule, apply=apply, rounds=200, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 
@@ -104,10 +117,19 @@ def measure(task: Task, seeds: range, *, wire: str, **settings: Any) -> dict[str
     """Return the means over `seeds`. Of the local-only models, "alone" is the mean score and "best alone" the highest."""
     runs = []
     rule = settings.pop("rule", signature(task.train).parameters["rule"].default)
+    warnings = BufferingHandler(sys.maxsize)
     for seed in seeds:
-        history = task.train(seed, rule=f"{rule};wire={wire}", **settings)
+        with ExitStack() as stack:
+            for logger in (logging.getLogger(module.__name__) for module in (oversized_updates, score_warnings)):
+                logger.addHandler(warnings)
+                stack.callback(logger.removeHandler, warnings)
+            history = task.train(seed, rule=f"{rule};wire={wire}", **settings)
+            if settings.get("validate"):
+                watch_members_scores(history)
         metric = next(iter(history.rounds[-1].metrics))
-        runs.append({"swarm": history.rounds[-1].metrics[metric]})
+        runs.append({"swarm": history.rounds[history.best_round - 1].metrics[metric]})
+        if settings.get("validate"):
+            runs[-1]["latest"] = history.rounds[-1].metrics[metric]
         if history.central:
             alone = [result[metric] for result in history.alone.values()]
             runs[-1] |= {"alone": mean(alone), "best alone": max(alone), "central": history.central[-1][metric]}
@@ -119,7 +141,16 @@ def measure(task: Task, seeds: range, *, wire: str, **settings: Any) -> dict[str
         "bound": bound,
         "kept": bound is None or results["swarm"] >= bound,
         "runs": runs,
+        "warnings": [record.getMessage() for record in warnings.buffer],
     }
+
+
+def watch_members_scores(history: History) -> None:
+    """Log the warnings that each real peer would give about its own scores, which vary more than their mean."""
+    for member in history.parts:
+        monitor = score_warnings.ScoreMonitor(Metric("accuracy", True, None, 0.0), f"the data of member {member}")
+        for round_ in history.rounds:
+            monitor.add(round_.number, round_.members[member]["accuracy"], history.best_round, None)
 
 
 def measure_codec(task: Task, seeds: range, reference: float, **settings: Any) -> dict[str, Any]:
@@ -133,9 +164,8 @@ def format_row(results: dict[str, Any]) -> str:
     """Format the numeric columns of a table row."""
     columns = ("alone", "best alone", "swarm", "central")
     numbers = "  ".join(f"{results[key]:.3f}" if key in results else " " * 5 for key in columns)
-    return numbers + (
-        "" if results["bound"] is None else f"    {results['bound']:.3f}{'' if results['kept'] else ' missed'}"
-    )
+    bound = "" if results["bound"] is None else f"    {results['bound']:.3f}{'' if results['kept'] else ' missed'}"
+    return numbers + bound + (f"  (latest model {results['latest']:.3f})" if "latest" in results else "")
 
 
 def main() -> int:
@@ -163,20 +193,25 @@ def main() -> int:
     settings |= {name: value for name in ("rule", "apply") if (value := getattr(options, name))}
     other_codec = options.beside or ("topk" if options.wire == "plain" and not options.rule else "none")
     seeds = range(first_seed, first_seed + options.seeds)
-    for name in options.task or TASKS:
-        result = results[name] = measure(TASKS[name], seeds, **settings)
+    rows = []
+
+    def add_row(label: str, row: dict[str, Any]) -> dict[str, Any]:
+        rows.append(row)
         if not options.json:
-            print(f"{name:24}  {result['metric']:8}  {format_row(result)}".rstrip(), flush=True)
+            print(f"{label:24}  {row['metric']:8}  {format_row(row)}".rstrip(), *row["warnings"], sep="\n", flush=True)
+        return row
+
+    for name in options.task or TASKS:
+        task = TASKS[name]
+        result = results[name] = add_row(name, measure(task, seeds, **settings))
+        validated = measure(task, seeds, **settings | {"compare": False, "validate": True})
+        result["validated"] = add_row("  with validation", validated)
         if other_codec != "none":
-            result["beside"] = measure_codec(TASKS[name], seeds, result["swarm"], **settings | {"wire": other_codec})
-            if not options.json:
-                print(
-                    f"{'  with wire=' + other_codec:24}  {result['metric']:8}  {format_row(result['beside'])}",
-                    flush=True,
-                )
+            beside = measure_codec(task, seeds, result["swarm"], **settings | {"wire": other_codec})
+            result["beside"] = add_row(f"  with wire={other_codec}", beside)
     if options.json:
         print(json.dumps(results))
-    return int(not all(result["kept"] and result.get("beside", result)["kept"] for result in results.values()))
+    return int(any(row["warnings"] or not row["kept"] for row in rows))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from sklearn.linear_model import SGDClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from examples.held_out import RowIndices, stratified_split
+from examples.held_out import RowIndices, stratified_split, with_validation
 from examples.report import report
 from swarmp2p import simulate
 from swarmp2p.adapters.sklearn import SklearnLearner
@@ -36,6 +36,10 @@ class InstituteLearner(SklearnLearner):
         self.model = make_pipeline(StandardScaler(), classifier)
         super().__init__(self.model, x, y, classes=[0, 1], batch_size=8)
 
+    def predict(self, x: Any) -> Any:
+        """Return the predicted probability of each class for each tumor."""
+        return self.model.predict_proba(x)
+
 
 def train(
     seed: int = 0,
@@ -44,6 +48,7 @@ def train(
     apply: str = "replace",
     tuning: bool = False,
     compare: bool = True,
+    validate: bool = False,
 ) -> History:
     """Simulate the swarm and, with `compare`, also train each institute alone and a model on the pooled data."""
     x, y = load_breast_cancer(return_X_y=True)
@@ -52,8 +57,9 @@ def train(
     def evaluate(learner: InstituteLearner) -> dict[str, float]:
         return {"accuracy": learner.model.score(x[test], y[test])}
 
+    make = with_validation(InstituteLearner) if validate else InstituteLearner
     return simulate(
-        InstituteLearner, (x[train], y[train]), members=INSTITUTES, partition=partition_by_institute,
+        make, (x[train], y[train]), members=INSTITUTES, partition=partition_by_institute,
         rule=rule, apply=apply, rounds=30, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 

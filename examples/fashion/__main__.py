@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from torch.nn import Conv2d, Flatten, Linear, MaxPool2d, ReLU, Sequential
 
+from examples.held_out import with_validation
 from examples.network import ClassifierLearner
 from examples.report import report
 from swarmp2p import simulate
@@ -46,6 +47,7 @@ def train(
     rounds: int = 120,
     tuning: bool = False,
     compare: bool = True,
+    validate: bool = False,
 ) -> History:
     """Simulate the swarm and, with `compare`, also train each shop alone and a model on the pooled data.
 
@@ -60,8 +62,9 @@ def train(
         correct = [(learner.predict(x).argmax(1) == y).sum() for x, y in batches]
         return {"accuracy": float(sum(correct) / TEST_SIZE)}
 
+    make = with_validation(make_learner) if validate else make_learner
     return simulate(
-        make_learner, (images[:TRAIN_SIZE], labels[:TRAIN_SIZE]), members=10, partition=by_label(alpha=0.1),
+        make, (images[:TRAIN_SIZE], labels[:TRAIN_SIZE]), members=10, partition=by_label(alpha=0.1),
         rule=rule, apply=apply, rounds=rounds, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 

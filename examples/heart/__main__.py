@@ -8,7 +8,7 @@ import torch
 from sklearn.metrics import roc_auc_score
 from torch.nn import Linear, Sequential
 
-from examples.held_out import stratified_split
+from examples.held_out import stratified_split, with_validation
 from examples.network import ClassifierLearner
 from examples.report import report
 from swarmp2p import read_table, simulate, swarm_scaler
@@ -46,6 +46,7 @@ def train(
     apply: str = "replace",
     tuning: bool = False,
     compare: bool = True,
+    validate: bool = False,
     scaled_apart: bool = False,
 ) -> History:
     """Simulate the swarm and, with `compare`, also train each hospital alone and a model on the pooled data.
@@ -62,8 +63,9 @@ def train(
     def evaluate(learner: ClassifierLearner) -> dict[str, float]:
         return {"AUC": float(roc_auc_score(ill[test], learner.predict(patients[test])[:, 1]))}
 
+    make = with_validation(make_learner) if validate else make_learner
     return simulate(
-        make_learner, (patients[train], labels[train]), partition=by_column(hospital[train]),
+        make, (patients[train], labels[train]), partition=by_column(hospital[train]),
         rule=rule, apply=apply, rounds=20, sync_interval=20, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 

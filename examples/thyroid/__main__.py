@@ -8,7 +8,7 @@ import torch
 from sklearn.metrics import roc_auc_score
 from torch.nn import Linear, ReLU, Sequential
 
-from examples.held_out import stratified_split
+from examples.held_out import stratified_split, with_validation
 from examples.network import ClassifierLearner
 from examples.report import report
 from swarmp2p import read_table, simulate, swarm_scaler
@@ -43,6 +43,7 @@ def train(
     rounds: int = 100,
     tuning: bool = False,
     compare: bool = True,
+    validate: bool = False,
 ) -> History:
     """Simulate the swarm and, with `compare`, also train each source alone and a model on the pooled data."""
     x, y, source = load()
@@ -52,8 +53,9 @@ def train(
     def evaluate(learner: ClassifierLearner) -> dict[str, float]:
         return {"AUC": float(roc_auc_score(y[test], learner.predict(patients[test])[:, 1]))}
 
+    make = with_validation(make_learner) if validate else make_learner
     return simulate(
-        make_learner, (patients[train], ill[train]), partition=by_column(source[train]),
+        make, (patients[train], ill[train]), partition=by_column(source[train]),
         rule=rule, apply=apply, rounds=rounds, sync_interval=20, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 

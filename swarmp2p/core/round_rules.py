@@ -97,7 +97,7 @@ MAX_SYNC_INTERVAL_DOUBLINGS = 2
 def next_sync_interval_exponent(exponent: int, improved: bool) -> int:
     """Return the number of doublings of the adaptive sync interval (the local batches per round) for the next round.
 
-    Negative values halve the interval. The number falls by one after a merged model that improves on all earlier ones,
+    Negative values halve the interval. The number falls by one after a merged model that improves on the best one,
     and otherwise rises by one.
     """
     return (

@@ -39,9 +39,10 @@ class ScoreMonitor:
         self._subject = subject
         self._scores = deque[float](maxlen=DECLINING_SCORES)
         self._first: float | None = None
+        self._first_round = 0
         self._largest_magnitude = 0.0
         self._may_be_reversed = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
-        """Whether the direction is a default, and no score has been better than the first."""
+        """Whether the direction is a default, and neither this member nor the swarm has seen an improvement."""
         self._outvoted_models = 0
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
             _log.warning("%s", warning)
@@ -49,17 +50,18 @@ class ScoreMonitor:
     def is_collapse(self, score: float) -> bool:
         """Return whether the next `score` is far worse than the recent ones, and falls far faster than they did."""
         recent = [*self._scores][-RECENT_SCORES:]
-        if len(recent) < 2 or not all(self._is_far_worse(score, earlier) for earlier in recent):
+        if len(recent) < RECENT_SCORES or not all(self._is_far_worse(score, earlier) for earlier in recent):
             return False
         return all(self._gain(score, recent[-1]) < 2 * self._gain(new, old) for old, new in pairwise(recent))
 
-    def add(self, round_: int, score: float, best: float | None, suspects: Sequence[str] = ()) -> None:
+    def add(self, round_: int, score: float, best_round: int, best: float | None, suspects: Sequence[str] = ()) -> None:
         """Record the score of a round's merged model, and warn about it if necessary.
 
         Args:
             round_: The round that produced the model.
             score: The model's score.
-            best: The score of the swarm's best model on the same data, if it is known. If that has fallen too, the data
+            best_round: The round of the swarm's best model so far.
+            best: That model's score on the same data, if it is known. If that has fallen too, the data
                 has changed, and the model has not collapsed.
             suspects: The members that are known to have sent an oversized update in that round.
         """
@@ -67,7 +69,7 @@ class ScoreMonitor:
             self._warn_of_collapse(round_, score, suspects)
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
-        self._check_direction(score)
+        self._check_direction(round_, score, best_round)
         self._check_best(score, best)
 
     def _gain(self, score: float, reference: float) -> float:
@@ -97,10 +99,11 @@ class ScoreMonitor:
             cause,
         )
 
-    def _check_direction(self, score: float) -> None:
+    def _check_direction(self, round_: int, score: float, best_round: int) -> None:
         if self._first is None:
             self._first = score
-        self._may_be_reversed &= self._gain(score, self._first) <= 0
+            self._first_round = round_
+        self._may_be_reversed &= self._gain(score, self._first) <= 0 and best_round <= self._first_round
         if not self._may_be_reversed or len(self._scores) < DECLINING_SCORES:
             return
         steps = [self._gain(new, old) for old, new in pairwise(self._scores)]

@@ -150,7 +150,8 @@ class BestModelSelector:
             return weighted_mean_metrics(metrics, weights).get("")
 
         if (score := mean([*scores.values()])) is not None:
-            self._monitor.add(round_, score, mean([self._voters[index].best_score.of(best) for index in scores]))
+            best_score = mean([self._voters[index].best_score.of(best) for index in scores])
+            self._monitor.add(round_, score, self.best_round, best_score)
 
     def _warn_if_never_reported(self, evaluations: Sequence[MemberModelEvaluation]) -> None:
         names = [*dict.fromkeys(name for evaluation in evaluations for name in evaluation.metrics)]

@@ -18,17 +18,36 @@ pytestmark = pytest.mark.integration
 CENTRAL = 0.9
 
 
-def fake_task(swarm: float, loss_with_top_k: float = 0.0) -> Task:
-    """Return a fake task whose swarm has the AUC `swarm`, averaged over the seeds 0 and 1."""
+def fake_task(swarm: float, loss_with_top_k: float = 0.0, accuracies: tuple[float, ...] = (0.9,)) -> Task:
+    """Return a fake task whose best model has the AUC `swarm`, averaged over the seeds 0 and 1.
 
-    def train(seed: int, *, rule: str = "weighted_mean", tuning: bool, compare: bool) -> History:
-        auc = swarm - loss_with_top_k * rule.endswith("wire=topk")
-        merged = SimulatedRound(1, "cid", 2, {"AUC": auc + (0.02 if seed else -0.02)}, {}, 0.0, 0)
-        if not compare:
-            return History([merged])
-        return History([merged], alone={"a": {"AUC": 0.5}, "b": {"AUC": 0.7}}, central=[{"AUC": CENTRAL}])
+    With validation, its member reports `accuracies`, and each later model's AUC is higher by 0.004.
+    """
+
+    def train(
+        seed: int, *, rule: str = "weighted_mean", tuning: bool, compare: bool, validate: bool = False
+    ) -> History:
+        auc = swarm - loss_with_top_k * rule.endswith("wire=topk") + (0.02 if seed else -0.02)
+        rounds = [
+            SimulatedRound(index + 1, "cid", 2, {"AUC": auc + 0.004 * index}, {"a": {"accuracy": reported}}, 0.0, 0)
+            for index, reported in enumerate(accuracies if validate else accuracies[:1])
+        ]
+        history = History(rounds, parts={"a": None}, best_round=1)
+        if compare:
+            history.alone, history.central = {"a": {"AUC": 0.5}, "b": {"AUC": 0.7}}, [{"AUC": CENTRAL}]
+        return history
 
     return Task(train, max_gap=0.01)
+
+
+@pytest.mark.parametrize(("last", "code"), [(0.9, 0), (0.1, 1)])
+def test_the_best_model_is_scored_and_a_warning_is_an_error(monkeypatch, capsys, last, code):
+    monkeypatch.setattr(accuracy, "TASKS", {"task": fake_task(0.9, accuracies=(0.9, 0.9, 0.9, last))})
+    monkeypatch.setattr("sys.argv", ["accuracy", "--seeds", "2", "--swarm", "--beside", "none", "--json"])
+    assert accuracy.main() == code
+    validated = json.loads(capsys.readouterr().out)["task"]["validated"]
+    assert [validated["swarm"], validated["latest"]] == pytest.approx([0.9, 0.912])
+    assert len(validated["warnings"]) == 2 * code
 
 
 def test_a_missed_bound_is_an_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -51,7 +70,7 @@ def test_swarm_only_run_skips_the_bound_relative_to_centralized_training(
     monkeypatch.setattr(accuracy, "TASKS", {"far": fake_task(0.889)})
     monkeypatch.setattr("sys.argv", ["accuracy", "--seeds", "2", "--swarm", "--beside", "none"])
     assert accuracy.main() == 0
-    assert capsys.readouterr().out.splitlines()[-1].split() == ["far", "AUC", "0.889"]
+    assert capsys.readouterr().out.splitlines()[1].split() == ["far", "AUC", "0.889"]
 
 
 @pytest.mark.parametrize(("loss", "code"), [(0.019, 0), (0.021, 1)])

@@ -10,10 +10,10 @@ LOSS = Metric("loss", False, None, 0.0)
 R2 = Metric("r2", True, None, 0.0)
 
 
-def watch(metric, scores, best=None, suspects=()):
+def watch(metric, scores, best=None, suspects=(), best_round=1):
     monitor = ScoreMonitor(metric)
     for round_, score in enumerate(scores, 1):
-        monitor.add(round_, score, best, suspects)
+        monitor.add(round_, score, min(round_, best_round), best, suspects)
 
 
 @pytest.mark.parametrize(
@@ -61,6 +61,11 @@ def test_a_loss_without_a_name_is_reported_once(losses, caplog):
     watch(ACCURACY, losses)
     (warning,) = caplog.messages
     assert "maximize=False" in warning
+
+
+def test_one_members_decline_is_not_reported_while_the_swarm_improves(caplog):
+    watch(ACCURACY, [0.54, 0.52, 0.08, 0.07, 0.05, 0.04], best_round=3)
+    assert caplog.messages == []
 
 
 def test_a_maximized_loss_is_reported_at_once(caplog):

@@ -405,7 +405,7 @@ class ModelLoader:
             improved = True
         else:
             suspects = ctx.oversized_updates.senders(view.head_round)
-            self._monitor.add(view.head_round, metric, self._best_score.of(view.best), suspects)
+            self._monitor.add(view.head_round, metric, view.best_round, self._best_score.of(view.best), suspects)
             improved, gain = self._best_score.record(head, metric, view.best)
             self._scores.share(gain)
         reached = ctx.manifest.metric.has_reached_target(metric)
