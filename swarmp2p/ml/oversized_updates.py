@@ -60,10 +60,10 @@ class OversizedUpdateLog:
         _log.log(
             logging.WARNING if count in _WARNED_COUNTS else logging.INFO,
             "Round %d: the update of %s is far larger than usual. Its norm is %.3g, and up to %.3g is ordinary. "
-            "Check that member's data for an extreme value or another unit, and its learning rate. %s "
+            "Check the member's data for an extreme value or another unit, and its learning rate. %s "
             "Rounds affected so far: %d. See %s",
             round_,
-            member,
+            member if member == THIS_MEMBER else f"member {member}",
             update.norm,
             update.limit,
             _describe_consequence(update),
@@ -75,7 +75,7 @@ class OversizedUpdateLog:
 def _describe_consequence(update: OversizedUpdate) -> str:
     if update.scale is None:
         return (
-            "The update is not limited, and may ruin the model. To scale such updates down, that member can set "
+            "The update is not limited, and may ruin the model. To scale such updates down, the member can set "
             "limit_updates = true under [local] in swarm.toml."
         )
     return (

@@ -42,7 +42,7 @@ from swarmp2p.sandbox import script_api
 connection = script_api.get_script_context().connection
 
 class Learner:
-    has_stateful_evaluation = True
+    has_stateful_evaluation = shares_statistics = True
     weight, weights = 1, {{"w": np.zeros({SIZE}, np.float32), "b": np.zeros(3, np.float32)}}
     def train(self, interval):
         self.weights = {{name: values + 1 for name, values in self.weights.items()}}
@@ -276,3 +276,4 @@ def test_the_node_knows_when_the_script_reads_its_data_again_and_how_it_evaluate
     site.train()
     assert site.learner.data_version != version
     assert site.learner.has_stateful_evaluation
+    assert site.learner.shares_statistics

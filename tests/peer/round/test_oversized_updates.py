@@ -17,7 +17,7 @@ from swarmp2p.ml.merge.tensors import read_weights, write_weights_with_chunk_cal
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.update_guard import OversizedUpdate
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
 
 NAMES = ("alice", "bob", "carol")
 ROUNDS = 4
@@ -124,6 +124,8 @@ async def test_an_oversized_update_reaches_neither_the_model_nor_the_next_traini
     score, logs = await run(tmp_path, faulty, **options)
     assert 1.1 < score < 2
     assert max(faulty.starts) < 2
+    if "rule" not in options:  # The others' first step is not diluted, because the limited update has the weight 1.
+        assert faulty.starts[1] == pytest.approx(1.1, abs=1e-3)
     (warning,) = warnings_in(caplog)
     assert "this member" in warning
     assert "limit_updates = false" in warning
@@ -174,15 +176,19 @@ async def test_a_learner_that_shares_statistics_is_left_alone(tmp_path, caplog, 
 def test_a_simulation_names_the_member(caplog):
     simulate(lambda member: Approaching(3, jump=5000 * member), members=["ann", "bob"], rounds=3)
     (warning,) = warnings_in(caplog)
-    assert warning.startswith("Round 3: the update of bob ")
+    assert warning.startswith("Round 3: the update of member bob ")
 
 
-def test_naive_bayes_may_have_a_small_site_with_very_different_values(caplog):
-    def make_learner(member):
-        x = np.random.default_rng(member).normal(size=(4 if member else 400, 2)) * (1000 if member else 1)
-        return GaussianNBLearner(GaussianNB(), x, np.arange(len(x)) % 2, classes=[0, 1])
-
-    simulate(make_learner, members=2, rounds=3)
+@pytest.mark.integration
+async def test_naive_bayes_gets_the_exact_means_of_large_values(tmp_path, caplog):
+    x, y = np.random.default_rng(0).normal(1450, 50, size=(2, 10, 3)), np.arange(10) % 2
+    learners = {name: GaussianNBLearner(GaussianNB(), x[n], y, classes=[0, 1]) for n, name in enumerate("ab")}
+    settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, limit_updates=True)
+    async with open_memory_swarm(
+        learners["a"].get_weights(), "ab", rounds=1, folder=tmp_path, settings=settings
+    ) as swarm:
+        await run_all(swarm, learners)
+    np.testing.assert_allclose(learners["a"].estimator.theta_[0], x[:, ::2].mean(axis=(0, 1)))
     assert not warnings_in(caplog)
 
 
