@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 import trio
+from click.core import ParameterSource
 
 from swarmp2p import timeouts
 from swarmp2p.apps.demo.options import AGGREGATOR_CRASH_POINTS, SIMULATED_CRASH_ROUND, DemoOptions
@@ -388,6 +389,15 @@ def simulate_command(
         )
     if learner is None and metric is not None:
         raise click.UsageError("--metric requires MODULE:LEARNER. In a project folder, set the metric in draft.toml.")
+    if (
+        learner is not None
+        and click.get_current_context().get_parameter_source("patience") is ParameterSource.COMMANDLINE
+    ):
+        echo(
+            "Warning: --timeout, which was called --patience, applies only to a project's training script. To stop "
+            "when the model no longer improves, pass --early-stopping.",
+            err=True,
+        )
     selection = {"metric": metric, "maximize": maximize, "patience": early_stopping}
     settings |= {name: value for name, value in selection.items() if value is not None}
     request = SimulationOptions(settings, figure, export, csv_file, as_json, unconfined, patience, exact, export_best)

@@ -12,15 +12,16 @@ from swarmp2p.core.best_model import score_gain
 _log = logging.getLogger(__name__)
 
 LARGE_DROP = 0.25
-"""The drop from which a score is far worse than another. For a score above 1, it is a fraction of that score."""
-LARGE_LOSS_FACTOR = 5.0
-"""The factor from which a loss is far worse than another."""
-RECENT_SCORES = 3
-"""The number of scores below all of which a collapse must fall, so that a noisy score causes no warning."""
-DECLINING_SCORES = 5
-"""The number of scores after which a decline suggests that the metric's direction is wrong."""
-OUTVOTED_MODELS = 5
-"""The number of consecutive models that must be far better than the swarm's best one, for this member."""
+"""The drop from which a positive score is far worse than another. For a score above 1, it is a fraction of that score."""
+LARGE_LOSS_INCREASE = 0.5
+"""The relative increase from which a loss is far worse than another. A negative score counts as a negated loss."""
+MIN_LOSS_JUMP_IN_RANGES = 20
+"""The multiple of its recent range by which a loss must jump to have collapsed, because a loss has no natural scale."""
+REMEMBERED_SCORES = 5
+SCORES_BEFORE_COLLAPSE = 3
+"""The number of recent positive scores below all of which a collapse must fall. For a loss, all remembered ones count."""
+OUTVOTED_MODELS = 10
+"""The number of consecutive models that must be far better for this member than an unchanged best model."""
 MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
 """The number of merges after which the learner's local model is validated once, for comparison.
 
@@ -37,22 +38,28 @@ class ScoreMonitor:
     def __init__(self, metric: Metric, subject: str = "this member's validation data") -> None:
         self._metric = metric
         self._subject = subject
-        self._scores = deque[float](maxlen=DECLINING_SCORES)
+        self._scores = deque[float](maxlen=REMEMBERED_SCORES)
         self._first: float | None = None
         self._first_round = 0
         self._largest_magnitude = 0.0
         self._may_be_reversed = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
         """Whether the direction is a default, and neither this member nor the swarm has seen an improvement."""
+        self._best_round = 0
         self._outvoted_models = 0
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
             _log.warning("%s", warning)
 
     def is_collapse(self, score: float) -> bool:
         """Return whether the next `score` is far worse than the recent ones, and falls far faster than they did."""
-        recent = [*self._scores][-RECENT_SCORES:]
-        if len(recent) < RECENT_SCORES or not all(self._is_far_worse(score, earlier) for earlier in recent):
+        if len(self._scores) < SCORES_BEFORE_COLLAPSE:
             return False
-        return all(self._gain(score, recent[-1]) < 2 * self._gain(new, old) for old, new in pairwise(recent))
+        if self._is_loss(self._scores[-1]):
+            jump = min(self._gain(earlier, score) for earlier in self._scores)
+            is_sudden = jump > MIN_LOSS_JUMP_IN_RANGES * (max(self._scores) - min(self._scores))
+            return is_sudden and len(self._scores) == REMEMBERED_SCORES and self._is_far_worse(score, self._scores[-1])
+        recent = [*self._scores][-SCORES_BEFORE_COLLAPSE:]
+        is_sudden = all(self._gain(score, recent[-1]) < 2 * self._gain(new, old) for old, new in pairwise(recent))
+        return is_sudden and all(self._is_far_worse(score, earlier) for earlier in recent)
 
     def add(self, round_: int, score: float, best_round: int, best: float | None, suspects: Sequence[str] = ()) -> None:
         """Record the score of a round's merged model, and warn about it if necessary.
@@ -70,17 +77,20 @@ class ScoreMonitor:
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
         self._check_direction(round_, score, best_round)
-        self._check_best(score, best)
+        self._check_best(score, best_round, best)
 
     def _gain(self, score: float, reference: float) -> float:
         return score_gain(score, reference, maximize=self._metric.maximize)
 
+    def _is_loss(self, score: float) -> bool:
+        return not self._metric.maximize or score <= 0
+
     def _is_far_worse(self, score: float, reference: float) -> bool:
         drop = -self._gain(score, reference)
-        if self._metric.maximize and reference > -1:
+        if not self._is_loss(reference):
             return drop >= LARGE_DROP * max(1.0, reference)
-        # A loss near zero can multiply without harm, so it must also lose much of its progress.
-        return drop > (LARGE_LOSS_FACTOR - 1) * abs(reference) and drop > self._largest_magnitude / 2
+        # A loss near zero can multiply without harm, so it must also lose a tenth of its progress.
+        return drop > max(LARGE_LOSS_INCREASE * abs(reference), self._largest_magnitude / 10)
 
     def _warn_of_collapse(self, round_: int, score: float, suspects: Sequence[str]) -> None:
         cause = (
@@ -104,7 +114,7 @@ class ScoreMonitor:
             self._first = score
             self._first_round = round_
         self._may_be_reversed &= self._gain(score, self._first) <= 0 and best_round <= self._first_round
-        if not self._may_be_reversed or len(self._scores) < DECLINING_SCORES:
+        if not self._may_be_reversed or len(self._scores) < REMEMBERED_SCORES:
             return
         steps = [self._gain(new, old) for old, new in pairwise(self._scores)]
         declines = sum(step < 0 for step in steps)
@@ -123,8 +133,9 @@ class ScoreMonitor:
                 not self._metric.maximize,
             )
 
-    def _check_best(self, score: float, best: float | None) -> None:
-        is_outvoted = best is not None and self._is_far_worse(best, score)
+    def _check_best(self, score: float, best_round: int, best: float | None) -> None:
+        is_outvoted = best is not None and best_round == self._best_round and self._is_far_worse(best, score)
+        self._best_round = best_round
         self._outvoted_models = self._outvoted_models + 1 if is_outvoted else 0
         if self._outvoted_models == OUTVOTED_MODELS:
             _log.warning(

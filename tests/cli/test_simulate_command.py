@@ -72,6 +72,16 @@ def test_simulate_prints_a_table_and_saves_a_plot_and_a_model(
     assert "central" in (tmp_path / "curves.svg").read_text()
 
 
+def test_simulate_stops_early_and_exports_the_best_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "averages.py").write_text(LEARNER)
+    options = ("--data", "averages:data", "--members", "4", "--maximize", "--early-stopping", "2", "--patience", "9")
+    assert swarmp2p(tmp_path, "simulate", "averages:Average", *options, "--export-best", "best.safetensors") == 0
+    output = capsys.readouterr()
+    assert "stopped early" in output.out
+    assert "--early-stopping" in output.err
+    assert load_file(tmp_path / "best.safetensors")["mean"] == [9.75]
+
+
 @pytest.mark.integration
 def test_only_the_table_remains_on_the_terminal(tmp_path: Path) -> None:
     (tmp_path / "averages.py").write_text(LEARNER)

@@ -19,17 +19,18 @@ def watch(metric, scores, best=None, suspects=(), best_round=1):
 @pytest.mark.parametrize(
     ("metric", "scores"),
     [
-        (ACCURACY, [0.9, 0.94, 0.95, 0.12, 0.11, 0.13, 0.12]),
-        (ACCURACY, [60, 85, 93, 26]),
-        (LOSS, [0.6, 0.4, 0.3, 9.0, 8.5]),
-        (LOSS, [3e-7, 2e-8, 1e-8, 4e-3]),
-        (R2, [0.5, 0.7, 0.72, -40]),
+        (ACCURACY, [0.5, 0.8, 0.9, 0.94, 0.95, 0.12, 0.11, 0.13, 0.12]),
+        (ACCURACY, [10, 30, 60, 85, 93, 26]),
+        (LOSS, [0.6, 0.5, 0.44, 0.4, 0.37, 9.0, 8.5]),
+        (LOSS, [0.36, 0.355, 0.352, 0.35, 0.351, 0.69]),
+        (LOSS, [3e-7, 2e-8, 1e-8, 1e-8, 1e-8, 4e-3]),
+        (R2, [0.1, 0.3, 0.5, 0.7, 0.72, -40]),
     ],
 )
 def test_a_collapse_is_reported_once_with_its_round_and_cause(metric, scores, caplog):
     watch(metric, scores, suspects=["lathe"])
     (warning,) = caplog.messages
-    assert warning.startswith("Round 4:")
+    assert warning.startswith("Round 6:")
     assert "collapsed" in warning
     assert "lathe" in warning
 
@@ -39,8 +40,9 @@ def test_a_collapse_is_reported_once_with_its_round_and_cause(metric, scores, ca
     [
         (ACCURACY, [0.2, 0.7, 0.3, 0.8, 0.4, 0.9, 0.8]),
         (ACCURACY, [0.5, 0.9, 0.88, 0.86, 0.84, 0.8, 0.7]),
-        (LOSS, [2.3, 1e-6, 1e-7, 1e-7, 1e-4, 0.0, 0.0, 0.0, 0.01]),
+        (LOSS, [2.3, 1e-6, 1e-7, 1e-7, 1e-4, 0.0, 0.0, 0.0, 0.0, 0.0, 0.01]),
         (LOSS, [0.5, 0.6, 0.7, 0.8, 0.9, 1.0]),
+        (ACCURACY, [-0.4, -0.1, -0.2, -0.15, -0.27, -0.84, -1.98]),
         (R2, [-0.01, 0.0, -0.001, -0.1]),
     ],
 )
@@ -75,7 +77,9 @@ def test_a_maximized_loss_is_reported_at_once(caplog):
 
 
 def test_a_member_learns_that_the_best_model_is_far_worse_on_its_data(caplog):
-    watch(ACCURACY, [0.38, 0.5, *[0.72] * 9], best=0.38)
+    watch(ACCURACY, [0.38, 0.5, *[0.72] * 12], best=0.38, best_round=99)
+    assert caplog.messages == []  # With drifting data, the best model always lags.
+    watch(ACCURACY, [0.38, 0.5, *[0.72] * 12], best=0.38)
     (warning,) = caplog.messages
     assert "0.72" in warning
     assert "0.38" in warning
