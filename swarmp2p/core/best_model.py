@@ -5,10 +5,11 @@ The contract only counts votes. A member decides its vote with `vote_for_model`,
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.round_rules import is_majority
 
 MAX_GAIN = 1e200
@@ -31,6 +32,14 @@ def score_gain(score: float, reference: float, *, maximize: bool, min_delta: flo
     """Return how much better `score` is than `reference`, less `min_delta`. A positive result is an improvement."""
     change = score - reference if maximize else reference - score
     return max(-MAX_GAIN, min(MAX_GAIN, change - min_delta))
+
+
+def select_score_senders(weights: Mapping[int, int]) -> set[int]:
+    """Return the indices of the members that share their gains, given each member's weight by index.
+
+    In a large swarm, only the members with the most data do, because the traffic would otherwise grow quadratically.
+    """
+    return set(sorted(weights, key=lambda index: (-weights[index], index))[: MAX_PEERS_FOR_FULL_MESH + 1])
 
 
 def vote_for_model(

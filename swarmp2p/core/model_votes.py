@@ -1,6 +1,6 @@
 """A peer's vote on the head, from the score comparisons in its local state (docs/reference/protocol.md, section 9)."""
 
-from swarmp2p.core.best_model import ScoreComparison, vote_for_model
+from swarmp2p.core.best_model import ScoreComparison, select_score_senders, vote_for_model
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState
@@ -15,6 +15,14 @@ def is_current_comparison(view: View, comparison: ScoreComparison) -> bool:
     return view.head_round <= comparison.round <= view.round + 1
 
 
+def score_senders(view: View) -> set[Address]:
+    """Return the members that send their comparisons to the others. Those that are not ACTIVE come last."""
+    voters = [member for member in view.members if member.status.enrolled and not member.is_observer]
+    weights = {member.index: member.weight if view.active >> member.index & 1 else -1 for member in voters}
+    senders = select_score_senders(weights)
+    return {member.address for member in voters if member.index in senders}
+
+
 def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
     """Return the members whose comparison of the head is worth waiting for.
 
@@ -27,11 +35,12 @@ def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
     if view.seal_at and not is_stopped:
         return []
     pending = view.active & ~view.reported if is_stopped else view.wait_for & ~view.submitted
+    reachable_senders = score_senders(view) - store.offline
     return [
         member.address
         for member in view.members
         if pending >> member.index & 1
-        and member.address not in store.offline
+        and member.address in reachable_senders
         and member.address in store.comparisons
         and store.comparisons[member.address].round < view.head_round
     ]

@@ -10,7 +10,13 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.core.best_model import ScoreComparison
 from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.model_votes import SCORE_TIMEOUT, awaited_comparisons, cast_vote, is_current_comparison
+from swarmp2p.core.model_votes import (
+    SCORE_TIMEOUT,
+    awaited_comparisons,
+    cast_vote,
+    is_current_comparison,
+    score_senders,
+)
 from swarmp2p.core.types import Address, ValidationReportFlag
 from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_score_comparison
 from swarmp2p.peer.context import Context
@@ -53,9 +59,9 @@ class ScoreExchange:
 
     def _send(self) -> None:
         ctx = self._ctx
-        me = ctx.view.member(ctx.store.me)
-        if not ctx.manifest.only_votes and me is not None and not me.is_observer:
-            self._delivery.send(SCORES_TOPIC, encode_score_comparison(ctx.store.comparisons[ctx.store.me]))
+        if not ctx.manifest.only_votes and ctx.store.me in score_senders(ctx.view):
+            message = encode_score_comparison(ctx.store.comparisons[ctx.store.me])
+            self._delivery.send(SCORES_TOPIC, message, few_senders=True)
 
     async def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
         """Wait briefly for the others' comparisons, and return the `flags` of this member's report with its vote."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMode
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, colluders_by_default, default_min_updates_to_merge
 from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, infer_direction
-from swarmp2p.core.best_model import count_votes, vote_for_model
+from swarmp2p.core.best_model import count_votes, select_score_senders, vote_for_model
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.options import parse_integer_option
@@ -124,13 +124,15 @@ class BestModelSelector:
         self._check_trend(round_, best, scores, evaluations)
         findings = {index: self._voters[index].best_score.record(model, scores[index], best) for index in scores}
         gains = {index: gain * evaluations[index].weight for index, (_, gain) in findings.items() if gain is not None}
+        weights = {index: evaluation.weight for index, evaluation in enumerate(evaluations)}
+        senders = select_score_senders(weights) & gains.keys() if self.report == "metric" else set()
         votes = []
         for index, (vote, _) in findings.items():
             voter = self._voters[index]
             if index in gains:
                 vote = vote_for_model(
                     gains[index],
-                    [gain for other, gain in gains.items() if other != index and self.report == "metric"],
+                    [gains[other] for other in senders - {index}],
                     members=self.members,
                     colluders=self._f,
                     has_blocked=voter.last_denial == (self._judged_round, self.best_round, self._stale),

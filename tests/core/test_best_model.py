@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmp2p.core.best_model import MAX_GAIN, count_votes, score_gain, vote_for_model
+from swarmp2p.core.best_model import MAX_GAIN, count_votes, score_gain, select_score_senders, vote_for_model
 
 GAINS = st.sampled_from([-50.0, -3.0, -1.0, 0.0, 0.0, 1.0, 2.0, 50.0])
 LIES = st.sampled_from([-MAX_GAIN * 2**32, -50.0, -1.0, 0.0, 1.0, 50.0, MAX_GAIN * 2**32])
@@ -65,6 +65,11 @@ def test_an_honest_vote_has_the_support_of_an_honest_score(honest, colluders, da
 )
 def test_either_verdict_needs_more_votes_than_there_are_colluders(reports, improved, is_best, is_stale):
     assert count_votes(reports, improved, 0, colluders=1, contracts=3) == (is_best, is_stale, False)
+
+
+def test_only_the_heaviest_members_of_a_large_swarm_share_their_gains():
+    assert select_score_senders(dict.fromkeys(range(17), 5)) == {*range(17)}
+    assert select_score_senders(dict.fromkeys(range(60), 5) | {0: 1, 59: 9}) == {*range(1, 17), 59}
 
 
 def test_gains_are_floats_of_any_size():
