@@ -3,9 +3,17 @@
 import logging
 from collections import deque
 from collections.abc import Iterable, Iterator, Sized
+from itertools import chain
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import (
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 from swarmp2p.core.errors import ConfigError
 
@@ -58,6 +66,7 @@ class _ResizableEpochs:
         self._sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
         self._size = len(loader.dataset)
         self._listed_rows = _count_listed_rows(self._sampler)
+        self._resume_at = 0
         self._has_warned = False
 
     def __iter__(self) -> Iterator[Any]:
@@ -65,11 +74,27 @@ class _ResizableEpochs:
         if len(dataset) != self._size:
             self._follow_size(len(dataset))
         is_shuffled = isinstance(self._sampler, RandomSampler | WeightedRandomSampler | SubsetRandomSampler)
-        for batch in self._loader:
+        first_row = self._resume_at if self._resume_at + (self._loader.batch_size or 0) <= self._size else 0
+        self._resume_at = 0
+        for count, batch in enumerate(self._iterate_from(first_row), 1):
             yield batch
-            # Without shuffling, an epoch that restarted whenever rows arrive might never reach them.
+            # Without shuffling, an epoch that restarted whenever the size changes might never reach the last rows.
             if len(dataset) < self._size or (len(dataset) > self._size and is_shuffled):
+                if type(self._sampler) is SequentialSampler and self._loader.batch_size:
+                    self._resume_at = first_row + count * self._loader.batch_size
                 return
+
+    def _iterate_from(self, first_row: int) -> Iterator[Any]:
+        """Return the batches of a whole epoch, or those of an unshuffled one from `first_row` on."""
+        loader = self._loader
+        if not first_row:
+            return iter(loader)
+        loader.batch_sampler.sampler = range(first_row, self._size)
+        try:
+            batches = iter(loader)
+            return chain([next(batches)], batches)  # The sampler is read when the first batch is drawn.
+        finally:
+            loader.batch_sampler.sampler = self._sampler
 
     def _follow_size(self, size: int) -> None:
         sampler, listed_rows = self._sampler, _count_listed_rows(self._sampler)

@@ -34,6 +34,11 @@ SHARE_GROWTH_FACTOR = 4.0
 """The factor by which that norm grows in each round in which the other members have taken the same step."""
 MAX_RELATIVE_DISAGREEMENT = 0.3
 """The distance between the merged step and a member's own, relative to the latter, up to which they are the same."""
+MIN_AGREEMENT_AT_START = 0.5
+"""The part of its own step that the merged step must make while all of a member's updates have been oversized.
+
+If the initial model is far too small for the data, members with different data share a direction, but not the same step.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,9 +86,16 @@ class _ScaledStep:
     step: TensorElementArray
     share: float
 
-    def has_led_to(self, model: TensorElementArray) -> bool:
-        miss = model - self.base - self.step
-        return math.hypot(*miss) < MAX_RELATIVE_DISAGREEMENT * math.hypot(*self.step)
+    def has_led_to(self, model: TensorElementArray, *, is_at_start: bool) -> bool:
+        """Return whether the other members have taken this step too, judging by the next merged `model`."""
+        merged_step = model - self.base
+        length = math.hypot(*self.step)
+        if math.hypot(*(merged_step - self.step)) < MAX_RELATIVE_DISAGREEMENT * length:
+            return True
+        # A longer merged step means that some member's update was ordinary, so that the model suits the data.
+        if not is_at_start or math.hypot(*merged_step) > (1 + MAX_RELATIVE_DISAGREEMENT) * length:
+            return False
+        return math.fsum(merged_step * self.step) > MIN_AGREEMENT_AT_START * length**2
 
 
 class UpdateGuard:
@@ -101,6 +113,8 @@ class UpdateGuard:
         self._limits = limits
         self._history: dict[TensorRole, deque[float]] = defaultdict(lambda: deque(maxlen=MAX_HISTORY_LENGTH))
         self._last_scaled: _ScaledStep | None = None
+        self._is_at_start = False
+        """Whether every update since the one from the initial model has been oversized."""
 
     def review(
         self, weights: TensorElementReader, base: TensorElementReader, *, is_initial_model: bool
@@ -120,6 +134,7 @@ class UpdateGuard:
         has_history = all(len(self._history[role]) >= MIN_HISTORY_LENGTH for role in norms)
         excess = _find_excess(norms, self._history, has_history=has_history)
         last_scaled, self._last_scaled = self._last_scaled, None
+        self._is_at_start = excess is not None and (is_initial_model or self._is_at_start)
         # A large first step is often right. That doubt justifies a few cautious rounds, but not a mere warning.
         if excess is None or (is_initial_model and not self._limits):
             for role, own in norms.items():
@@ -130,7 +145,7 @@ class UpdateGuard:
             return excess
         start = sketch_weights(schema, base)
         share = INITIAL_SHARE_OF_LIMIT
-        if last_scaled is not None and last_scaled.has_led_to(start):
+        if last_scaled is not None and last_scaled.has_led_to(start, is_at_start=self._is_at_start):
             share = last_scaled.share * SHARE_GROWTH_FACTOR
         scale = min(1.0, share * excess.limit / excess.norm)
         with np.errstate(all="ignore"):

@@ -43,7 +43,7 @@ class ScoreMonitor:
         self._first_round = 0
         self._largest_magnitude = 0.0
         self._may_be_reversed = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
-        """Whether the direction is a default, and neither this member nor the swarm has seen an improvement."""
+        """Whether the direction is a default, and the swarm's best model is one of the first two seen."""
         self._best_round = 0
         self._outvoted_models = 0
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
@@ -74,6 +74,7 @@ class ScoreMonitor:
         """
         if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
             self._warn_of_collapse(round_, score, suspects)
+            self._may_be_reversed = False
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
         self._check_direction(round_, score, best_round)
@@ -113,8 +114,8 @@ class ScoreMonitor:
         if self._first is None:
             self._first = score
             self._first_round = round_
-        self._may_be_reversed &= self._gain(score, self._first) <= 0 and best_round <= self._first_round
-        if not self._may_be_reversed or len(self._scores) < REMEMBERED_SCORES:
+        self._may_be_reversed &= self._first_round <= best_round <= self._first_round + 1  # A loss may rise once.
+        if not self._may_be_reversed or len(self._scores) < REMEMBERED_SCORES or self._gain(score, self._first) >= 0:
             return
         steps = [self._gain(new, old) for old, new in pairwise(self._scores)]
         declines = sum(step < 0 for step in steps)
@@ -122,7 +123,7 @@ class ScoreMonitor:
         if declines == len(steps) or (declines == len(steps) - 1 and has_fallen_far):
             self._may_be_reversed = False
             _log.warning(
-                "The metric on %s keeps getting worse, from %.3g to %.3g, so the first model may remain the best. The "
+                "The metric on %s keeps getting worse, from %.3g to %.3g, so an early model may remain the best. The "
                 "swarm calls it %r, and takes %s values as better. If that is wrong, start a new swarm with the "
                 "metric's name in `metric` and with maximize=%s, or set name and direction under [metric] in the draft.",
                 self._subject,

@@ -44,6 +44,8 @@ class BestModelSelector:
     best_round: int = field(default=0, init=False)
     """The round of the best model. Until enough members have reported on a model, this is the latest round."""
     stop_reason: str | None = field(default=None, init=False)
+    metric_name: str | None = field(default=None, init=False)
+    """The name of the metric that decides, once it is known."""
 
     def __post_init__(self) -> None:
         self.patience = parse_integer_option("patience", self.patience, minimum=0)
@@ -66,7 +68,8 @@ class BestModelSelector:
         self._judged_round = 0
         self._stale = 0
         self._voters: list[_Voter] = []
-        self._has_warned = False
+        self._reported_names: dict[str, None] = {}
+        self._most_scores = 0
         if self.metric is not None:
             self._set_metric(self.metric)
 
@@ -74,6 +77,7 @@ class BestModelSelector:
         if isinstance(metric, str):
             metric = Metric(metric, infer_direction(metric) if self.maximize is None else self.maximize, None, 0.0)
         self._metric = metric if self.maximize is None else replace(metric, maximize=self.maximize)
+        self.metric_name = metric.name
         self._voters = [_Voter(BestScore(self._metric)) for _ in range(self.members)]
         self._monitor = ScoreMonitor(self._metric, "the members' validation data")
 
@@ -82,8 +86,9 @@ class BestModelSelector:
         scores = self._read_scores(evaluations)
         if not self._judged_round and len(scores) < self._min_reports:
             self.best_round = round_
+        self._reported_names |= dict.fromkeys(name for evaluation in evaluations for name in evaluation.metrics)
+        self._most_scores = max(self._most_scores, len(scores))
         if not scores:
-            self._warn_if_never_reported(evaluations)
             return
         votes = self._collect_votes(round_, scores, evaluations)
         if len(votes) < self._min_reports:
@@ -107,7 +112,7 @@ class BestModelSelector:
     def _read_scores(self, evaluations: Sequence[MemberModelEvaluation]) -> dict[int, float]:
         """Return the scores by member index. Without `metric`, the first metric that a member reports counts."""
         if not self._voters:
-            first = next((name for evaluation in evaluations for name in evaluation.metrics), None)
+            first = next((evaluation.first_metric for evaluation in evaluations if evaluation.first_metric), None)
             if first is None:
                 return {}
             self._set_metric(DEFAULT_METRIC_NAME if first == UNNAMED_METRIC else first)
@@ -155,18 +160,26 @@ class BestModelSelector:
             best_score = mean([self._voters[index].best_score.of(best) for index in scores])
             self._monitor.add(round_, score, self.best_round, best_score)
 
-    def _warn_if_never_reported(self, evaluations: Sequence[MemberModelEvaluation]) -> None:
-        names = [*dict.fromkeys(name for evaluation in evaluations for name in evaluation.metrics)]
-        if self._has_warned or self._judged_round or not (names or self.patience):
+    def warn_if_never_judged(self) -> None:
+        """At the end, explain why the latest model counts as the best, unless the members had no metric on purpose."""
+        if self._judged_round:
             return
-        self._has_warned = True
-        if names:
+        if self._most_scores:
+            _log.warning(
+                "The latest model counts as the best, and `patience` has no effect, because only %d of the %d members "
+                "reported the metric %r. At least %d must do so.",
+                self._most_scores,
+                self.members,
+                self.metric_name,
+                self._min_reports,
+            )
+        elif self._reported_names:
             _log.warning(
                 "No member reported the metric %r, so the latest model counts as the best. Set `metric` to one of: %s",
-                self._metric.name,
-                ", ".join(names),
+                self.metric_name,
+                ", ".join(self._reported_names),
             )
-        else:
+        elif self.patience:
             _log.warning("`patience` has no effect, because the learners' own `evaluate` returns no metric.")
 
 

@@ -294,9 +294,15 @@ def parse_metrics(returned: Any, warn: Callable[[str], object]) -> Metrics:
     Raises:
         LearnerFailed: If a value is not a number.
     """
-    if not isinstance(returned, Mapping):
-        return peer_learner.parse_metrics(returned, UNNAMED_METRIC, warn)
-    return peer_learner.parse_metrics(returned, str(next(iter(returned))), warn) if returned else {}
+    name = first_metric_name(returned)
+    return {} if name is None else peer_learner.parse_metrics(returned, name, warn)
+
+
+def first_metric_name(returned: Any) -> str | None:
+    """Return the name of the primary metric in the result of `evaluate`, or None if that result is empty."""
+    if isinstance(returned, Mapping):
+        return next(map(str, returned), None)
+    return None if returned is None else UNNAMED_METRIC
 
 
 def weighted_mean_metrics(metrics: Sequence[Metrics], weights: Sequence[float]) -> Metrics:

@@ -106,6 +106,7 @@ class History:
         held_out_details: The detailed results of those models.
         best: The weights of the model that the members chose as the best.
         best_round: The round of that model.
+        best_by: The name of the metric by which they chose it.
         stop_reason: Why the members stopped before the last round, if they did.
     """
 
@@ -142,6 +143,8 @@ class History:
     """
     best_round: int = 0
     """The number of the round that produced `best`."""
+    best_by: str | None = None
+    """The name of the members' metric by which they chose `best`."""
     stop_reason: str | None = None
     """Why the members stopped before the last round: "patience" or "target". None if they did not."""
 
@@ -220,13 +223,11 @@ class History:
         return _write_text_if_path_given(format_csv(rows), path)
 
     def table(self) -> str:
-        """Return a text table of each round's metrics, followed by any `describe_best`, `comparison` and `held_out_table`.
+        """Return a text table of each round's metrics, followed by the `comparison` and the `held_out_table`, if any.
 
         Each row also shows the lowest and highest value of the primary metric among the members.
         """
-        compared = "".join(
-            f"\n\n{text}" for text in (self.describe_best(), self.comparison(), self.held_out_table()) if text
-        )
+        compared = "".join(f"\n\n{text}" for text in (self.comparison(), self.held_out_table()) if text)
         return "\n".join([*(round_.line(head=not position) for position, round_ in enumerate(self.rounds))]) + compared
 
     def held_out_table(self) -> str:
@@ -254,10 +255,11 @@ class History:
             sentences.append(f"Training stopped early, because the model {cause}.")
         if 0 < self.best_round < len(self.rounds):
             sentences.append(f"The members keep the model of round {self.best_round} as the best one.")
-            if self.best_metric is not None and self.metric is not None:
-                name = self.rounds[-1].metric_name
-                best, last = _format_metric(self.best_metric), _format_metric(self.metric)
-                sentences.append(f"Its {name} is {best}, and that of the last model is {last}.")
+            best, last = self.rounds[self.best_round - 1], self.rounds[-1]
+            name = self.best_by if self.best_by and self.best_by in last.metrics else last.metric_name
+            if name in best.metrics and name in last.metrics:
+                values = _format_metric(best.metrics[name]), _format_metric(last.metrics[name])
+                sentences.append(f"Its {name} is {values[0]}, and that of the last model is {values[1]}.")
         return " ".join(sentences)
 
     def calibration_warnings(self) -> list[str]:

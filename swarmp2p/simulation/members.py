@@ -40,6 +40,7 @@ from swarmp2p.simulation.data import (
     Metrics,
     ModelMergeSettings,
     SimulatedModelUpdate,
+    first_metric_name,
     parse_metrics,
     sample_count,
     select_rows,
@@ -66,6 +67,8 @@ class MemberModelEvaluation:
     """The detailed results from the simulation's global evaluator."""
     manages_rounds: bool = False
     """Whether the learner selects its own model, and therefore votes for every merged one."""
+    first_metric: str | None = None
+    """The name of the first metric that the member's `evaluate` returned, even if its value is not in `metrics`."""
 
 
 def _extract_site_results(name: str, returned: Any) -> SiteResults | None:
@@ -195,6 +198,7 @@ class SimulatedMember:
             _extract_site_results(self.name, local),
             _extract_site_results("the test set of `evaluate`", overall),
             LearnerCapabilities(learner).manages_rounds,
+            first_metric_name(local),
         )
 
     def load(self, learner: Learner, model: Path, terms: ModelMergeSettings) -> None:

@@ -707,6 +707,7 @@ def simulate(
                 if selector.best_round == round_.number:
                     history.best = history.final
                     history.best_round = round_.number
+                    history.best_by = selector.metric_name
                 if on_round is not None:
                     on_round(round_)
                 if selector.stop_reason is not None and round_.number < rounds:
@@ -715,6 +716,7 @@ def simulate(
                     # The members have trained on, but should end with the final model.
                     deque(pool.map_members(partial(_load_model_at_member, model=models.head)), maxlen=0)
                     break
+            selector.warn_if_never_judged()
             if history.best is history.final:  # A caller may change either in place.
                 history.best = _read_merged_weights(swarm, models.head, kind)
             if compare:

@@ -47,6 +47,17 @@ class Member:
         return sorted(self._drawn)
 
 
+@pytest.mark.parametrize("options", [{}, WORKERS])
+def test_an_unshuffled_dataset_that_keeps_shrinking_is_trained_to_its_end(options: dict[str, Any]) -> None:
+    rows = [*range(30)]
+    member = Member(DataLoader(rows, 4, **options))
+    drawn = []
+    for _ in range(4):
+        drawn.append(member.draw(2))
+        rows.pop()
+    assert drawn == [[*range(8)], [*range(8, 16)], [*range(16, 24)], [*range(8)]]
+
+
 @pytest.mark.parametrize("size", [12, 60])
 @pytest.mark.parametrize("options", [{}, WORKERS])
 def test_a_refilled_buffer_is_trained_from_the_next_batch_on(size: int, options: dict[str, Any]) -> None:

@@ -5,6 +5,7 @@ from functools import cache
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
+from sklearn.datasets import load_diabetes
 
 from swarmp2p.adapters.feature_scaler import SwarmScaler
 from swarmp2p.ml.merge.chunk_layout import iter_tensor_element_batches
@@ -154,6 +155,25 @@ def estimate_means(means, start, *, masked):
 def test_a_new_scale_is_learned_if_all_members_see_it_and_not_if_one_does(masked):
     assert [*estimate_means([1400, 1450, 1500], 0, masked=masked)][9] == pytest.approx(1450)
     assert max(estimate_means([20, 21, 65535], 20, masked=masked)) < 22
+
+
+@pytest.mark.parametrize("masked", [False, True])
+@pytest.mark.parametrize(("column", "sites"), [(1, 2), (0, 4)], ids=["by sex", "by age"])
+def test_different_sites_learn_an_unscaled_target_from_zero(column, sites, masked):
+    x, y = load_diabetes(return_X_y=True)
+    x = np.c_[x / x.std(axis=0), np.ones(len(x))]
+    parts = np.array_split(np.argsort(x[:, column]), sites)
+    guards, model = [UpdateGuard(limits=True) for _ in parts], np.zeros(11, np.float32)
+
+    def train(weights, rows):
+        for _ in range(20):
+            weights = weights - 0.02 * x[rows].T @ (x[rows] @ weights - y[rows]) / len(rows)
+        return weights
+
+    for round_ in range(20):
+        model, limited = merge(guards, [train(model, rows) for rows in parts], model, first=round_ == 0, masked=masked)
+    assert not limited
+    assert 1 - np.mean((x @ model - y) ** 2) / y.var() > 0.45
 
 
 def test_a_guard_that_only_warns_trusts_the_first_step():

@@ -101,6 +101,15 @@ async def test_a_loss_below_a_millionth_improves(tmp_path):
     assert await choose(tmp_path, [[3e-7, 2e-8, 5e-10, 6e-10]], name="mse") == [3, 4]
 
 
+async def test_a_member_that_cannot_score_the_best_model_keeps_its_own_record(tmp_path):
+    scores = [[0.5, 0.6, 0.61, 0.1], [0.5, 0.6, 0.4, 0.1], [0.9, math.nan, 0.2, 0.1]]
+    learners = dict(zip(NAMES, map(Scripted, scores), strict=False))
+    settings = {"settings": PATIENT, "sync_interval": 1}
+    async with open_memory_swarm(START, [*learners], rounds=4, folder=tmp_path, **settings) as swarm:
+        await run_all(swarm, learners)
+        assert swarm.chain.model.best_round == 2
+
+
 async def test_a_member_without_a_score_is_left_out(tmp_path):
     learners = dict(zip(NAMES, map(Scripted, [*TWO_GAIN_MUCH[:3], [None] * 3]), strict=True))
     async with open_memory_swarm(START, NAMES, rounds=3, folder=tmp_path, settings=PATIENT, sync_interval=1) as swarm:

@@ -42,7 +42,7 @@ def test_a_collapse_is_reported_once_with_its_round_and_cause(metric, scores, ca
         (ACCURACY, [0.5, 0.9, 0.88, 0.86, 0.84, 0.8, 0.7]),
         (LOSS, [2.3, 1e-6, 1e-7, 1e-7, 1e-4, 0.0, 0.0, 0.0, 0.0, 0.0, 0.01]),
         (LOSS, [0.5, 0.6, 0.7, 0.8, 0.9, 1.0]),
-        (ACCURACY, [-0.4, -0.1, -0.2, -0.15, -0.27, -0.84, -1.98]),
+        (Metric("reward", True, None, 0.0), [-0.4, -0.1, -0.2, -0.15, -0.27, -0.84, -1.98]),
         (R2, [-0.01, 0.0, -0.001, -0.1]),
     ],
 )
@@ -61,6 +61,12 @@ def test_harder_data_is_no_collapse(caplog):
 )
 def test_a_loss_without_a_name_is_reported_once(losses, caplog):
     watch(ACCURACY, losses)
+    (warning,) = caplog.messages
+    assert "maximize=False" in warning
+
+
+def test_a_loss_without_a_name_is_reported_although_it_rose_once(caplog):
+    watch(ACCURACY, [0.7, 0.72, 0.5, 0.4, 0.3, 0.25], best_round=2)
     (warning,) = caplog.messages
     assert "maximize=False" in warning
 

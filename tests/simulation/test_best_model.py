@@ -43,7 +43,7 @@ def test_the_best_model_is_offered_beside_the_final_one(tmp_path, caplog):
     history.save(tmp_path / "final")
     assert [load_file(tmp_path / name)["count"][0] for name in ("best", "final")] == [3, 8]
     assert json.loads(history.to_json())["best_round"] == 3
-    assert "round 3 as the best" in history.table()
+    assert "round 3 as the best" in history.describe_best()
     assert caplog.messages == []
 
 
@@ -64,6 +64,29 @@ def test_an_early_stop_leaves_the_learners_with_the_final_model(options, rounds,
     history = simulate(lambda member: learners[member], members=3, rounds=8, **options)
     assert (len(history.rounds), history.best_round, history.stop_reason) == (rounds, 3, reason)
     assert [history.final["count"][0], *(learner.count[0] for learner in learners)] == [rounds] * 4
+
+
+def test_a_metric_that_is_not_finite_at_one_member_still_decides():
+    def make(member):
+        return Counter(lambda n: {"auc": n / 10 if member else np.nan, "loss": abs(n - 2)})
+
+    assert simulate(make, members=3, rounds=8).best_round == 8
+
+
+def test_the_description_gives_the_metric_that_decided():
+    assert "Its loss is 0.0000" in run(lambda n: {"auc": n / 10, "loss": abs(n - 2)}, metric="loss").describe_best()
+
+
+def test_a_minimized_number_without_a_name_causes_no_warning(caplog):
+    assert run(lambda n: abs(n - 6), maximize=False).best_round == 6
+    assert caplog.messages == []
+
+
+def test_too_few_members_with_a_metric_cause_a_warning(caplog):
+    history = simulate(lambda member: Counter(lambda n: None if member else {"loss": n}), members=2, rounds=3)
+    assert history.best_round == 3
+    (warning,) = caplog.messages
+    assert "1 of the 2" in warning
 
 
 def test_the_test_set_has_no_part_in_the_choice(caplog):

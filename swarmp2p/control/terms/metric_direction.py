@@ -11,7 +11,7 @@ _LOSSES = """
     loss losses error errors err cost regret distance deviation residual residuals divergence entropy crossentropy
     xent xentropy ce bce cce nll logloss deviance perplexity ppl bpc bpb bpd mse rmse msle rmsle nrmse sse mae mape smape
     wape mase medae mad l1 l2 huber hinge logcosh pinball crps brier ece kl kld wer cer eer fpr fnr fdr misclassification
-    hamming fid kid lpips hausdorff hd hd95 assd epe aic bic falsepositive falsenegative
+    fid kid lpips hausdorff hd hd95 assd epe aic bic falsepositive falsenegative
 """
 _SCORES = """
     accuracy acc auc auroc aucroc rocauc auprc aupr aucpr prauc ap map map50 f1 f2 fbeta fscore fmeasure precision recall
@@ -26,6 +26,10 @@ _AMBIGUOUS_WORDS = frozenset(
     {"minus", "inv", "inverse", "not", "no", "free", "drop", "gap", "reduction", "improvement"}
 )
 """Words that may reverse a direction, as in `error_free_rate` or `accuracy_drop`."""
+_SCORES_NAMED_AFTER_LOSSES = re.compile(
+    r"(^|_)(neg_(log_loss|brier_score|max_error|(root_)?(mean|median)_\w+_(error|deviance))|d2_\w+_score|skill_score)$"
+)
+"""The names of scikit-learn's scorers, and those of skill scores."""
 _WORD = re.compile(r"[A-Z]?[a-z]+\d*|[A-Z]+(?![a-z])\d*|\d+")
 _LOOKS_LIKE_A_LOSS = re.compile(r"loss|err|perplexity|(^|[_\W])(r?mse|mae|mape|nll|brier|wer)([_\W]|$)", re.IGNORECASE)
 
@@ -37,17 +41,16 @@ def known_direction(name: str) -> bool | None:
     kinds is known only if it ends in "loss" or "error", as `dice_loss` does. `neg_log_loss` is the opposite of a loss.
     """
     words = _split_into_words(name)
+    if _SCORES_NAMED_AFTER_LOSSES.search(name):
+        return True
     known = [word for word in words if word in _IS_HIGHER_BETTER]
+    if "neg" in words or "negative" in words:  # The word may negate a score, or belong to a name: `hard_negative_loss`.
+        return False if {"loglikelihood", "loglik"}.intersection(known) else None
     if known and known[-1] in ("loss", "error"):
         known = known[-1:]
-    if len({_IS_HIGHER_BETTER[word] for word in known}) != 1 or not _AMBIGUOUS_WORDS.isdisjoint(words):
-        return None
-    is_higher_better = _IS_HIGHER_BETTER[known[0]]
-    if "neg" not in words and "negative" not in words:
-        return is_higher_better
-    # In `negative_class_recall` or `loss_neg`, the word names a class.
-    is_negation = words[-1] not in ("neg", "negative") and "class" not in words
-    return not is_higher_better if is_negation and (not is_higher_better or "lik" in known[0]) else None
+    directions = {_IS_HIGHER_BETTER[word] for word in known}
+    is_ambiguous = words[:1] == ["1"] or not _AMBIGUOUS_WORDS.isdisjoint(words)
+    return directions.pop() if len(directions) == 1 and not is_ambiguous else None
 
 
 def _split_into_words(name: str) -> list[str]:
@@ -84,7 +87,8 @@ def infer_direction(name: str) -> bool:
 
 def describe_reversed_direction(name: str, *, maximize: bool) -> str:
     """Return a warning if a metric's direction contradicts its name, or else an empty string."""
-    if known_direction(name) in (None, maximize):
+    # A swarm that minimizes the default name has a loss without a name.
+    if known_direction(name) in (None, maximize) or name == DEFAULT_METRIC_NAME:
         return ""
     verb, better, opposite = ("maximizes", "lower", "minimize") if maximize else ("minimizes", "higher", "maximize")
     return (

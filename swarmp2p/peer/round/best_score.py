@@ -66,7 +66,8 @@ class BestScore:
     def record_rescoring(self, swarm_best: Digest, score: float | None) -> None:
         """Start over from the new `score` of the swarm's best model, unless it shows that the data has not changed."""
         if score is None:
-            self.reset()
+            if swarm_best in self._scores:
+                self.reset()
         elif not math.isclose(score, self._scores.get(swarm_best, math.nan), rel_tol=1e-6):
             self._own_record = score
             self._scores = {swarm_best: score}

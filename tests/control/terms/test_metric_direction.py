@@ -11,11 +11,13 @@ LOSSES = [
     "loss", "val_loss", "eval/loss", "valLoss", "cross_entropy", "CrossEntropy", "sparse_categorical_crossentropy", "BCE",
     "RMSE", "val_mae", "mean_squared_error", "word error rate", "log_loss", "NLL", "negative_log_likelihood", "ppl",
     "perplexity", "brier_score", "kl_divergence", "dice_loss", "CER", "HD95", "false_positive_rate", "false negative rate",
+    "neg_log_likelihood_loss", "hamming_loss",
 ]  # fmt: skip
 SCORES = [
     "accuracy", "val_acc", "top5Accuracy", "balanced_accuracy", "AUC", "roc_auc", "AUROC", "F1", "macro-f1", "f1_score",
     "mAP", "recall@10", "Dice", "mIoU", "R²", "r2_score", "c_index", "BLEU", "rougeL", "log_likelihood", "neg_log_loss",
     "neg_mean_squared_error", "negative_predictive_value", "terrain_iou", "berry_accuracy",
+    "test_neg_root_mean_squared_error", "d2_log_loss_score", "brier_skill_score",
 ]  # fmt: skip
 
 
@@ -23,12 +25,15 @@ SCORES = [
 def test_usual_names_need_no_warning(names, maximize, caplog):
     assert [name for name in names if infer_direction(name) is not maximize] == []
     assert caplog.messages == []
-    assert all(describe_reversed_direction(name, maximize=not maximize) for name in names)
+    assert all(describe_reversed_direction(name, maximize=not maximize) for name in {*names} - {"accuracy"})
 
 
 @pytest.mark.parametrize(
     ("name", "maximize"),
-    [("score", True), ("objective", True), ("myloss", False), ("error_free_rate", False), ("accuracy_drop", True)],
+    [
+        *((name, True) for name in ("score", "objective", "accuracy_drop", "hamming_score", "1-dice")),
+        *((name, False) for name in ("myloss", "error_free_rate", "hard_negative_loss", "neg_dice_loss")),
+    ],
 )
 def test_any_other_name_is_read_as_before_with_a_warning(name, maximize, caplog):
     assert infer_direction(name) is maximize
