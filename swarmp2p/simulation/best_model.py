@@ -84,7 +84,7 @@ class BestModelSelector:
     def judge(self, round_: int, evaluations: Sequence[MemberModelEvaluation]) -> None:
         """Let the members vote on a round's merged model, and update `best_round` and `stop_reason`."""
         scores = self._read_scores(evaluations)
-        if not self._judged_round and len(scores) < self._min_reports:
+        if not self._judged_round:
             self.best_round = round_
         self._reported_names |= dict.fromkeys(name for evaluation in evaluations for name in evaluation.metrics)
         self._most_scores = max(self._most_scores, len(scores))
@@ -100,10 +100,12 @@ class BestModelSelector:
             colluders=self._f,
             contracts=LATEST_CONTRACT_VERSION,
         )
-        self._judged_round = round_
-        self._stale = 0 if verdict.is_best else self._stale + verdict.is_stale
         if verdict.is_best:
             self.best_round = round_
+        elif not self._judged_round:  # Until this model arrived, the previous one counted as the best.
+            self.best_round = round_ - 1
+        self._judged_round = round_
+        self._stale = 0 if verdict.is_best else self._stale + verdict.is_stale
         if verdict.has_reached_target:
             self.stop_reason = "target"
         elif verdict.is_stale and 0 < self.patience <= self._stale:
@@ -125,7 +127,7 @@ class BestModelSelector:
         if any(evaluation.manages_rounds for evaluation in evaluations):  # Such learners select their own model.
             return [True] * len(scores)
         model = _model_id(round_)
-        best = _model_id(self.best_round) if self._judged_round else model
+        best = _model_id(self.best_round)
         self._check_trend(round_, best, scores, evaluations)
         findings = {index: self._voters[index].best_score.record(model, scores[index], best) for index in scores}
         gains = {index: gain * evaluations[index].weight for index, (_, gain) in findings.items() if gain is not None}
