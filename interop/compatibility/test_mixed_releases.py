@@ -164,10 +164,10 @@ def test_releases_train_in_a_swarm_that_the_first_one_founded(swarm, releases, c
 
 
 @pytest.mark.parametrize(
-    "releases",
-    [(CURRENT, "a5528a94", CURRENT), *long_cases([("a5528a94", CURRENT, "a5528a94"), ("a5528a94", CURRENT)])],
+    "members", ["current a5528a94 current", *long_cases(["a5528a94 current a5528a94", "a5528a94 current"])]
 )
-def test_members_that_exchange_scores_choose_the_best_model_with_members_of_a5528a94(swarm, releases):
+def test_members_that_exchange_scores_choose_the_best_model_with_members_of_a5528a94(swarm, members):
+    releases = members.split()
     swarm.found(releases[0], len(releases))
     nodes = [swarm.start(index, release) for index, release in enumerate(releases)]
     swarm.check_result(nodes)

@@ -18,8 +18,9 @@ LARGE_LOSS_INCREASE = 0.5
 MIN_LOSS_JUMP_IN_RANGES = 20
 """The multiple of its recent range by which a loss must jump to have collapsed, because a loss has no natural scale."""
 REMEMBERED_SCORES = 5
-SCORES_BEFORE_COLLAPSE = 3
-"""The number of recent positive scores below all of which a collapse must fall. For a loss, all remembered ones count."""
+"""The number of recent scores, all of which must be far better than a collapsed one, so that a swing is no collapse."""
+MIN_SCORES_BEFORE_COLLAPSE = 3
+"""The number of positive scores that suffices. A loss needs all remembered ones, to have a range."""
 OUTVOTED_MODELS = 10
 """The number of consecutive models that must be far better for this member than an unchanged best model."""
 MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
@@ -51,15 +52,16 @@ class ScoreMonitor:
 
     def is_collapse(self, score: float) -> bool:
         """Return whether the next `score` is far worse than the recent ones, and falls far faster than they did."""
-        if len(self._scores) < SCORES_BEFORE_COLLAPSE:
+        if len(self._scores) < MIN_SCORES_BEFORE_COLLAPSE:
             return False
         if self._is_loss(self._scores[-1]):
             jump = min(self._gain(earlier, score) for earlier in self._scores)
             is_sudden = jump > MIN_LOSS_JUMP_IN_RANGES * (max(self._scores) - min(self._scores))
             return is_sudden and len(self._scores) == REMEMBERED_SCORES and self._is_far_worse(score, self._scores[-1])
-        recent = [*self._scores][-SCORES_BEFORE_COLLAPSE:]
-        is_sudden = all(self._gain(score, recent[-1]) < 2 * self._gain(new, old) for old, new in pairwise(recent))
-        return is_sudden and all(self._is_far_worse(score, earlier) for earlier in recent)
+        is_sudden = all(
+            self._gain(score, self._scores[-1]) < 2 * self._gain(new, old) for old, new in pairwise(self._scores)
+        )
+        return is_sudden and all(self._is_far_worse(score, earlier) for earlier in self._scores)
 
     def add(self, round_: int, score: float, best_round: int, best: float | None, suspects: Sequence[str] = ()) -> None:
         """Record the score of a round's merged model, and warn about it if necessary.

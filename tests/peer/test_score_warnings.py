@@ -20,7 +20,7 @@ def watch(metric, scores, best=None, suspects=(), best_round=1):
     ("metric", "scores"),
     [
         (ACCURACY, [0.5, 0.8, 0.9, 0.94, 0.95, 0.12, 0.11, 0.13, 0.12]),
-        (ACCURACY, [10, 30, 60, 85, 93, 26]),
+        (ACCURACY, [55, 70, 80, 85, 93, 26]),
         (LOSS, [0.6, 0.5, 0.44, 0.4, 0.37, 9.0, 8.5]),
         (LOSS, [0.36, 0.355, 0.352, 0.35, 0.351, 0.69]),
         (LOSS, [3e-7, 2e-8, 1e-8, 1e-8, 1e-8, 4e-3]),
@@ -39,6 +39,7 @@ def test_a_collapse_is_reported_once_with_its_round_and_cause(metric, scores, ca
     ("metric", "scores"),
     [
         (ACCURACY, [0.2, 0.7, 0.3, 0.8, 0.4, 0.9, 0.8]),
+        (ACCURACY, [0.42, 0.83, 0.82, 0.76, 0.84, 0.41, 0.59]),
         (ACCURACY, [0.5, 0.9, 0.88, 0.86, 0.84, 0.8, 0.7]),
         (LOSS, [2.3, 1e-6, 1e-7, 1e-7, 1e-4, 0.0, 0.0, 0.0, 0.0, 0.0, 0.01]),
         (LOSS, [0.5, 0.6, 0.7, 0.8, 0.9, 1.0]),
