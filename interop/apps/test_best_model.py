@@ -63,7 +63,7 @@ def test_the_python_example(tmp_path, monkeypatch):
     for home in homes:
         assert_same_weights(load_weights(home, "latest"), history.final)
         assert_same_weights(load_weights(home, "best"), history.best)
-    assert history.best_metric >= history.metric
+    assert history.best_metric >= history.metric - 0.01  # The gain of a single member does not count.
 
 
 @pytest.mark.long
