@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 POWER_ITERATIONS = 100
 MAX_RELATIVE_NORM_ERROR = 0.05
-"""The error of a norm in the swarm's model above which users are told to estimate it again after loading a file."""
+"""The error of a norm in the swarm's model above which users are warned to estimate it again after loading a file."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from swarmp2p.common.csv_output import format_csv
 from swarmp2p.common.extras import install_command
@@ -17,7 +17,7 @@ from swarmp2p.ml.merge.tensors import (
     write_weights_with_framework_metadata,
 )
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
-from swarmp2p.peer.saved_models import parse_model_kind
+from swarmp2p.peer.saved_models import ModelKind, parse_model_kind
 from swarmp2p.simulation.data import Metrics
 
 if TYPE_CHECKING:
@@ -163,7 +163,7 @@ class History:
         """The primary metric of the best model, or None if there is none."""
         return self.rounds[self.best_round - 1].metric if self.rounds else None
 
-    def save(self, path: str | Path, which: Literal["latest", "best"] = "latest") -> None:
+    def save(self, path: str | Path, which: ModelKind = "latest") -> None:
         """Write a model as a safetensors file.
 
         Args:

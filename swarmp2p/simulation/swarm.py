@@ -714,7 +714,8 @@ def simulate(
                     history.stop_reason = selector.stop_reason
                     rounds = round_.number
                     # The members have trained on, but should end with the final model.
-                    deque(pool.map_members(partial(_load_model_at_member, model=models.head)), maxlen=0)
+                    for _ in pool.map_members(partial(_load_model_at_member, model=models.head)):
+                        pass
                     break
             selector.warn_if_never_judged()
             if history.best is history.final:  # A caller may change either in place.

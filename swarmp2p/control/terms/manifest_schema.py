@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 
 from swarmp2p.common.identity import public_key_from_multiaddr
 from swarmp2p.common.rule_spelling import normalize_rule_spelling
+from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME
 from swarmp2p.core.config import (
     LATEST_CONTRACT_VERSION,
     MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS,
@@ -486,7 +487,7 @@ collect_timeout, the time that a round waits for updates, must be at least three
             "After this long without an aggregation, anyone may stop the swarm so that funds can be refunded.", signed=True),
     },
     "metric": {
-        "name": TomlKeySpec(make_text_value_format(64), "metric.name", "accuracy",
+        "name": TomlKeySpec(make_text_value_format(64), "metric.name", DEFAULT_METRIC_NAME,
             """\
 The metric that evaluate() returns. Members vote to stop the swarm when it reaches `target`.
 min_delta is the smallest change that counts as an improvement.""",
