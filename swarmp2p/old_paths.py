@@ -1,8 +1,10 @@
 """Import paths of earlier releases, which keep working and yield the same objects as the current paths.
 
-`import swarmp2p` installs the redirects. Every moved module or package needs an entry in `MODULES`, because
-user programs import modules by path and pickles contain such paths. For the same reasons, `old_names.json` lists the
-classes, functions and constants without a leading underscore that were renamed after a release.
+`import swarmp2p` installs the redirects. `MODULES` lists moved modules and packages, and `old_names.json` lists renamed
+classes, functions and constants.
+
+Add an entry only for a path or name that a release documented. Everything else is private, and may move without one.
+Many existing entries are for private code. Keep them, and update an entry when its target moves.
 """
 
 import functools

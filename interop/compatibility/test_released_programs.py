@@ -1,4 +1,4 @@
-"""The module paths, names and signatures of earlier releases and of the current reference still work."""
+"""The documented paths, names and signatures of every release still work, and so do the existing aliases."""
 
 import json
 import os
@@ -16,6 +16,7 @@ from swarmp2p.old_paths import MODULES, renamed_members
 from tests.docs_support import supported
 from tests.reader.blocks import ROOT
 from tests.released import signatures
+from tests.released.documented_imports import documented_import_paths, module_paths
 
 PROGRAMS = sorted((ROOT / "tests" / "released").glob("program_*.py"))
 RECORDS = {
@@ -23,6 +24,11 @@ RECORDS = {
     for path in sorted((ROOT / "tests" / "released").glob("signatures_*.json"))
 }
 """The signatures of each release's documented names, as written by `tools/record_signatures.py`."""
+RELEASE_0_3_0 = "a5528a94"
+RELEASES = [*RECORDS, "f080f565", RELEASE_0_3_0]
+"""The manuals of 0.2.0 and 0.3.0 were finished after the commits whose signatures are recorded."""
+RELEASES_WITH_ALL_PATHS_KEPT = ("232e26ef", "714c5f95", "d017e45a", "0d4a8b6c", "0f84657a", "9d4248ac")
+"""The releases whose private modules have aliases too. This list does not grow."""
 KNOWN_DIFFERENCES = {
     "51cb7b2": (
         # This release had no reference, and its manual did not name these internals of the stores and of the model.
@@ -94,19 +100,15 @@ import importlib.util, sys, swarmp2p
 missing = [path for path in sys.argv[1:] if importlib.util.find_spec(path) is None]
 assert not missing, missing
 assert importlib.util.find_spec("swarmp2p.apps.studies.no_such_module") is None
-from swarmp2p.apps.studies.site import Site
-assert Site is swarmp2p.studies.site.Site
 """
 
 
-def test_every_module_path_of_a_release_resolves() -> None:
-    """Of the first two releases, only the documented paths are kept, which the recorded signatures cover."""
-    command, releases = ["git", "ls-tree", "-r", "--name-only"], RECORDS.keys() - {"51cb7b2", "bb232a8"}
-    listings = (subprocess.check_output([*command, release, "swarmp2p"], cwd=ROOT, text=True) for release in releases)
-    files = {name for listing in listings for name in listing.split() if name.endswith(".py")}
-    paths = sorted(name.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for name in files)
-    assert "swarmp2p.adapters.sandbox.runner" in paths
-    run = subprocess.run([sys.executable, "-c", FIND_MODULES, *paths], capture_output=True, text=True, check=False)
+def test_the_module_aliases_of_0_3_0_still_resolve() -> None:
+    """This includes the modules that only the entry of their package covers."""
+    aliases = set().union(*map(module_paths, RELEASES_WITH_ALL_PATHS_KEPT)) - module_paths(RELEASE_0_3_0)
+    assert "swarmp2p.apps.studies.site" in aliases - MODULES.keys()
+    command = [sys.executable, "-c", FIND_MODULES, *sorted(aliases)]
+    run = subprocess.run(command, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stderr
 
 
@@ -136,6 +138,30 @@ def test_documented_names_import_without_deprecation_warnings(run_with_framework
     """This uses the shared process first, because an old path warns only once. JAX is not in the `dev` extra."""
     without = set() if find_spec("jax") else {"swarmp2p.adapters.jax"}
     run_with_frameworks(IMPORT_NAMES, names=sorted(pair for pair in supported() if pair[0] not in without))
+
+
+RESOLVE_PATHS = """
+import pkgutil, warnings
+missing = []
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore", DeprecationWarning)
+    for path in paths:
+        try:
+            pkgutil.resolve_name(path)
+        except (ImportError, AttributeError) as error:
+            missing.append(f"{path}: {error}")
+assert not missing, missing
+"""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_import_path_that_a_release_showed_resolves(release: str, run_with_frameworks) -> None:
+    """JAX is not in the `dev` extra, so only the recorded signatures check the names in its adapter."""
+    paths = documented_import_paths(release)
+    assert len(paths) > 40
+    if not find_spec("jax"):
+        paths = {path for path in paths if not path.startswith("swarmp2p.adapters.jax")}
+    run_with_frameworks(RESOLVE_PATHS, paths=sorted(paths))
 
 
 SAME_MEMBERS = """

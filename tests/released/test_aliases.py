@@ -27,7 +27,7 @@ pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning:tests")
 @pytest.mark.parametrize("old", sorted(NAMES.keys() - {"save_first_model"}))  # That one would import PyTorch.
 def test_an_old_export_is_the_new_object(old):
     new = getattr(swarmp2p, NAMES[old])
-    assert getattr(swarmp2p, old) is getattr(sys.modules[new.__module__], old) is new
+    assert getattr(swarmp2p, old) is new
     assert new.__name__ == NAMES[old]
     assert old in swarmp2p.__all__
     assert old not in dir(swarmp2p)

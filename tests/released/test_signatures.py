@@ -59,7 +59,7 @@ def test_the_members_of_a_class_are_compared():
 def test_a_parameter_that_is_removed_from_a_moved_module_is_reported(monkeypatch):
     name = "swarmp2p.control.rpc:RpcClient"
     released = describe([name])
-    monkeypatch.setattr("swarmp2p.control.chain.rpc.RpcClient.wait_for_block", _without_is_latest)
+    monkeypatch.setattr("swarmp2p.control.chain.RpcClient.wait_for_block", _without_is_latest)
     assert incompatibilities(released, describe([name])) == [f"{name}.wait_for_block: the parameter is_latest is gone"]
 
 
