@@ -1,16 +1,13 @@
-"""A local geth network with four validators and two RPC nodes, and the marks for tests that use it."""
+"""A local geth network with four validators and two RPC nodes."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-import pytest
 import trio
 
 from swarmp2p.control.devchain.legacy.geth import GethNetwork, run_geth
-
-needs_geth = [pytest.mark.long, pytest.mark.needs("geth")]
 
 
 @asynccontextmanager

@@ -42,6 +42,7 @@ ROUNDS = 4
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.deprecated_chain,
     pytest.mark.needs("evmd"),
     # py-libp2p leaves sockets and streams of an ended host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"),

@@ -18,7 +18,7 @@ from statistics import median
 import pytest
 import trio
 
-from interop.control.geth_support import needs_geth, network
+from interop.control.geth_support import network
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.contract import SwarmContract, deploy_swarm_contract
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI
@@ -36,7 +36,7 @@ PATIENCE = 30.0
 """The timeout in seconds, which allows for a busy machine."""
 
 
-pytestmark = needs_geth
+pytestmark = [pytest.mark.long, pytest.mark.deprecated_chain, pytest.mark.needs("geth")]
 
 
 async def height(node: GethNode) -> int:

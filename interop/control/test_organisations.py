@@ -16,7 +16,7 @@ import pytest
 import trio
 from safetensors.numpy import save_file
 
-from interop.control.geth_support import needs_geth, network
+from interop.control.geth_support import network
 from interop.support.mean_learner import genesis
 from interop.support.organisations import Organisation, swarmp2p
 from swarmp2p.common.identity import Key
@@ -32,7 +32,7 @@ from swarmp2p.core.contract_events import Enrolled, Expelled
 from swarmp2p.core.types import Phase, iter_bits
 from swarmp2p.dataplane.content.unixfs import cid
 
-pytestmark = needs_geth
+pytestmark = [pytest.mark.long, pytest.mark.deprecated_chain, pytest.mark.needs("geth")]
 
 MEMBERS, FOUNDERS, ROUNDS = 6, 3, 10
 SUPPLY, POOL, PER_ROUND, STAKE = 1_000_000, 20_000, 1_001, 50

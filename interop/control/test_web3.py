@@ -326,6 +326,7 @@ async def test_members_can_enrol_merge_claim_and_vote_with_only_web3(tmp_path: P
 
 
 @pytest.mark.long
+@pytest.mark.deprecated_chain
 @pytest.mark.needs("geth")
 async def test_open_contracts_supports_proof_of_authority_blocks(tmp_path: Path) -> None:
     """By default, web3.py rejects the long `extraData` of these blocks."""

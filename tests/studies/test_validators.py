@@ -194,6 +194,7 @@ def test_a_child_runs_only_once_and_ends_with_its_killed_parent(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.deprecated_chain
 def test_four_services_start_one_chain_through_two_ports(tmp_path):
     find_evmd()
     stores, contexts, scopes = make_stores(tmp_path), {}, {}

@@ -34,6 +34,7 @@ def rounds_done(site):
     return len(record.lineage) - 1 if record else 0
 
 
+@pytest.mark.deprecated_chain
 @pytest.mark.needs("evmd")
 def test_rounds_continue_without_a_closed_site_and_without_the_host(stack, tmp_path):
     consortium = Consortium(stack, tmp_path, ["north", "south", "east", "west"], ["south"], namespaces=True)
