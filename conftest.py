@@ -2,10 +2,13 @@
 
 import os
 import signal
+import sys
+from contextlib import nullcontext
 
 import pytest
 from hypothesis import settings
 
+from interop.support.fork_server.popen import ForkServer, forking
 from swarmp2p import timeouts
 from swarmp2p.cpu_load import LoadMeter
 
@@ -22,9 +25,35 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Tests run in parallel. PyTorch threads that compete for cores take ten times as long as a single thread.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+FORK_SERVER = pytest.StashKey[ForkServer]()
+
 
 def pytest_addoption(parser):
     parser.addoption("--skip-missing", action="store_true", help="Skip the tests whose programs are not available.")
+    parser.addoption(
+        "--real-starts", action="store_true", help="Start every Python program anew instead of forking it."
+    )
+
+
+def pytest_sessionstart(session):
+    session.stash[FORK_SERVER] = ForkServer(os.environ, os.getpgrp())
+
+
+def pytest_sessionfinish(session):
+    session.stash[FORK_SERVER].close()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    """Fork the Python programs that a test and its fixtures start. Acceptance runs start them as users do."""
+    starts_anew = (
+        item.config.getoption("--real-starts")
+        or sys.platform != "linux"
+        or item.nodeid.startswith("interop/acceptance/")
+        or any(item.get_closest_marker(name) for name in ("real_start", "long"))
+    )
+    with nullcontext() if starts_anew else forking(item.session.stash[FORK_SERVER]):
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)

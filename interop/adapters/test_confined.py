@@ -30,6 +30,8 @@ from swarmp2p.sandbox.dry_run import (
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 from tests.long_runs import long_cases
 
+pytestmark = pytest.mark.real_start
+
 
 def find_processes(mark: str) -> list[str]:
     """Return the IDs of the processes whose command line contains `mark`."""

@@ -40,6 +40,8 @@ from swarmp2p.sandbox.dry_run import (
 )
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 
+pytestmark = pytest.mark.real_start
+
 # ruff: noqa: F811
 
 KEY = "ab" * 32

@@ -83,6 +83,7 @@ def rows(browser: Browser, selector: str) -> list[str]:
     return found
 
 
+@pytest.mark.real_start
 def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, tmp_path: Path) -> None:
     folder = tmp_path / "demo"
     killed = ("--kill", "leader", "--at", "claim", "--hidden", 4096)  # With this model size, the others wait 15 s.

@@ -178,6 +178,7 @@ def test_each_listed_path_has_the_access_that_the_review_states(swarm):
     }
 
 
+@pytest.mark.real_start
 def test_the_script_reaches_nothing_that_the_review_leaves_out(swarm):
     paths, probe = swarm["paths"], swarm["probe"]
     assert all(path.exists() for path in swarm["unlisted"])

@@ -28,10 +28,12 @@ from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
-from swarmp2p.peer.status import read_status
+from swarmp2p.peer.status_file import read_status
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.long_runs import long_cases
 from tools.revisions import ROOT, checkout, has_revision
+
+pytestmark = pytest.mark.real_start
 
 CURRENT = "current"
 THREE_RELEASES = ("bb232a8", "232e26ef", CURRENT)

@@ -6,9 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from swarmp2p.apps.demo.data import write_datasets
 from swarmp2p.apps.demo.learner import first_weights
 from swarmp2p.testing.local_swarm import local_swarm
+
+pytestmark = pytest.mark.real_start
 
 MAX_RSS_KB = 150_000
 NAMES = ("peer0", "peer1", "peer2")

@@ -193,6 +193,7 @@ class Slow:
 """
 
 
+@pytest.mark.real_start
 def test_dashboard_shows_its_peer_and_exits_when_the_peer_is_killed(tmp_path: Path, chain_url: str) -> None:
     (tmp_path / "learner.py").write_text(LEARNER)
     start = {"mean": np.zeros(3, np.float32)}

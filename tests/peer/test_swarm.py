@@ -43,6 +43,7 @@ with BlockingSwarmPeer.open({manifest!r}, learner=Average(3.0), weight=10, home=
 """
 
 
+@pytest.mark.real_start
 def test_blocking_peer_exits_on_ctrl_c_and_can_resume(tmp_path: Path, chain_url: str) -> None:
     with local_swarm(
         {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url

@@ -132,6 +132,7 @@ def _end(process: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.real_start
 async def test_sigkill_under_load_loses_no_acknowledged_block(tmp_path: Path) -> None:
     process, url = await trio.to_thread.run_sync(_start_process, tmp_path)
     account = Account.create()

@@ -8,7 +8,7 @@ import pytest
 
 from swarmp2p.control.devchain.embedded.process import chain_process
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_start]
 
 PROGRAM = """
 import sys, time

@@ -1,0 +1,52 @@
+"""Runs the standard library's fork server. The arguments are its listening socket and a pipe whose end stops it."""
+
+import gc
+import importlib
+import sys
+from multiprocessing import forkserver
+from pathlib import Path
+
+import swarmp2p
+from swarmp2p.cli.lazy_imports import install_lazy_modules
+
+PRELOADED_PACKAGES = (
+    "apps/demo",
+    "cli",
+    "control",
+    "money",
+    "peer",
+    "project",
+    "reporting",
+    "simulation",
+    "statistics",
+    "studies",
+)
+NOT_PRELOADED = {"__main__", "templates", "legacy", "ray_workers", "gpu_workers"}
+"""The modules and directories that run a program when they are imported, or that few commands need."""
+PRELOADED_LIBRARIES = ("httpcore", "pandas", "interop.support.fork_server.popen")
+
+
+def preload() -> None:
+    install_lazy_modules()
+    root = Path(swarmp2p.__file__).parent
+    for package in PRELOADED_PACKAGES:
+        for path in sorted((root / package).rglob("*.py")):
+            parts = path.relative_to(root.parent).with_suffix("").parts
+            if NOT_PRELOADED.isdisjoint(parts):
+                importlib.import_module(".".join(parts).removesuffix(".__init__"))
+    for name in PRELOADED_LIBRARIES:
+        importlib.import_module(name)
+
+
+def main() -> None:
+    listener, alive = map(int, sys.argv[1:])
+    gc.disable()
+    preload()
+    gc.freeze()  # A collection in a fork would copy every page that it visits.
+    gc.enable()
+    del sys.path[0]  # The repository, which `python -m` has added.
+    forkserver.main(listener, alive, [])
+
+
+if __name__ == "__main__":
+    main()
