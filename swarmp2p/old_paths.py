@@ -502,7 +502,10 @@ MODULES = {
 
 @functools.cache
 def renamed_members() -> dict[str, dict[str, str]]:
-    """Return the current name of each renamed module member, by the module's current path and the member's old name."""
+    """Return the current name of each renamed module member, by the module's current path and the member's old name.
+
+    A member that is now in another module is written as `MODULE:NAME`.
+    """
     table: dict[str, dict[str, str]] = json.loads(pkgutil.get_data("swarmp2p", "old_names.json") or b"")
     return table
 
@@ -519,7 +522,8 @@ class _OldNamesLoader(SourceFileLoader):
             if name not in QUIET_NAMES:
                 message = f"{spec.name}.{name} has been renamed to {new_names[name]}."
                 warnings.warn(message, DeprecationWarning, stacklevel=2)
-            return getattr(module, new_names[name])
+            path, _, new_name = new_names[name].rpartition(":")
+            return getattr(importlib.import_module(path) if path else module, new_name)
 
         vars(module)["__getattr__"] = get_by_old_name
         return module

@@ -18,6 +18,8 @@ from tests.reader.blocks import ROOT
 from tests.released import signatures
 from tests.released.documented_imports import documented_import_paths, module_paths
 
+pytestmark = pytest.mark.real_start
+
 PROGRAMS = sorted((ROOT / "tests" / "released").glob("program_*.py"))
 RECORDS = {
     path.stem.partition("_")[2]: json.loads(path.read_text(encoding="utf-8"))
@@ -172,7 +174,8 @@ for path, new_names in renamed.items():
     for old_name, new_name in new_names.items():
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            assert getattr(module, old_name) is vars(module)[new_name], (path, old_name)
+            target, _, name = new_name.rpartition(":")
+            assert getattr(module, old_name) is vars(importlib.import_module(target or path))[name], (path, old_name)
         expected = [] if old_name in NAMES else [f"{path}.{old_name} has been renamed to {new_name}."]
         assert [str(warning.message) for warning in caught] == expected
     assert not hasattr(module, "no_such_name")

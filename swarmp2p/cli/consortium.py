@@ -437,7 +437,7 @@ def issue_join_ticket(manifest: "Manifest", home: Path, name: str, days: float, 
     from swarmp2p.control.terms.invitation import Invitation
     from swarmp2p.dataplane.network.addresses import host_and_port
     from swarmp2p.peer.hosting.node_settings import NodeSettings
-    from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore, require_valid_member_name
+    from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
 
     folder = ProjectDir.require(
         click.get_current_context().params["manifest"].parent, "invite the partner by ADDRESS instead of with --ticket"

@@ -100,8 +100,8 @@ def fleet_command(
     can stop it at any time, and run it again to resume. To add devices, run it with more names or a higher number, also
     while the node is running. --revoke, --extend and --stop give an order to the running node, and wait for its effect.
     """
+    from swarmp2p.common.open_file_limit import raise_open_file_limit
     from swarmp2p.peer import SwarmPeer
-    from swarmp2p.peer.relay_access import raise_open_file_limit
     from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, plan_fleet
     from swarmp2p.project.fleet_orders import give_orders
     from swarmp2p.project.fleet_tickets import TicketRequest

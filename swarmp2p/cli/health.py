@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import click
-import trio
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
@@ -41,9 +40,9 @@ def _check_process(manifest: Path, home: Path) -> int:
         echo("The service is running.")
         return 0
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.peer.status import read_fresh_status
+    from swarmp2p.peer.status_file import wait_for_fresh_status
 
-    status = trio.run(read_fresh_status, home, load_manifest(options.require_manifest(manifest)).contract)
+    status = wait_for_fresh_status(home, load_manifest(options.require_manifest(manifest)).contract)
     if status is not None and status["running"]:
         echo(f"The peer is running, in round {status['round']}.")
         return 0

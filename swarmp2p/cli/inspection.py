@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.chain_view import View
     from swarmp2p.core.contract_events import SwarmContractEvent
-    from swarmp2p.project.diagnostics.health_checks import CheckResult
+    from swarmp2p.project.diagnostics.check_result import CheckResult
     from swarmp2p.reporting.state import DashboardState
 
 STATE_REFRESH_INTERVAL = 30.0
@@ -79,7 +79,7 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
     from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
     from swarmp2p.control.validator.health import read_chain_health
     from swarmp2p.peer.member_versions import describe_version_differences
-    from swarmp2p.peer.status import read_fresh_status
+    from swarmp2p.peer.status_file import wait_for_fresh_status
 
     if click.get_current_context().get_parameter_source("home") is ParameterSource.COMMANDLINE:
         check_optional_home_directory(home)
@@ -90,7 +90,7 @@ def status_command(manifest: "Manifest", home: Path, as_json: bool, **wait_optio
             echo(job, err=True)
         raise
     status["job"] = job = read_job_status(home)
-    peer_status = trio.run(read_fresh_status, home, manifest.contract) or {}
+    peer_status = wait_for_fresh_status(home, manifest.contract) or {}
     status["privacy"] = privacy = peer_status.get("privacy")
     status["unreached"] = unreached = peer_status.get("unreached", []) if peer_status.get("running") else []
     status["versions"] = versions = peer_status.get("versions", {}) if peer_status.get("running") else {}
@@ -179,7 +179,8 @@ def _run_checks(
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.control.validator.program import VALIDATOR_DIR
     from swarmp2p.peer.hosting.node_settings import NodeSettings
-    from swarmp2p.project.diagnostics.health_checks import CheckResult, run_health_checks
+    from swarmp2p.project.diagnostics.check_result import CheckResult
+    from swarmp2p.project.diagnostics.health_checks import run_health_checks
 
     if note := describe_missing_c_extensions():
         report(CheckResult("install", note))

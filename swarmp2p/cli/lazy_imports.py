@@ -1,10 +1,12 @@
-"""Lazy loading of modules that third-party libraries import for features that no command uses.
+"""Lazy loading of modules that third-party libraries import for features that commands rarely use.
 
-These modules take a tenth of a peer's memory, which matters on small devices. Each one is imported only when one of its
-names is called. Only the command line does this, never an application that embeds a peer.
+These modules take a tenth of a peer's memory, which matters on small devices, and a third of the embedded chain's
+start. Each one is imported only when one of its names is called. Only the command line does this, never an application
+that embeds a peer.
 """
 
 import sys
+from collections.abc import Mapping
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -17,10 +19,27 @@ LAZY_MODULES = {
 }
 """The modules to load lazily, each with the names that its package imports from it."""
 
+LAZY_CHAIN_MODULES = {
+    # The next two compute tables for elliptic curves, which the swarm's contracts do not use.
+    "eth.precompiles.bls12_381": (
+        "bls12_g1_add",
+        "bls12_g1_msm",
+        "bls12_g2_add",
+        "bls12_g2_msm",
+        "bls12_map_fp2_to_g2",
+        "bls12_map_fp_to_g1",
+        "bls12_pairing_check",
+    ),
+    "py_ecc.optimized_bn128.optimized_pairing": ("final_exponentiate", "pairing"),
+    "eth_utils.network": ("Network", "name_from_chain_id", "network_from_chain_id", "short_name_from_chain_id"),
+    "eth_utils.pydantic": ("CamelModel",),
+}
+"""The same for the embedded chain's own process. Other commands may use eth-account, which subclasses `CamelModel`."""
 
-def install_lazy_modules() -> None:
-    """Register placeholders for the `LAZY_MODULES`. This has an effect only before httpx and libp2p are imported."""
-    for module, names in LAZY_MODULES.items():
+
+def install_lazy_modules(modules: Mapping[str, tuple[str, ...]] = LAZY_MODULES) -> None:
+    """Register placeholders for `modules`. This has an effect only before their packages are imported."""
+    for module, names in modules.items():
         if module not in sys.modules:
             sys.modules[module] = _make_placeholder_module(module, names)
 

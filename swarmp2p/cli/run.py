@@ -411,9 +411,9 @@ def execute_run_command(
 
             output.emit("dashboard", url=stack.enter_context(run_dashboard_process(manifest, home)))
 
+        from swarmp2p.common.open_file_limit import raise_open_file_limit
         from swarmp2p.peer import SwarmPeer
         from swarmp2p.peer.hosting.node_settings import INVITATION_FILE
-        from swarmp2p.peer.relay_access import raise_open_file_limit
 
         raise_open_file_limit()
         train = partial(
@@ -599,7 +599,7 @@ def relay_command(
 async def _serve_relay(
     manifest: Path, home: Path, listen: tuple[str, ...], announce: tuple[str, ...], rate: float, as_json: bool
 ) -> None:
-    from swarmp2p.peer.relay_access import raise_open_file_limit
+    from swarmp2p.common.open_file_limit import raise_open_file_limit
     from swarmp2p.peer.relay_node import open_relay
 
     raise_open_file_limit()

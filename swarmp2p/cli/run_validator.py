@@ -30,7 +30,7 @@ from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.dataplane.relay.loopback import LOOPBACK
 from swarmp2p.peer import SwarmPeer
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.project.diagnostics.health_checks import CheckResult
+from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.studies.chain.choice import chain_of, require_unused_chain
 from swarmp2p.studies.chain.departure import announce_departure, chain_to_run, give_up_seat
 from swarmp2p.studies.chain.service import wait_for_first_swarms_chain

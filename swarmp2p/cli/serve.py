@@ -66,7 +66,7 @@ def serve_command(
 
     The command runs until it is stopped. Run it again to resume everything that was in progress.
     """
-    from swarmp2p.peer.relay_access import raise_open_file_limit
+    from swarmp2p.common.open_file_limit import raise_open_file_limit
     from swarmp2p.studies.service import PortSettings, serve
     from swarmp2p.studies.site import Site
 

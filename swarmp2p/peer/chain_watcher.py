@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.open_file_limit import raise_open_file_limit
 from swarmp2p.common.retries import Backoff, retry
 from swarmp2p.control.audit.invitation_chain import find_signature_proven_member_accounts, require_all_members_invited
 from swarmp2p.control.chain.accounts import build_not_a_member_error
@@ -24,7 +25,6 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, NotAMember, Swar
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.relay_access import raise_open_file_limit
 
 ResultT = TypeVar("ResultT")
 _log = logging.getLogger(__name__)

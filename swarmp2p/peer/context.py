@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
 
 import trio
 
@@ -41,18 +41,16 @@ from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.peer.events import Event, EventBroadcaster, StepHook
-from swarmp2p.peer.ipfs import FetchFromIpfs
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.model_files import ModelCatalog
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, EvaluationDisclosureSettings
 from swarmp2p.peer.record_progress import RecordProgress
 from swarmp2p.peer.status_text import ROUND_STEP_DESCRIPTIONS, format_duration
-from swarmp2p.peer.transfers import (
-    TlsConnectionManager,
-    TransferScheduler,
-    ring_distance,
-    select_chunks_to_fetch_from_author,
-)
+from swarmp2p.peer.transfer_scheduling import TransferScheduler, ring_distance, select_chunks_to_fetch_from_author
+
+if TYPE_CHECKING:  # These modules import libp2p, which simulations do not need.
+    from swarmp2p.peer.ipfs import FetchFromIpfs
+    from swarmp2p.peer.transfers import TlsConnectionManager
 
 _log = logging.getLogger(__name__)
 
@@ -191,10 +189,10 @@ class Context:
     """The number of batches in the current or most recent training interval."""
     clock: ChainCorrectedClock
     on_step: StepHook | None = None
-    tls: TlsConnectionManager | None = None
+    tls: "TlsConnectionManager | None" = None
     live: LiveRegistry = field(default_factory=LiveRegistry)
     """The slices that other members can stream while they are still being merged."""
-    fetch_from_ipfs: FetchFromIpfs | None = None
+    fetch_from_ipfs: "FetchFromIpfs | None" = None
     """A function that fetches a file over Bitswap, or None if the network connects to members only."""
     leaders_by_round: dict[int, tuple[Address, ...]] = field(default_factory=dict)
     """The leaders of the last two sealed rounds, by round number."""

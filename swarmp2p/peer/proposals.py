@@ -15,7 +15,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.caches import evict_oldest
 from swarmp2p.common.identity import ECDSA_SIGNATURE_BYTES, keccak256, recover_vote_or_invite_signer
-from swarmp2p.control.terms.ballot import Ballot, validate_ballot_for_execution
+from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, Ballot, validate_ballot_for_execution
 from swarmp2p.control.terms.document_store import (
     BallotAndInvitationStore,
     BallotOrInvitation,
@@ -24,7 +24,6 @@ from swarmp2p.control.terms.document_store import (
     is_ballot_or_invitation_used,
 )
 from swarmp2p.control.terms.invitation import Invitation
-from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.eip712 import signing_digest
@@ -45,8 +44,6 @@ MAX_PENDING_PROPOSALS = 256
 
 Proposals that this home's key has signed count toward neither this limit nor the limit per member.
 """
-MAX_PROPOSAL_LIFETIME_SECONDS = 60 * SECONDS_PER_DAY
-"""The maximum number of seconds by which the deadline of a received proposal may lie in the future."""
 OBSOLETE_PROPOSAL_RETENTION = 60.0
 """Seconds for which a proposal is kept after the chain has made it obsolete, since a reorg may revive it."""
 _MAX_EVICTED_PROPOSAL_IDS = 1024

@@ -3,7 +3,6 @@
 import base64
 import math
 import resource
-from contextlib import suppress
 
 import trio
 
@@ -31,9 +30,6 @@ INVITATION_CHECK_RATE, INVITATION_CHECK_BURST = 1.0, 10
 _FDS_PER_RELAYED_CONNECTION = 6
 """The file descriptors that one relayed connection needs: two sockets, and a pipe for each direction."""
 
-MACOS_OPEN_FILE_LIMIT = 10_240
-"""The number of open files that macOS grants. It reports an unlimited maximum, and defaults to 256."""
-
 
 def compute_relay_limits_for_bandwidth(mbit: float) -> RelayLimits:
     """Return the limits of a relay that forwards `mbit` Mbit/s per member. A rate of 0 disables relaying."""
@@ -42,18 +38,6 @@ def compute_relay_limits_for_bandwidth(mbit: float) -> RelayLimits:
     return RelayLimits(
         bytes_per_second=mbit * 1e6 / 8, max_pairs=int(min(RelayLimits().max_pairs, max_pairs)) if mbit else 0
     )
-
-
-def raise_open_file_limit() -> None:
-    """Raise this process's soft limit on open files to its hard limit.
-
-    A shell's default of about a thousand files is too low for a relay or for a member of a large swarm.
-    """
-    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for limit in (hard_limit, max(soft_limit, MACOS_OPEN_FILE_LIMIT)):
-        with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard_limit))
-            return
 
 
 def enable_rpc_proxy(

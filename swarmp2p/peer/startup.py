@@ -114,7 +114,7 @@ async def open_resources(
 
     `fallbacks` are the multiaddrs of members through which the chain is reached if the manifest's nodes fail.
     """
-    await trio.to_thread.run_sync(verify_merge_kernels)
+    await trio.to_thread.run_sync(verify_merge_kernels, manifest.rule)
     invitation = options.read_invitation()
     key, settings = home.key, options.settings or manifest.settings
     rpc = RpcClient.of(manifest, key=key, invitation=invitation, round_trip=settings.round_trip)

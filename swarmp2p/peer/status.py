@@ -1,12 +1,7 @@
-"""A peer's status, provided to programs and written to a file in its home.
+"""A peer's status, provided to the embedding program and kept up to date in the file that `status_file` defines."""
 
-The file lets a dashboard on the same machine show the status, regardless of how the peer was started.
-"""
-
-import contextlib
 import json
 import math
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from pathlib import Path
@@ -15,8 +10,6 @@ from typing import Any
 import trio
 from multiformats import CID
 
-from swarmp2p.common.files import write_atomically
-from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim
 from swarmp2p.core.pacing import ready_members
@@ -27,6 +20,13 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
 from swarmp2p.peer.member_versions import MemberVersions
 from swarmp2p.peer.round_log import membership_expiry_message
+from swarmp2p.peer.status_file import (
+    STATUS_FILE_HEARTBEAT_INTERVAL,
+    STATUS_POLL_INTERVAL,
+    is_status_requested,
+    wait_for_fresh_status,
+    write_status_file,
+)
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler
 
 
@@ -81,20 +81,6 @@ def _current_peer_error_message(ctx: Context, reconciler: ActionTaskReconciler |
     return expiry_message or (str(reconciler.last_error) if reconciler and reconciler.last_error else None)
 
 
-STATUS_FILE = "status.json"
-STATUS_REFRESH_REQUEST_FILE = "status.asked"
-"""The name of an empty file that each reader touches to request status updates."""
-STATUS_REQUEST_TTL = 30.0
-"""Seconds for which the status file is kept up to date after it was last read."""
-STATUS_POLL_INTERVAL = 1.0
-"""Seconds between checks for a changed status."""
-STATUS_FILE_HEARTBEAT_INTERVAL = 5.0
-"""Seconds after which an unchanged status file is rewritten. A file three times this old indicates a dead peer."""
-
-STATUS_RESPONSE_TIMEOUT = 3.0
-"""Seconds within which a running peer responds to a status request."""
-
-
 def status_to_json(status: Status, contract: Address, me: Address, round_: RoundMergeState | None) -> dict[str, Any]:
     """Convert a peer's status to JSON-serializable values, adding which members are known to have merged each slice
     (range of chunks) of the model.
@@ -123,10 +109,7 @@ def status_to_json(status: Status, contract: Address, me: Address, round_: Round
 
 
 async def maintain_status_file(context: Context, status: Callable[[], Status]) -> None:
-    """Keep the status file up to date while it has readers, until cancelled.
-
-    Nothing depends on the file, so a full disk is tolerated.
-    """
+    """Keep the status file up to date while it has readers, until cancelled."""
     home, contract, me = context.home.path, context.contract.address, context.store.me
     versions = MemberVersions(context.host)
 
@@ -149,67 +132,19 @@ async def maintain_status_file(context: Context, status: Callable[[], Status]) -
             while True:
                 versions.forget_disconnected()
                 # The file is always written once at startup, so that readers know that there is a peer to wait for.
-                if not last_text or _is_status_requested(home):
+                if not last_text or is_status_requested(home):
                     if last_text:
                         await versions.refresh(nursery)
                     document = snapshot(await trio.to_thread.run_sync(context.learner.privacy_spent))
                     text = json.dumps(document)
                     if text != last_text or trio.current_time() >= heartbeat_at:
-                        await trio.to_thread.run_sync(_write_status_file, home, document, True)
+                        await trio.to_thread.run_sync(write_status_file, home, document, True)
                         last_text, heartbeat_at = text, trio.current_time() + STATUS_FILE_HEARTBEAT_INTERVAL
                 await trio.sleep(STATUS_POLL_INTERVAL)
     finally:
-        _write_status_file(home, snapshot(context.learner.privacy_spent()), False)
-
-
-def _is_status_requested(home: Path) -> bool:
-    try:
-        return time.time() - (home / STATUS_REFRESH_REQUEST_FILE).stat().st_mtime < STATUS_REQUEST_TTL
-    except OSError:
-        return False
-
-
-def _write_status_file(home: Path, document: dict[str, Any], running: bool) -> None:
-    data = json.dumps(document | {"running": running, "time": time.time()}).encode()
-    with contextlib.suppress(OSError, QuotaExceeded):
-        write_atomically(home / STATUS_FILE, data, flush=False)
-
-
-def read_status(home: Path, contract: Address) -> dict[str, Any] | None:
-    """Return the status that the peer with the data directory `home` last wrote for the swarm `contract`, or None if
-    there is none.
-
-    Reading also asks the peer to keep its status file up to date. The first read can return an old status, such as that
-    at the end of the last run, and a read one second later returns the current one.
-    """
-    with contextlib.suppress(OSError):
-        if home.is_dir():
-            (home / STATUS_REFRESH_REQUEST_FILE).touch()
-    try:
-        document = json.loads((home / STATUS_FILE).read_bytes())
-        if document["contract"] != f"0x{contract.hex()}":
-            return None
-        ended = not document["running"]
-        return {
-            **document,
-            "running": not ended and time.time() - document["time"] < 3 * STATUS_FILE_HEARTBEAT_INTERVAL,
-            "ended": ended,
-        }
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
+        write_status_file(home, snapshot(context.learner.privacy_spent()), False)
 
 
 async def read_fresh_status(home: Path, contract: Address) -> dict[str, Any] | None:
-    """Read the status file in a peer's data directory like `read_status`, but give a running peer a moment to bring it
-    up to date.
-    """
-    document = read_status(home, contract)
-    with trio.move_on_after(STATUS_RESPONSE_TIMEOUT):
-        while (
-            document is not None
-            and not document["ended"]
-            and time.time() - document["time"] > STATUS_FILE_HEARTBEAT_INTERVAL + STATUS_POLL_INTERVAL
-        ):
-            await trio.sleep(STATUS_POLL_INTERVAL / 10)
-            document = read_status(home, contract)
-    return document
+    """Call `wait_for_fresh_status` without blocking the event loop."""
+    return await trio.to_thread.run_sync(wait_for_fresh_status, home, contract, abandon_on_cancel=True)

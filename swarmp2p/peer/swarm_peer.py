@@ -15,6 +15,7 @@ from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.identity import parse_address
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.ballot import (
+    MAX_PROPOSAL_LIFETIME_SECONDS,
     Ballot,
     create_vote_proposal,
     rounded_vote_deadline,
@@ -57,7 +58,6 @@ from swarmp2p.peer.options import (
     PeerOptions,
     require_known_keywords,
 )
-from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS
 from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
 from swarmp2p.peer.saved_models import parse_model_kind, require_array_framework
 from swarmp2p.peer.startup import open_peer_context

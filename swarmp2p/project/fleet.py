@@ -34,7 +34,7 @@ from swarmp2p.peer.hosting.node_settings import (
     NodeSettings,
     open_or_create_home,
 )
-from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from swarmp2p.project.founding.open import EMBEDDED_CHAIN_WARNING
 

@@ -15,7 +15,7 @@ from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.peer.hosting.admission import format_ticket, plan_ticket
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 
 TICKET_FILES_DIR = "tickets"
 """The directory next to `swarm.toml` that holds the file `NAME.ticket` for each device that has not joined yet."""

@@ -42,7 +42,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.local_chain import run_embedded_chain
 from swarmp2p.peer.hosting.node_settings import NodeSettings, load_peer_network_options
 from swarmp2p.peer.hosting.ticket_server import TicketServer
-from swarmp2p.project.diagnostics.health_checks import check_disk_space
+from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
 from swarmp2p.project.member_name_sync import MemberNameExchangeService
 from swarmp2p.project.program_versions import (

@@ -11,9 +11,9 @@ from swarmp2p.common.member_names import read_names, with_names
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
-from swarmp2p.dataplane.network.messages import receive_until_eof, send_request_and_read_response, send_with_eof
+from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
 from swarmp2p.peer.hosting.ticket_messages import MEMBER_NAME_PATTERN
-from swarmp2p.peer.hosting.ticket_server import TicketStore
+from swarmp2p.peer.hosting.ticket_store import TicketStore
 
 _log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
-from swarmp2p.control.terms.ballot import votes_needed
+from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, votes_needed
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import (
@@ -41,13 +41,12 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
-from swarmp2p.dataplane.network.messages import (
+from swarmp2p.dataplane.network.streams import (
     STREAM_IDLE_TIMEOUT,
     receive_until_eof,
     send_request_and_read_response,
     send_with_eof,
 )
-from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS
 
 _log = logging.getLogger(__name__)
 

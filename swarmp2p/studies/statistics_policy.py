@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -34,7 +35,6 @@ from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.settings import CohortSettings
 from swarmp2p.studies.chain.choice import chain_of
 from swarmp2p.studies.commands import approve_study
-from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import SiteId
 from swarmp2p.studies.proposals.program_kinds import kind_of
 from swarmp2p.studies.proposals.statistics_study import (
@@ -47,6 +47,9 @@ from swarmp2p.studies.site import DEFAULT_DATASET, SITE_SETTINGS_FILE, Site, Sta
 from swarmp2p.studies.state import StudyState, list_studies
 from swarmp2p.studies.store import DocumentStore
 
+if TYPE_CHECKING:
+    from swarmp2p.studies.context import ServiceContext
+
 _log = logging.getLogger(__name__)
 
 DAYS_PER_MONTH = 30
@@ -55,7 +58,7 @@ MAX_MODEL_SIZE = 10**9
 """The largest limit on a model's size, in bytes, that a pre-approved study may state."""
 
 
-async def approve_by_policy(ctx: ServiceContext, policy: StatisticsPolicy, sandboxed: bool) -> None:
+async def approve_by_policy(ctx: "ServiceContext", policy: StatisticsPolicy, sandboxed: bool) -> None:
     """Approve each proposal that `policy` covers, and leave the others for the operator, until cancelled."""
     seen: set[str] = set()
 

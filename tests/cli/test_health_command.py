@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from swarmp2p.cli.health import health_command
 from swarmp2p.common.liveness import mark_running, running_since
 from swarmp2p.control.terms import manifest_file
-from swarmp2p.peer import status
+from swarmp2p.peer import status_file
 
 CONTRACT = bytes(20)
 
@@ -20,7 +20,7 @@ CONTRACT = bytes(20)
 def health(tmp_path, monkeypatch):
     (tmp_path / "swarm.toml").touch()
     monkeypatch.setattr(manifest_file, "load_manifest", lambda path: SimpleNamespace(contract=CONTRACT))
-    monkeypatch.setattr(status, "STATUS_RESPONSE_TIMEOUT", 0)
+    monkeypatch.setattr(status_file, "STATUS_RESPONSE_TIMEOUT", 0)
 
     def run(status_age=None):
         if status_age is not None:
@@ -30,7 +30,7 @@ def health(tmp_path, monkeypatch):
                 "time": time.time() - status_age,
                 "round": 3,
             }
-            (tmp_path / status.STATUS_FILE).write_text(json.dumps(document))
+            (tmp_path / status_file.STATUS_FILE).write_text(json.dumps(document))
         arguments = [str(tmp_path / "swarm.toml"), "--home", str(tmp_path)]
         return CliRunner().invoke(health_command, arguments, standalone_mode=False, catch_exceptions=False).return_value
 

@@ -3,7 +3,10 @@
 import subprocess
 import sys
 
+import httpx
 import pytest
+
+from swarmp2p.control.devchain.embedded.process import chain_process
 
 pytestmark = pytest.mark.integration
 
@@ -24,4 +27,37 @@ assert "requests" in sys.modules
 
 def test_lazy_modules_are_imported_on_first_use() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.real_start
+def test_the_chain_loads_a_deferred_precompiled_contract_when_it_is_called(tmp_path):
+    pairing_check = {"to": f"0x{8:040x}", "data": f"0x{bytes(192).hex()}"}  # The pairing of two points at infinity.
+    request = {"jsonrpc": "2.0", "id": 1, "method": "eth_call", "params": [pairing_check, "latest"]}
+    with chain_process(tmp_path) as url:
+        assert int(httpx.post(url, json=request, timeout=None, trust_env=False).json()["result"], 16) == 1
+
+
+EMBEDDING_APP = """
+import gc, sys
+
+def global_state():
+    return gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), sys.getswitchinterval()
+
+before = global_state()
+import numpy as np, swarmp2p
+from safetensors.numpy import save_file
+
+save_file({"w": np.zeros(2, np.float32)}, "model.safetensors")
+options = {"home": "home", "initial_model": "model.safetensors", "members": 2, "listen": "127.0.0.1:0"}
+with swarmp2p.BlockingSwarmPeer.create(learner=None, **options):
+    assert global_state() == before
+    assert "swarmp2p.cli.lazy_imports" not in sys.modules
+"""
+
+
+def test_an_embedding_app_gets_no_placeholders_and_no_tuning(tmp_path):
+    done = subprocess.run(
+        [sys.executable, "-c", EMBEDDING_APP], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from swarmp2p import ConfigError, __version__
 from swarmp2p.cli import cli
 from swarmp2p.common import extras, platform_support
-from swarmp2p.peer.relay_access import raise_open_file_limit
+from swarmp2p.common.open_file_limit import raise_open_file_limit
 from swarmp2p.sandbox import bubblewrap
 
 PYPROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())

@@ -22,7 +22,8 @@ from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import NetworkStatus
 from swarmp2p.peer.connectivity import explain_unreachable_members
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
-from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE, IssuedInvitationTicket
+from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.transfers import open_tls_connection_manager
 from swarmp2p.project.diagnostics.health_checks import _probe_member_reachability
 from tests.common.http_client_support import clean_http_environment  # noqa: F401

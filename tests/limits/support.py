@@ -17,7 +17,7 @@ from swarmp2p.control.chain.endpoint import MemberRpcProxyTransport, RpcProxyCli
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
-from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
 
 OWNER, MEMBER, HOLDER, STRANGER = (Key.from_seed(name) for name in ("owner", "member", "holder", "stranger"))

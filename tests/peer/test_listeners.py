@@ -14,10 +14,10 @@ from safetensors.numpy import load_file
 from swarmp2p import BlockingSwarmPeer, ConfigError, NotAMember, Round, SwarmPeer
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, load_key, save_key
+from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.types import ValidationReportFlag, VoteKind
 from swarmp2p.peer import BestModel
-from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all

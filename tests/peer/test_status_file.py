@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swarmp2p.peer import status
-from swarmp2p.peer.status import STATUS_FILE, read_status
+from swarmp2p.peer.status_file import STATUS_FILE, read_status
 from swarmp2p.testing.fake_control_plane import MEMORY_CONTRACT_ADDRESS
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.swarm_support import Average

@@ -24,11 +24,8 @@ from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.peer.hosting.hosted_member import MemberSetup
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.peer.hosting.joining import read_unused_ticket, redeem_ticket
-from swarmp2p.peer.hosting.ticket_server import (
-    MEMBERSHIP_OFFER_ROUTE,
-    IssuedInvitationTicket,
-    TicketStore,
-)
+from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.project.founding import accept as accepting
 from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer

@@ -17,7 +17,8 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day, ticket_possession_hmac
-from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE, TicketStore
+from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
+from swarmp2p.peer.hosting.ticket_store import TicketStore
 from swarmp2p.project.founding import accept
 from tests.project.inviter import Inviter, Offer
 

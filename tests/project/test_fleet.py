@@ -16,7 +16,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
-from swarmp2p.peer.hosting.ticket_server import TicketStore
+from swarmp2p.peer.hosting.ticket_store import TicketStore
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from tests.cli.in_process import swarmp2p
 from tests.project.inviter import TICKET, redeem_ticket_file

@@ -12,7 +12,9 @@ from swarmp2p import BlockingSwarmPeer
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.project.diagnostics.health_checks import CheckResult, estimate_peak_disk_bytes, run_health_checks
+from swarmp2p.project.diagnostics.check_result import CheckResult
+from swarmp2p.project.diagnostics.disk_space import estimate_peak_disk_bytes
+from swarmp2p.project.diagnostics.health_checks import run_health_checks
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
 

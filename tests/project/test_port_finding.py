@@ -2,7 +2,8 @@
 
 import pytest
 
-from swarmp2p.project.diagnostics.health_checks import CheckResult, _check_own_port_reachable
+from swarmp2p.project.diagnostics.check_result import CheckResult
+from swarmp2p.project.diagnostics.health_checks import _check_own_port_reachable
 
 
 @pytest.mark.parametrize(

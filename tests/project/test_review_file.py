@@ -15,7 +15,7 @@ from swarmp2p.control.terms.summary import describe_privacy_budget
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings, load_peer_network_options
-from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketStore
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.project.diagnostics.event_log import describe_recent_events
 from swarmp2p.project.founding import accept

@@ -19,7 +19,8 @@ from swarmp2p.core.messages import Invite
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_ROUTE, MEMBERSHIP_OFFER_ROUTE, MembershipOffer
-from swarmp2p.peer.hosting.ticket_server import TicketServer, TicketStore
+from swarmp2p.peer.hosting.ticket_server import TicketServer
+from swarmp2p.peer.hosting.ticket_store import TicketStore
 from swarmp2p.testing.local_swarm import local_draft
 from tests.project.inviter import declining, redeem_ticket_file
 

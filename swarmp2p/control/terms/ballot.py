@@ -18,6 +18,8 @@ from swarmp2p.core.types import NO_ADDRESS, Address, Phase, Status, VoteKind, bi
 
 DEFAULT_VOTE_DURATION = 7 * SECONDS_PER_DAY
 """Seconds for which a proposed vote stays open by default."""
+MAX_PROPOSAL_LIFETIME_SECONDS = 60 * SECONDS_PER_DAY
+"""The maximum number of seconds by which the deadline of a received proposal may lie in the future."""
 _PROPOSE_AGAIN_HINT = "Propose the vote again with `swarmp2p vote`."
 
 

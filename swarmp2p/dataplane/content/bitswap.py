@@ -15,22 +15,24 @@ from multiformats import CID
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, PeerUnreachable
 from swarmp2p.core.types import CHUNK_SIZE, Digest
-from swarmp2p.dataplane.content.bitswap_messages import (
+from swarmp2p.dataplane.content.binary_cids import (
     DAG_PB_CODEC,
+    RAW_CODEC,
+    block_cid_prefix,
+    cid_bytes,
+    parse_binary_cid,
+)
+from swarmp2p.dataplane.content.bitswap_messages import (
     MAX_BLOCK_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_MESSAGE_ENTRIES,
     MAX_WANTLIST_BYTES,
-    RAW_CODEC,
     BadMessage,
     Message,
     MessageReader,
     WantlistEntry,
-    block_cid_prefix,
-    cid_bytes,
     decode,
     encode,
-    parse_binary_cid,
 )
 from swarmp2p.dataplane.content.blocks import BlockIndex, parse_dag_pb_node
 from swarmp2p.dataplane.content.exchange.io import (

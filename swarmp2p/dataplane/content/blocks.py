@@ -7,13 +7,9 @@ from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
 
-import swarmp2p.common.name_servers  # noqa: F401
-
-from libp2p.bitswap.pb import dag_pb_pb2, unixfs_pb2
-
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import Digest
-from swarmp2p.dataplane.content.bitswap_messages import parse_binary_cid
+from swarmp2p.dataplane.content.binary_cids import parse_binary_cid
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, MAX_CHILDREN_PER_DAG_NODE, leaf_at, root
 
@@ -122,6 +118,11 @@ def parse_dag_pb_node(block: bytes) -> DagNode:
     Raises:
         ContentCorrupt: The block is of another kind.
     """
+    # Only the IPFS gateway and Bitswap parse nodes, and importing any part of py-libp2p imports all of it.
+    import swarmp2p.common.name_servers  # noqa: F401
+
+    from libp2p.bitswap.pb import dag_pb_pb2, unixfs_pb2
+
     try:
         node = dag_pb_pb2.PBNode.FromString(block)
         file = unixfs_pb2.Data.FromString(node.Data)

@@ -20,7 +20,7 @@ from multiformats import CID
 
 from swarmp2p.core.errors import ConfigError, ContentUnavailable
 from swarmp2p.core.types import CHUNK_SIZE, Digest
-from swarmp2p.dataplane.content.bitswap_messages import DAG_PB_CODEC, RAW_CODEC, cid_bytes
+from swarmp2p.dataplane.content.binary_cids import DAG_PB_CODEC, RAW_CODEC, cid_bytes
 from swarmp2p.dataplane.content.blocks import BlockIndex, parse_dag_pb_node
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.content.unixfs import MAX_CHILDREN_PER_DAG_NODE, parse_cid, varint

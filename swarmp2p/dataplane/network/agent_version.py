@@ -13,7 +13,7 @@ from swarmp2p import timeouts
 from swarmp2p.core.types import Address
 from swarmp2p.core.version import VERSION
 from swarmp2p.dataplane.network.interface import PREFIX, Host
-from swarmp2p.dataplane.network.messages import receive_until_eof
+from swarmp2p.dataplane.network.streams import receive_until_eof
 
 _log = logging.getLogger(__name__)
 

@@ -1,8 +1,4 @@
-"""Encoding and strict decoding of the messages between members (protocol section 7).
-
-This covers gossip, the sync exchange, the greeting that announces a member's TLS endpoint, and streams with a single
-request and response.
-"""
+"""Encoding and strict decoding of the messages in gossip and in the sync exchange (protocol section 7)."""
 
 import re
 import struct
@@ -10,18 +6,15 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import cbor2
-import trio
-from multiaddr import Multiaddr
-from multiaddr.exceptions import Error as MultiaddrError
 
-from swarmp2p import timeouts
 from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
-from swarmp2p.core.types import NO_DIGEST, Address, Digest, UpdateObjectionReason, VoteKind
-from swarmp2p.dataplane.network.addresses import DNS_PROTOCOLS, IP_PROTOCOLS, host_and_port, tcp_multiaddr
-from swarmp2p.dataplane.network.interface import MAX_MESSAGE, PREFIX, Host, Stream
-from swarmp2p.dataplane.network.peer_ids import account_from_certificate
+from swarmp2p.core.types import NO_DIGEST, Digest, UpdateObjectionReason, VoteKind
+from swarmp2p.dataplane.network.interface import MAX_MESSAGE, PREFIX, Stream
+from swarmp2p.dataplane.network.streams import (
+    receive_exactly,
+)
 
 ROUND_MESSAGE_SYNC_PROTOCOL_ID = f"{PREFIX}/sync"
 MAX_MESSAGES_PER_SYNC_RESPONSE = 16_384
@@ -361,23 +354,11 @@ async def _send_frame(stream: Stream, data: bytes) -> None:
     await stream.send_all(len(data).to_bytes(4, "big") + data)
 
 
-async def _receive_exactly(
-    stream: Stream, length: int, eof_message: str = "The stream ended in the middle of a message."
-) -> bytes:
-    data = b""
-    while len(data) < length:
-        piece = await stream.receive_some(length - len(data))
-        if not piece:
-            raise MessageRefused(eof_message)
-        data += piece
-    return data
-
-
 async def _receive_frame(stream: Stream) -> bytes:
-    length = int.from_bytes(await _receive_exactly(stream, 4), "big")
+    length = int.from_bytes(await receive_exactly(stream, 4), "big")
     if length > MAX_MESSAGE:
         raise MessageRefused(f"The peer's message frame of {length} bytes exceeds the limit of {MAX_MESSAGE} bytes.")
-    return await _receive_exactly(stream, length)
+    return await receive_exactly(stream, length)
 
 
 async def send_round_messages_request(stream: Stream, round_: int) -> None:
@@ -387,7 +368,7 @@ async def send_round_messages_request(stream: Stream, round_: int) -> None:
 
 async def receive_round_messages_request(stream: Stream) -> int:
     """Receive a peer's request for the signed messages of a training round, and return the round number."""
-    return int.from_bytes(await _receive_exactly(stream, 4), "big")
+    return int.from_bytes(await receive_exactly(stream, 4), "big")
 
 
 async def send_round_messages_response(stream: Stream, messages: Sequence[SignedRoundMessage]) -> None:
@@ -415,118 +396,3 @@ async def receive_round_messages_response(stream: Stream) -> list[SignedRoundMes
             )
         messages.append(message)
     return messages
-
-
-TLS_ENDPOINT_PROTOCOL_ID = f"{PREFIX}/tls"
-TLS_HOSTNAMES_PROTOCOL_ID = f"{PREFIX}/tls/names"
-MAX_TLS_ENDPOINT_INFO_BYTES = 4096
-MAX_TLS_ENDPOINT_ADDRESSES = 8
-
-TlsCertificateAndAddresses = tuple[bytes, tuple[tuple[str, int], ...]]
-"""A member's TLS endpoint: its DER certificate, and its hosts and ports."""
-
-
-def encode_tls_endpoint_info(certificate: bytes, addresses: Sequence[tuple[str, int]]) -> bytes:
-    """Encode a member's certificate and TLS addresses, prefixed with their length."""
-    multiaddrs = [f"{tcp_multiaddr(host, port)}/tls/http" for host, port in addresses]
-    data = encode_cbor_list([certificate, multiaddrs[:MAX_TLS_ENDPOINT_ADDRESSES]])
-    return len(data).to_bytes(2, "big") + data
-
-
-def decode_tls_endpoint_info(data: bytes, sender: Address) -> TlsCertificateAndAddresses:
-    """Decode the message in which a member sends its TLS certificate and addresses, given without its length prefix.
-
-    Raises:
-        MessageRefused: The message is malformed, or its certificate does not belong to `sender`.
-    """
-    try:
-        certificate, multiaddrs = decode_cbor_list(data)
-        if not isinstance(multiaddrs, list) or not all(isinstance(text, str) for text in multiaddrs):
-            raise TypeError("the TLS addresses must be a list of strings")
-        addresses = tuple(_parse_tls_address(text) for text in multiaddrs[:MAX_TLS_ENDPOINT_ADDRESSES])
-    except Exception as error:  # multiaddr raises many exception types for untrusted input.
-        raise MessageRefused(f"the peer's TLS connection details are malformed ({type(error).__name__})") from error
-    if not isinstance(certificate, bytes) or account_from_certificate(certificate) != sender:
-        raise MessageRefused("the peer sent a TLS certificate that does not belong to its account")
-    return certificate, addresses
-
-
-def _parse_tls_address(text: str) -> tuple[str, int]:
-    address = Multiaddr(text)
-    kind, *rest = [protocol.name for protocol in address.protocols()]
-    if kind not in (*IP_PROTOCOLS, *DNS_PROTOCOLS) or rest != ["tcp", "tls", "http"]:
-        raise MultiaddrError(f"{address} is not a valid TLS endpoint address")
-    return host_and_port(address)
-
-
-async def send_tls_endpoint_info(stream: Stream, greeting: TlsCertificateAndAddresses) -> None:
-    """Send this member's certificate and TLS addresses."""
-    await stream.send_all(encode_tls_endpoint_info(*greeting))
-
-
-async def receive_tls_endpoint_info(stream: Stream, sender: Address) -> TlsCertificateAndAddresses:
-    """Receive a member's certificate and TLS addresses. Raise `MessageRefused` if they are invalid.
-
-    Errors of the stream are propagated.
-    """
-    size = int.from_bytes(
-        await _receive_exactly(stream, 2, "the stream ended in the middle of the peer's TLS connection details"), "big"
-    )
-    if size > MAX_TLS_ENDPOINT_INFO_BYTES:
-        raise MessageRefused("the peer's TLS connection details exceed the size limit")
-    return decode_tls_endpoint_info(
-        await _receive_exactly(stream, size, "the stream ended in the middle of the peer's TLS connection details"),
-        sender,
-    )
-
-
-STREAM_IDLE_TIMEOUT = 30.0
-"""Seconds without progress after which a single-request stream is abandoned."""
-_MIN_BYTES_PER_TIMEOUT_PERIOD = 1 << 16
-
-
-async def send_with_eof(stream: Stream, data: bytes) -> None:
-    """Send `data` followed by EOF. Raise `trio.TooSlowError` if the remote side stops reading."""
-    for offset in range(0, len(data), _MIN_BYTES_PER_TIMEOUT_PERIOD):
-        with trio.fail_after(timeouts.adapt(STREAM_IDLE_TIMEOUT)):
-            await stream.send_all(data[offset : offset + _MIN_BYTES_PER_TIMEOUT_PERIOD])
-    await stream.send_eof()
-
-
-async def receive_until_eof(stream: Stream, max_bytes: int) -> bytes:
-    """Receive everything up to the end of the stream.
-
-    Raises:
-        ValueError: The data is longer than `max_bytes`.
-        trio.TooSlowError: On average, less than 64 KiB arrives per `STREAM_IDLE_TIMEOUT`.
-    """
-    data, started = bytearray(), trio.current_time()
-    while len(data) <= max_bytes:
-        with trio.fail_at(
-            started + timeouts.adapt(STREAM_IDLE_TIMEOUT) * (1 + len(data) // _MIN_BYTES_PER_TIMEOUT_PERIOD)
-        ):
-            piece = await stream.receive_some()
-        if not piece:
-            return bytes(data)
-        data += piece
-    raise ValueError(f"the peer sent more than the limit of {max_bytes} bytes")
-
-
-async def send_request_and_read_response(
-    host: Host, member: Address, protocol: str, request: bytes, max_bytes: int
-) -> bytes:
-    """Send a request to a member on a new stream, and return its response.
-
-    Errors of opening or using the stream are propagated.
-
-    Raises:
-        ValueError: The response is longer than `max_bytes`.
-        trio.TooSlowError: The member is too slow.
-    """
-    with trio.fail_after(timeouts.adapt(STREAM_IDLE_TIMEOUT)):
-        stream = await host.open_stream(member, protocol)
-    try:
-        await send_with_eof(stream, request)
-        return await receive_until_eof(stream, max_bytes)
-    finally:
-        await stream.aclose()

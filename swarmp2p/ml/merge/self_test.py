@@ -17,7 +17,7 @@ from swarmp2p.ml.merge.chunk_layout import make_bytes_chunk_reader
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE, require_ieee_arithmetic
 from swarmp2p.ml.merge.mean_rules import WeightedMean
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.merge.rule import RoundInputs
+from swarmp2p.ml.merge.rule import RoundInputs, parse_rule_id
 
 KNOWN_ANSWER_VECTORS: tuple[tuple[str, tuple[int, ...], tuple[str, ...], str], ...] = (
     # Each entry has a dtype, weights, and the inputs and expected mean in hexadecimal. They cover signed zeros,
@@ -95,12 +95,15 @@ _FLOAT_BIT_LAYOUTS = {"F64": (52, 0x7FF), "F32": (23, 0xFF), "F16": (10, 0x1F), 
 """The number of fraction bits and the exponent mask of each float dtype."""
 
 
-@lru_cache(maxsize=1)
-def verify_merge_kernels() -> None:
-    """Merge known vectors with every kernel, once per process, and raise `KernelFault` if a result is wrong.
+@lru_cache(maxsize=16)
+def verify_merge_kernels(rule_id: str | None = None) -> None:
+    """Merge known vectors, once per process, and raise `KernelFault` if a result is wrong.
 
     Floating-point settings can differ between threads, so `RoundMerge.chunk` also checks them on every call with
     `require_ieee_arithmetic`.
+
+    Args:
+        rule_id: The swarm's merge rule, to test only the kernels that it uses. The default is to test all of them.
     """
     require_ieee_arithmetic()
     for dtype, weights, inputs, expected in KNOWN_ANSWER_VECTORS:
@@ -119,9 +122,30 @@ def verify_merge_kernels() -> None:
         )
         if sha256(merged).hexdigest() != EXPECTED_MEAN_DIGEST_BY_DTYPE[dtype]:
             _raise_merge_result_mismatch(f"the dtype {dtype}")
-    for rule_id, digest in (EXPECTED_DIGEST_BY_RULE | EXPECTED_DIGESTS_WITH_NON_TRAINABLES).items():
-        if hash_test_merge_output(rule_id) != digest:
-            _raise_merge_result_mismatch(f"the rule {rule_id}")
+    for tested_rule_id, digest in _select_test_cases(rule_id).items():
+        if hash_test_merge_output(tested_rule_id) != digest:
+            _raise_merge_result_mismatch(f"the rule {tested_rule_id}")
+
+
+def _select_test_cases(rule_id: str | None) -> dict[str, str]:
+    """Return the expected digests of the rules that share a kernel with `rule_id`.
+
+    A rule or codec without a test case of its own, such as one from another package, may use any kernel.
+    """
+    cases = EXPECTED_DIGEST_BY_RULE | EXPECTED_DIGESTS_WITH_NON_TRAINABLES
+    if rule_id is None:
+        return cases
+    needed = _kernel_names(rule_id)
+    selected = {case: digest for case, digest in cases.items() if _kernel_names(case) & needed}
+    covered = {name for case in selected for name in _kernel_names(case)}
+    return selected if needed <= covered else cases
+
+
+def _kernel_names(rule_id: str) -> set[str]:
+    """Return the names of a rule and of its codecs without their versions, except the mean, which is always tested."""
+    name, _, parameters = parse_rule_id(rule_id)
+    codecs = {parameters[key].partition(".")[0] for key in ("wire", "down") if key in parameters}
+    return {name, *codecs} - {WeightedMean.NAME}
 
 
 def hash_test_merge_output(rule_id: str) -> str:

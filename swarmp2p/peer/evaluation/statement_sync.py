@@ -20,12 +20,8 @@ from swarmp2p.common.home import shared_evaluations_folder
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
-from swarmp2p.dataplane.network.messages import (
-    MAX_SIGNED_EVALUATION_REPORT_BYTES,
-    receive_until_eof,
-    send_request_and_read_response,
-    send_with_eof,
-)
+from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
+from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
 from swarmp2p.peer.context import Context
 
 if TYPE_CHECKING:

@@ -30,13 +30,8 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
     StepRequest,
 )
-from swarmp2p.peer.hosting.ticket_server import (
-    IssuedInvitationTicket,
-    TicketRefusal,
-    TicketServer,
-    TicketStore,
-    require_valid_member_name,
-)
+from swarmp2p.peer.hosting.ticket_server import TicketRefusal, TicketServer
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
 from swarmp2p.peer.options import require_known_keywords
 
 _log = logging.getLogger(__name__)

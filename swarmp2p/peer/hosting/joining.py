@@ -54,7 +54,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
 )
 from swarmp2p.peer.startup import require_options_fit_terms
-from swarmp2p.peer.status import STATUS_FILE
+from swarmp2p.peer.status_file import STATUS_FILE
 
 _log = logging.getLogger(__name__)
 ResultT = TypeVar("ResultT")

@@ -9,7 +9,7 @@ from swarmp2p import timeouts
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.interface import Host
-from swarmp2p.dataplane.network.messages import send_request_and_read_response
+from swarmp2p.dataplane.network.streams import send_request_and_read_response
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 
 _log = logging.getLogger(__name__)

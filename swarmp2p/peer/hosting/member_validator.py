@@ -31,7 +31,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.host import Libp2pHost, find_host_using_same_key
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
-from swarmp2p.dataplane.network.messages import receive_until_eof, send_request_and_read_response, send_with_eof
+from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, LOOPBACK, copy_both_ways
 from swarmp2p.peer.chain_watcher import update_network_allowlist
 from swarmp2p.peer.context import Context

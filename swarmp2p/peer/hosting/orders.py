@@ -22,7 +22,7 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase, VoteKind
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
-from swarmp2p.dataplane.network.messages import receive_until_eof, send_with_eof
+from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
 from swarmp2p.peer.chain_watcher import update_network_allowlist
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL, keep_members_informed

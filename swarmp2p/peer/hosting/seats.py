@@ -36,7 +36,7 @@ from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
-from swarmp2p.dataplane.network.messages import receive_until_eof, send_with_eof
+from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
 from swarmp2p.peer.chain_watcher import read_multiaddrs
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL, keep_members_informed

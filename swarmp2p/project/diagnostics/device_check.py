@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from swarmp2p.project.diagnostics.health_checks import CheckResult
+from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.sandbox.devices import FrameworkDevices, ScriptDevices, find_gpu_device_files
 from swarmp2p.sandbox.untrusted_output import prefixed_script_output_lines
 

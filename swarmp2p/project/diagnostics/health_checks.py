@@ -1,10 +1,8 @@
 """Read-only health checks of everything that a node needs to take part in a swarm. They send no transactions."""
 
-import shutil
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,7 +11,6 @@ import trio
 from multiaddr import Multiaddr
 
 from swarmp2p import timeouts
-from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
 from swarmp2p.common.http_proxies import format_http_connect_target, open_proxy_tunnel
 from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
@@ -31,12 +28,16 @@ from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 from swarmp2p.dataplane.relay.routes import format_host_port_and_proxy, proxy_url_for, start_tls
-from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
-from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.connectivity import explain_unreachable_members, explain_why_no_member_is_connected
 from swarmp2p.peer.member_versions import describe_version_differences
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.status import read_fresh_status
+from swarmp2p.project.diagnostics.check_result import (
+    FEES_IN_TEST_CURRENCY,
+    FREE_TRANSACTIONS,
+    CheckResult,
+)
+from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.reporting.view_model import DEV_CHAIN_IDS
 
 CONNECT_TIMEOUT = 5.0
@@ -44,38 +45,6 @@ CONNECT_TIMEOUT = 5.0
 EXPIRY_WARNING_DAYS = 60
 APPROX_GAS_PER_ROUND = 100_000
 """The approximate amount of gas that a member pays for in one round."""
-OTHER_FILES_BYTES = 50 * 10**6
-"""The disk space to allow for a node's journal, its record of the chain and the bytecode of its training script."""
-_FREE_TRANSACTIONS = "transactions are free on this blockchain"
-_FEES_IN_TEST_CURRENCY = "test currency covers the transaction fees of all rounds"
-_CHECK_DISPLAY_NAMES = {"confined": "sandbox", "program": "script"}
-"""The terminal labels of the checks whose names in the JSON output are frozen."""
-
-
-@dataclass(frozen=True, slots=True)
-class CheckResult:
-    """The result of one health check. `what` is its subject, `said` is the message, and `mends` holds hints for fixing
-    it.
-    """
-
-    what: str
-    said: str
-    mends: tuple[str, ...] = ()
-    """The hints for fixing the problem. Empty if the check passed."""
-
-    @property
-    def heading(self) -> str:
-        """The verdict and the subject, padded to a column."""
-        verdict = "FAIL" if self.mends else "warn" if self.what == "expiry" else "ok"
-        return f"{verdict:<5}{_CHECK_DISPLAY_NAMES.get(self.what, self.what):<8}"
-
-    @property
-    def is_routine(self) -> bool:
-        """True if this result only reports that transactions are free or paid in test currency."""
-        return self.said in (_FREE_TRANSACTIONS, _FEES_IN_TEST_CURRENCY)
-
-    def __str__(self) -> str:
-        return "\n  ".join([f"{self.heading} {self.said}", *self.mends])
 
 
 async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[[CheckResult], None]) -> None:
@@ -120,39 +89,6 @@ async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[
                 on_result(await _check_members_reachable(manifest, contract, view, own_address or b""))
     except SwarmError as error:
         on_result(CheckResult("chain", error.args[0], (error.hint,)))
-
-
-def estimate_peak_disk_bytes(manifest: Manifest) -> int:
-    """Return the disk space that a member of the swarm may need, without its data, packages and results."""
-    try:
-        rule = rule_from_id(manifest.rule)
-        heads, is_plain = rule.heads, rule.wire.plain
-    except ConfigError:  # A rule from another package may not be installed yet.
-        heads, is_plain = 1, False
-    apply_rule = parse_model_adoption_rule(manifest.apply)
-    models = 3  # The latest model, the best model and the model that is being merged.
-    models += max(0, 2 * max(heads, apply_rule.heads) - 1)  # The predecessors of the latest and the best model.
-    models += 1  # A new file that arrives before the one that it replaces is deleted.
-    if not is_plain:
-        models += 3  # The weights before they are encoded or masked, and two compression residuals.
-    if apply_rule.heads or mixes_local_weights_into_merged(apply_rule):
-        models += 2  # The local weights, and the result of mixing them with the merged model.
-    if manifest.program is not None:
-        models += 2  # The initial model, and the copy of a model that a cluster job receives.
-    update_size = manifest.update_size or manifest.size  # The manifest omits it if updates have the model's format.
-    return models * manifest.size + manifest.initial_members * update_size + OTHER_FILES_BYTES
-
-
-def check_disk_space(manifest: Manifest, home: Path) -> CheckResult:
-    """Check that the disk that holds the peer's directory `home` has enough free space for the swarm's models and
-    updates.
-    """
-    path = expand_user(home).absolute()
-    free = shutil.disk_usage(next(ancestor for ancestor in (path, *path.parents) if ancestor.exists())).free
-    needed = estimate_peak_disk_bytes(manifest)
-    message = f"{free // 10**6:,} MB free, about {needed // 10**6 + 1:,} MB needed"
-    hint = "Free up disk space, or use a home directory on another disk."
-    return CheckResult("disk", message, () if free > needed else (hint,))
 
 
 def _check_own_port_reachable(peer_status: Mapping[str, Any]) -> CheckResult:
@@ -211,11 +147,11 @@ async def _check_gas_balance(manifest: Manifest, contract: SwarmContract, own_ad
     except TransactionFailed as error:
         return CheckResult("gas", error.args[0], (error.hint,))
     if fees.is_free:
-        return CheckResult("gas", _FREE_TRANSACTIONS)
+        return CheckResult("gas", FREE_TRANSACTIONS)
     price = fees.cap or fees.price or 1
     rounds = await contract.rpc.number("eth_getBalance", account, "latest") // (price * APPROX_GAS_PER_ROUND)
     if manifest.chain_id in DEV_CHAIN_IDS and rounds >= manifest.max_rounds:
-        return CheckResult("gas", _FEES_IN_TEST_CURRENCY)
+        return CheckResult("gas", FEES_IN_TEST_CURRENCY)
     return CheckResult(
         "gas",
         f"the account balance covers the transaction fees of {rounds:,} rounds",

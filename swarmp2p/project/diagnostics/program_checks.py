@@ -11,8 +11,9 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.device_check import check_script_devices
-from swarmp2p.project.diagnostics.health_checks import CheckResult, check_disk_space
+from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.program_kinds import kind_of
 from swarmp2p.sandbox import bubblewrap

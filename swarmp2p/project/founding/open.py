@@ -51,11 +51,7 @@ from swarmp2p.peer.hosting.node_settings import (
     INVITATION_FILE,
     NodeSettings,
 )
-from swarmp2p.peer.hosting.ticket_server import (
-    IssuedInvitationTicket,
-    TicketStore,
-    require_valid_member_name,
-)
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
 from swarmp2p.peer.relay_access import enable_rpc_proxy
 from swarmp2p.peer.transfers import open_tls_connection_manager
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script

@@ -29,7 +29,8 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
     StepRequest,
 )
-from swarmp2p.peer.hosting.ticket_server import IssuedInvitationTicket, TicketServer
+from swarmp2p.peer.hosting.ticket_server import TicketServer
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -17,10 +18,12 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError
 from swarmp2p.core.types import Phase, Status
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.studies.chain.choice import RETIRED_FILE, chain_of, departed_chain, require_unused_chain
-from swarmp2p.studies.chain.routes import ChainRoutes
-from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import ChainDeparture, SiteId, address_of
 from swarmp2p.studies.store import DocumentStore
+
+if TYPE_CHECKING:
+    from swarmp2p.studies.chain.routes import ChainRoutes
+    from swarmp2p.studies.context import ServiceContext
 
 MEMBERSHIP_POLL_INTERVAL = 5.0
 MAX_ABSENCE_OF_FORMER_MEMBER = 30.0
@@ -100,7 +103,7 @@ def find_lapsed_seats(
     return expelled | (former if former.issuperset(validators) else former.intersection(absent))
 
 
-async def follow_first_swarms_members(ctx: ServiceContext, node: ValidatorNode, routes: ChainRoutes) -> None:
+async def follow_first_swarms_members(ctx: "ServiceContext", node: ValidatorNode, routes: "ChainRoutes") -> None:
     """Keep `routes.lapsed` current, until cancelled."""
     async with RpcClient([node.url]) as rpc:
         contract = SwarmContract(rpc, ctx.site.first_swarm.contract, ctx.site.key)

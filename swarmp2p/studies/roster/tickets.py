@@ -32,7 +32,7 @@ from swarmp2p.peer.hosting.invitation_ticket import (
 )
 from swarmp2p.peer.hosting.issued_tickets import find_presented_ticket
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.peer.hosting.ticket_server import require_valid_member_name
+from swarmp2p.peer.hosting.ticket_store import require_valid_member_name
 from swarmp2p.studies.documents import Roster, RosterChange, SiteAddress, SiteId, StrictModel, address_of, site_id
 from swarmp2p.studies.roster.changes import PROPOSAL_LIFETIME, find_site, is_forming, next_roster, require_admitted
 from swarmp2p.studies.roster.issued_tickets import IssuedConsortiumTicket

@@ -14,7 +14,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded, WrongChain
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
-from swarmp2p.project.diagnostics.health_checks import check_disk_space
+from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.studies.chain.service import wait_for_deployment
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import (

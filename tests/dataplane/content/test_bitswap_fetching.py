@@ -9,8 +9,9 @@ import trio.testing
 
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import CHUNK_SIZE, Digest
+from swarmp2p.dataplane.content.binary_cids import DAG_PB_CODEC, cid_bytes
 from swarmp2p.dataplane.content.bitswap import BitswapFetcher, BitswapLimits, open_bitswap
-from swarmp2p.dataplane.content.bitswap_messages import DAG_PB_CODEC, Message, MessageReader, WantlistEntry, cid_bytes
+from swarmp2p.dataplane.content.bitswap_messages import Message, MessageReader, WantlistEntry
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange.io import run_in_trio_thread
 from swarmp2p.dataplane.content.unixfs import cid, hash_bytes, root, varint

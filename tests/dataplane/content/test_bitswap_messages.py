@@ -11,19 +11,21 @@ from libp2p.bitswap.pb import bitswap_pb2
 
 from swarmp2p.core.errors import ContentCorrupt
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.dataplane.content.bitswap_messages import (
+from swarmp2p.dataplane.content.binary_cids import (
     DAG_PB_CODEC,
-    MAX_CID_BYTES,
     RAW_CODEC,
+    block_cid_prefix,
+    cid_bytes,
+    parse_binary_cid,
+)
+from swarmp2p.dataplane.content.bitswap_messages import (
+    MAX_CID_BYTES,
     BadMessage,
     Message,
     MessageReader,
     WantlistEntry,
-    block_cid_prefix,
-    cid_bytes,
     decode,
     encode,
-    parse_binary_cid,
 )
 from swarmp2p.dataplane.content.blocks import parse_dag_pb_node
 from swarmp2p.dataplane.content.unixfs import hash_bytes, root, varint

@@ -7,15 +7,13 @@ import trio
 import trio.testing
 
 from swarmp2p.core.types import CHUNK_SIZE
+from swarmp2p.dataplane.content.binary_cids import DAG_PB_CODEC, RAW_CODEC, cid_bytes
 from swarmp2p.dataplane.content.bitswap import BitswapLimits, open_bitswap
 from swarmp2p.dataplane.content.bitswap_messages import (
-    DAG_PB_CODEC,
     MAX_MESSAGE_BYTES,
     MAX_WANTLIST_BYTES,
-    RAW_CODEC,
     Message,
     WantlistEntry,
-    cid_bytes,
     encode,
 )
 from swarmp2p.dataplane.content.exchange.io import run_in_trio_thread

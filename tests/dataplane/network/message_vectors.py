@@ -16,15 +16,14 @@ from swarmp2p.core.types import UpdateObjectionReason, VoteKind
 from swarmp2p.dataplane.network.messages import (
     decode_invitation_or_vote,
     decode_round_message_or_notification,
-    decode_tls_endpoint_info,
     decode_transfer_receipts,
     encode_change_notification,
     encode_invitation_or_vote,
     encode_signed_round_message,
-    encode_tls_endpoint_info,
     encode_transfer_receipts,
 )
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
+from swarmp2p.dataplane.network.tls_endpoint_info import decode_tls_endpoint_info, encode_tls_endpoint_info
 
 FILE = Path(__file__).parents[3] / "interop" / "vectors" / "messages.json"
 

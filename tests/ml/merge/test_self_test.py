@@ -73,8 +73,24 @@ def test_self_test_detects_a_faulty_rule(rule_id: str, monkeypatch: pytest.Monke
         out.view(np.uint8)[-1] ^= 1
 
     monkeypatch.setattr(rule, "run", faulty)
-    with pytest.raises(KernelFault):
-        verify_merge_kernels()
+    for selection in (None, rule_id, f"{rule.NAME}/1", "third_party/1;package=rules"):
+        with pytest.raises(KernelFault):
+            verify_merge_kernels(selection)
+
+
+@pytest.mark.parametrize("codec", sorted(name for name, codec in UPDATE_CODECS_BY_NAME.items() if not codec.plain))
+def test_a_swarm_tests_its_own_codec_and_the_default_swarm_tests_none(codec, monkeypatch):
+    tested = []
+
+    def record(rule_id):
+        tested.append(rule_from_id(rule_id).wire.name)
+        return (EXPECTED_DIGEST_BY_RULE | EXPECTED_DIGESTS_WITH_NON_TRAINABLES)[rule_id]
+
+    monkeypatch.setattr("swarmp2p.ml.merge.self_test.hash_test_merge_output", record)
+    verify_merge_kernels("weighted_mean/1")
+    assert tested == []
+    verify_merge_kernels(f"weighted_mean/1;wire={codec}")
+    assert codec in tested
 
 
 @pytest.mark.parametrize("dtype", sorted(mean_kernels.MEAN_KERNELS_BY_DTYPE))
@@ -88,5 +104,5 @@ def test_self_test_detects_a_faulty_kernel(dtype: str, monkeypatch: pytest.Monke
     monkeypatch.setitem(mean_kernels.MEAN_KERNELS_BY_DTYPE, dtype, (stored, faulty))
     for _ in range(2):  # a failure is not remembered as a success
         with pytest.raises(KernelFault, match=f"self-test failed for the dtype {dtype}: ") as caught:
-            verify_merge_kernels()
+            verify_merge_kernels("weighted_mean/1")
         assert caught.value.hint

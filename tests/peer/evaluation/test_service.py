@@ -15,7 +15,7 @@ from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import VoteKind
 from swarmp2p.dataplane.content.unixfs import parse_cid
-from swarmp2p.dataplane.network.messages import send_request_and_read_response
+from swarmp2p.dataplane.network.streams import send_request_and_read_response
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.peer.evaluation import evaluator, masked_sums, predictions, statement_sync
 from swarmp2p.peer.evaluation.signed_results import (

@@ -27,7 +27,7 @@ from swarmp2p.common import extras
 from swarmp2p.common.identity import Key
 from swarmp2p.control.validator import program
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
-from swarmp2p.peer.hosting.ticket_server import TicketStore
+from swarmp2p.peer.hosting.ticket_store import TicketStore
 from tests.cli.in_process import swarmp2p
 from tests.peer.swarm_support import Average
 

@@ -18,7 +18,7 @@ from swarmp2p.dataplane.content.exchange import Fetcher, LiveRegistry
 from swarmp2p.dataplane.content.interface import Stream
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
-from swarmp2p.dataplane.network.messages import TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID
+from swarmp2p.dataplane.network.tls_endpoint_info import TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID
 from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
 from tests.dataplane.content.wire import pattern
 

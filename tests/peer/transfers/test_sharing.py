@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from swarmp2p.core.model_slices import slices_assigned_to_member
-from swarmp2p.peer.transfers import select_chunks_to_fetch_from_author
+from swarmp2p.peer.transfer_scheduling import select_chunks_to_fetch_from_author
 
 K, CHUNKS_PER_SLICE = 4, 12
 

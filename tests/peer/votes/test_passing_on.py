@@ -10,7 +10,7 @@ import trio
 
 from swarmp2p import SwarmPeer
 from swarmp2p.common.identity import keccak256
-from swarmp2p.control.terms.ballot import Ballot
+from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, Ballot
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.core.eip712 import signing_digest
@@ -20,7 +20,7 @@ from swarmp2p.core.types import NO_ADDRESS, Phase, Status, StopReason, VoteKind
 from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.dataplane.network.messages import encode_invitation_or_vote
 from swarmp2p.peer import proposals as papers_module
-from swarmp2p.peer.proposals import MAX_PROPOSAL_LIFETIME_SECONDS, MAX_PROPOSALS_PER_MEMBER
+from swarmp2p.peer.proposals import MAX_PROPOSALS_PER_MEMBER
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import NAMES

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from swarmp2p.common.identity import Key, keccak256
-from swarmp2p.control.terms.ballot import Ballot
+from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, Ballot
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.chain_view import Member, View
@@ -14,7 +14,6 @@ from swarmp2p.core.types import NO_ADDRESS, Status, VoteKind
 from swarmp2p.peer import proposals as module
 from swarmp2p.peer.proposals import (
     MAX_PENDING_PROPOSALS,
-    MAX_PROPOSAL_LIFETIME_SECONDS,
     MAX_PROPOSALS_PER_MEMBER,
     OBSOLETE_PROPOSAL_RETENTION,
     ProposalPool,

@@ -1,0 +1,78 @@
+"""The file in a peer's home from which other programs read its status, regardless of how the peer was started."""
+
+import contextlib
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+from swarmp2p.common.files import write_atomically
+from swarmp2p.core.errors import QuotaExceeded
+from swarmp2p.core.types import Address
+
+STATUS_FILE = "status.json"
+STATUS_REFRESH_REQUEST_FILE = "status.asked"
+"""The name of an empty file that each reader touches to request status updates."""
+STATUS_REQUEST_TTL = 30.0
+"""Seconds for which the status file is kept up to date after it was last read."""
+STATUS_POLL_INTERVAL = 1.0
+"""Seconds between checks for a changed status."""
+STATUS_FILE_HEARTBEAT_INTERVAL = 5.0
+"""Seconds after which an unchanged status file is rewritten. A file three times this old indicates a dead peer."""
+
+STATUS_RESPONSE_TIMEOUT = 3.0
+"""Seconds within which a running peer responds to a status request."""
+
+
+def is_status_requested(home: Path) -> bool:
+    """Return whether a program has read the status file recently."""
+    try:
+        return time.time() - (home / STATUS_REFRESH_REQUEST_FILE).stat().st_mtime < STATUS_REQUEST_TTL
+    except OSError:
+        return False
+
+
+def write_status_file(home: Path, document: dict[str, Any], running: bool) -> None:
+    """Replace the status file. Nothing depends on it, so a full disk is tolerated."""
+    data = json.dumps(document | {"running": running, "time": time.time()}).encode()
+    with contextlib.suppress(OSError, QuotaExceeded):
+        write_atomically(home / STATUS_FILE, data, flush=False)
+
+
+def read_status(home: Path, contract: Address) -> dict[str, Any] | None:
+    """Return the status that the peer with the data directory `home` last wrote for the swarm `contract`, or None if
+    there is none.
+
+    Reading also asks the peer to keep its status file up to date. The first read can return an old status, such as that
+    at the end of the last run, and a read one second later returns the current one.
+    """
+    with contextlib.suppress(OSError):
+        if home.is_dir():
+            (home / STATUS_REFRESH_REQUEST_FILE).touch()
+    try:
+        document = json.loads((home / STATUS_FILE).read_bytes())
+        if document["contract"] != f"0x{contract.hex()}":
+            return None
+        ended = not document["running"]
+        return {
+            **document,
+            "running": not ended and time.time() - document["time"] < 3 * STATUS_FILE_HEARTBEAT_INTERVAL,
+            "ended": ended,
+        }
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def wait_for_fresh_status(home: Path, contract: Address) -> dict[str, Any] | None:
+    """Return the status like `read_status`, but give a running peer a moment to bring it up to date."""
+    document = read_status(home, contract)
+    deadline = time.monotonic() + STATUS_RESPONSE_TIMEOUT
+    while (
+        document is not None
+        and not document["ended"]
+        and time.time() - document["time"] > STATUS_FILE_HEARTBEAT_INTERVAL + STATUS_POLL_INTERVAL
+        and time.monotonic() < deadline
+    ):
+        time.sleep(STATUS_POLL_INTERVAL / 10)
+        document = read_status(home, contract)
+    return document
