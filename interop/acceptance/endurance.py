@@ -2,6 +2,7 @@
 
 All checks together take hours on two cores. `--short` applies the same bounds to one seed instead of five, and to 1,000
 simulated swarms instead of 10,000. The output has one line per run, and ends with the numbers of passes and failures.
+The demo's goals for accuracy and speed apply only with `--goals`, which `make bench-demo` passes.
 """
 
 import argparse
@@ -45,29 +46,33 @@ def judge(run: DemoRun, name: str, found: str, **conditions: bool) -> Outcome:
 
 
 def accuracy(
-    seeds: int, chain: str = "embedded", most_seconds: float = 60.0, most_latency: float = 0.5
+    seeds: int, has_goals: bool, chain: str = "embedded", most_seconds: float = 60.0, most_latency: float = 0.5
 ) -> Iterator[Outcome]:
     """The default demo on each seed: accuracies, time, latency."""
     for seed in range(seeds):
         run = run_demo("--seed", str(seed), "--chain", chain)
         reached = run.result.get("accuracy", {"alone": [1.0], "swarm": 0.0, "central": 0.0})
         p50, p90 = run.latency or (float("inf"), float("inf"))
+        goals = {
+            "alone": max(reached["alone"]) <= 0.40,
+            "swarm": reached["swarm"] >= reached["central"] - 0.015,
+            "central": reached["central"] >= 0.95,
+            "time": run.seconds < most_seconds,
+            "latency": p50 < most_latency,
+        }
         yield judge(
             run,
             f"accuracy, {chain}, seed {seed}",
             f"alone {max(reached['alone']):.3f} at most, swarm {reached['swarm']:.3f}, central {reached['central']:.3f},"
             f" latency p50 {p50:.3f} s, p90 {p90:.3f} s, {run.seconds:.0f} s in all",
-            alone=max(reached["alone"]) <= 0.40,
-            swarm=reached["swarm"] >= reached["central"] - 0.015,
-            central=reached["central"] >= 0.95,
-            time=run.seconds < most_seconds,
-            latency=p50 < most_latency,
+            beats_each_member=reached["swarm"] > max(reached["alone"]),
+            **(goals if has_goals else {}),
         )
 
 
-def anvil(seeds: int) -> Iterator[Outcome]:
+def anvil(seeds: int, has_goals: bool) -> Iterator[Outcome]:
     """Run the accuracy check on anvil, with looser time limits for its slower blocks."""
-    yield from accuracy(seeds, "anvil", most_seconds=300.0, most_latency=5.0)
+    yield from accuracy(seeds, has_goals, "anvil", most_seconds=300.0, most_latency=5.0)
 
 
 def leaders() -> Iterator[Outcome]:
@@ -168,12 +173,15 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m interop.acceptance.endurance", description=__doc__)
     parser.add_argument("checks", nargs="*", help="default: all")
     parser.add_argument("--short", action="store_true", help="use fewer seeds")
+    parser.add_argument(
+        "--goals", action="store_true", help="also fail if the demo misses a goal for accuracy or speed"
+    )
     options = parser.parse_args(arguments)
     seeds, swarms = (1, 1_000) if options.short else (5, 10_000)
     checks: dict[str, Callable[[], Iterator[Outcome]]] = {
         "memory": memory,
-        "accuracy": partial(accuracy, seeds),
-        "anvil": partial(anvil, seeds),
+        "accuracy": partial(accuracy, seeds, options.goals),
+        "anvil": partial(anvil, seeds, options.goals),
         "leaders": leaders,
         "simulator": partial(simulator, swarms),
         "scores": partial(simulator, swarms // 2, "--scores"),

@@ -1,52 +1,20 @@
 """A fleet of example nodes, each in its own process: joining with tickets, reboots, late devices and memory."""
 
 import compileall
-import os
 import re
 import shutil
 import statistics
-import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from examples.node.simulate_readings import CSV_HEADER, readings
-from interop.support.cli_runner import LIMIT, Command, Site, edit
+from interop.acceptance.embedding.example_nodes import prepare_device, prepare_founder, read_memory, start_device
+from interop.support.cli_runner import LIMIT, edit
 from tools.revisions import ROOT, checkout
 
 RELEASE_WITHOUT_TICKETS = "d017e45a"
-
-
-def prepare_founder(stack, folder, *, rounds, initial=None):
-    shutil.copytree(ROOT / "examples" / "node", folder)
-    founder = Site(stack, folder)
-    founder("python", "learner.py", "genesis.safetensors")
-    edit(folder / "draft.toml", '"unlimited"', str(rounds))
-    edit(folder / "draft.toml", "every = 300", "grace = 10")
-    if initial is not None:
-        edit(folder / "draft.toml", "[rounds]", f"[members]\ninitial = {initial}\n\n[rounds]")
-    return founder
-
-
-def prepare_device(folder, number, ticket=None, tree=ROOT):
-    shutil.copytree(tree / "examples" / "node", folder)
-    (folder / "readings.csv").write_text("\n".join([CSV_HEADER, *readings(number)]))
-    edit(folder / "node.conf", "0.0.0.0:4801", "127.0.0.1:0")
-    if tree == ROOT:
-        edit(folder / "node.conf", "=learner:NewReadings", "=learner:MachineState")
-    if ticket is not None:
-        shutil.copy(ticket, folder / "device.ticket")
-    return folder
-
-
-def start_device(stack, folder, tree=ROOT, within=()):
-    variables = Site(stack, folder).variables
-    variables |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(tree)}
-    device = Command([*within, str(folder / "run")], folder, "", variables)
-    stack.callback(device.kill)
-    return device
 
 
 def test_eight_nodes_join_with_one_command_at_the_founder_and_one_each(tmp_path):
@@ -119,13 +87,6 @@ def test_a_fleet_survives_reboots_and_takes_late_and_new_devices(tmp_path):
         assert "The tickets of added and never are in tickets/" in founder("fleet", "added")
         added = start_device(stack, prepare_device(tmp_path / "added", 2, tickets / "added.ticket"))
         added.until(r"round number \d+ merged \S+ included 3 ")
-
-
-def read_memory(device):
-    """Return a running device's peak and current resident memory in MB, or None once it has ended."""
-    pid = device.process.pid
-    sizes = dict(re.findall(r"(VmHWM|VmRSS):\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text()))
-    return (int(sizes["VmHWM"]) / 1000, int(sizes["VmRSS"]) / 1000) if len(sizes) == 2 else None
 
 
 def test_a_node_with_a_ticket_needs_no_more_memory_than_the_released_node(tmp_path):

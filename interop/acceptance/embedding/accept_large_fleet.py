@@ -5,7 +5,7 @@ import re
 import time
 from contextlib import ExitStack
 
-from interop.acceptance.embedding.accept_fleet import prepare_device, prepare_founder, start_device
+from interop.acceptance.embedding.example_nodes import prepare_device, prepare_founder, start_device
 from interop.support.cli_runner import edit
 from swarmp2p.dataplane.content.unixfs import parse_cid
 

@@ -4,7 +4,7 @@ import os
 import subprocess
 from contextlib import ExitStack, suppress
 
-from interop.acceptance.embedding.accept_fleet import prepare_device, prepare_founder, start_device
+from interop.acceptance.embedding.example_nodes import prepare_device, prepare_founder, start_device
 from interop.support.cli_runner import edit
 
 ROUNDS = int(os.environ.get("ROUNDS", "2000"))

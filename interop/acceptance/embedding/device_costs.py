@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from examples.node.simulate_readings import readings
-from interop.acceptance.embedding.accept_fleet import prepare_device, prepare_founder, read_memory, start_device
+from interop.acceptance.embedding.example_nodes import prepare_device, prepare_founder, read_memory, start_device
 from interop.acceptance.embedding.hosts import firewalled_sites
 from interop.support.cli_runner import edit
 from tools.revisions import ROOT
@@ -83,25 +83,19 @@ def report(devices, idle, whole, rounds):
     return passed
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--every", type=int, default=300, help="the pause between rounds in seconds, at least 60")
-    parser.add_argument("--rounds", type=int, default=2, help="the rounds with all on, and again with three off")
-    parser.add_argument("--relayed", action="store_true", help="close the devices' ports, so that the founder relays")
-    options = parser.parse_args()
-    if options.every < 60 or options.rounds < 1:
-        parser.error("--every must be at least 60, and --rounds at least 1")
+def measure_fleet(every, rounds, relayed):
+    """Print the costs before and after the power cut, and return whether they are within the bounds."""
     compileall.compile_dir(ROOT / "swarmp2p", quiet=1)  # Compiling on import would count as a node's memory.
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         hosts = ["founder", *NAMES]
         prepare_founder(stack, folder / "founder", rounds='"unlimited"', initial=len(NAMES))
-        edit(folder / "founder/draft.toml", "grace = 10", f"every = {options.every}")
+        edit(folder / "founder/draft.toml", "grace = 10", f"every = {every}")
         for number, name in enumerate(NAMES):
             settings = prepare_device(folder / name, number) / "node.conf"
             edit(settings, "127.0.0.1:0", "0.0.0.0:4001")
             edit(settings, "=learner:MachineState", "=learner:NewReadings")
-        sites, cut_cable = firewalled_sites(stack, folder, hosts, hosts[:1] if options.relayed else hosts)
+        sites, cut_cable = firewalled_sites(stack, folder, hosts, hosts[:1] if relayed else hosts)
         sites["founder"].start("fleet", "--devices", len(NAMES), "--listen", "10.7.0.1:4001").until("are in tickets/")
         devices = {}
         for name in NAMES:
@@ -115,12 +109,23 @@ def main():
                     print("", *readings(next(seeds))[:30], sep="\n", file=file)
 
         wait_for_merge(devices[NAMES[0]])
-        passed = report(devices, *measure(devices, feed, options.every, options.rounds), options.rounds)
+        passed = report(devices, *measure(devices, feed, every, rounds), rounds)
         for name in SWITCHED_OFF:  # As in a power cut, the connections are not closed.
             cut_cable(name)
             devices.pop(name).kill()
-        passed &= report(devices, *measure(devices, feed, options.every, options.rounds), options.rounds)
-    if not passed:
+        passed &= report(devices, *measure(devices, feed, every, rounds), rounds)
+    return passed
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--every", type=int, default=300, help="the pause between rounds in seconds, at least 60")
+    parser.add_argument("--rounds", type=int, default=2, help="the rounds with all on, and again with three off")
+    parser.add_argument("--relayed", action="store_true", help="close the devices' ports, so that the founder relays")
+    options = parser.parse_args()
+    if options.every < 60 or options.rounds < 1:
+        parser.error("--every must be at least 60, and --rounds at least 1")
+    if not measure_fleet(options.every, options.rounds, options.relayed):
         sys.exit(
             f"A device exceeds {MAX_IDLE_MB_PER_HOUR} MB of idle traffic per hour or {MAX_MEMORY_MB} MB of memory."
         )

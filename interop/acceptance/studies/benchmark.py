@@ -72,31 +72,23 @@ def first_update_and_stop(run: RunState) -> tuple[int, int]:
     )
 
 
-def main() -> None:
-    """Run the benchmark, and print each figure beside its bound."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", type=int, default=50, help="the number of runs in the study")
-    parser.add_argument("--sites", type=int, default=2, help="the number of sites, which share this machine")
-    options = parser.parse_args()
-    # A background job ignores Ctrl-C, and `swarmp2p open` would inherit that and never stop.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
+def measure(runs: int, site_count: int) -> dict[str, tuple[float, float]]:
+    """Run a study, and return each figure with its bound."""
     with tempfile.TemporaryDirectory(prefix="studies-") as folder, ExitStack() as stack:
-        consortium = Consortium(
-            stack, Path(folder), [f"site{index}" for index in range(options.sites)], namespaces=False
-        )
+        consortium = Consortium(stack, Path(folder), [f"site{index}" for index in range(site_count)], namespaces=False)
         proposer, *others = sites = consortium.sites
         consortium.found_and_serve()
         consortium.propose(proposer, "first", rounds=1)
         consortium.approve("first", others)
         consortium.wait_for_results("first", sites)
         before = measure_idle(sites)
-        consortium.propose(proposer, "many", study=f"[grid]\nseed = {[*range(options.runs)]}\n", rounds=1)
+        consortium.propose(proposer, "many", study=f"[grid]\nseed = {[*range(runs)]}\n", rounds=1)
         consortium.approve("many", others)
-        study = consortium.wait_for_results("many", sites, limit=120.0 * options.runs)
+        study = consortium.wait_for_results("many", sites, limit=120.0 * runs)
         after = measure_idle(sites)
         gaps = [start - stop for (_, stop), (start, _) in pairwise(map(first_update_and_stop, study.runs))]
     pairs = [*zip(before, after, strict=True)]
-    figures = {
+    return {
         f"longest gap between runs (s; median {statistics.median(gaps):g})": (max(gaps), MAX_GAP_SECONDS),
         "idle memory (MB)": (max(cost.megabytes for cost in (*before, *after)), MAX_IDLE_MB),
         "idle CPU (% of a core)": (max(cost.cpu_percent for cost in (*before, *after)), MAX_IDLE_CPU_PERCENT),
@@ -106,6 +98,17 @@ def main() -> None:
             MAX_GROWTH,
         ),
     }
+
+
+def main() -> None:
+    """Run the benchmark, and print each figure beside its bound."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--runs", type=int, default=50, help="the number of runs in the study")
+    parser.add_argument("--sites", type=int, default=2, help="the number of sites, which share this machine")
+    options = parser.parse_args()
+    # A background job ignores Ctrl-C, and `swarmp2p open` would inherit that and never stop.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    figures = measure(options.runs, options.sites)
     print(f"{options.runs} runs with {options.sites} sites. Each figure is that of the worst site.")
     for name, (value, bound) in figures.items():
         print(f"{name:<45} {value:>8.3g}   (bound: {bound:g})")

@@ -1,0 +1,1 @@
+"""The checks of correct results that the benchmarks make, at small sizes and without bounds on speed or accuracy."""
