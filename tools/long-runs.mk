@@ -1,4 +1,5 @@
 # The benchmarks and acceptance runs. `make bench NAME=x` runs bench-x, and `make accept NAME=x` runs accept-x.
+# interop/acceptance/targets.toml names the inputs of each acceptance run. No benchmark is part of `make accept`.
 
 bench-round: $(VENV) $(NODE) ## Time transfers, merges and rounds, e.g. ARGS="--mib 10"
 	$(BIN)/python -m benchmarks.speed.transfer
@@ -9,6 +10,24 @@ bench-round: $(VENV) $(NODE) ## Time transfers, merges and rounds, e.g. ARGS="--
 bench-compare: $(VENV) $(if $(findstring --against,$(ARGS)),$(MIGRATION),$(NODE) $(HIVEMIND)) ## Compare round times with hivemind, or with ARGS="--against flower nvflare"
 	$(if $(findstring --learning,$(ARGS)),@tools/system-packages fashion-mnist)
 	$(BIN)/python -m benchmarks.speed.compare $(ARGS)
+
+bench-hivemind: $(VENV) $(NODE) $(HIVEMIND) ## Compare int4 round times with hivemind at 100 Mbit/s; needs root (has bounds)
+	@tools/system-packages network
+	$(BIN)/python -m benchmarks.speed.compare --rate 100 --wire int4 --check $(ARGS)
+
+bench-deployments: $(VENV) $(MIGRATION) ## Compare round times with Flower and NVIDIA FLARE; needs root (has bounds)
+	@tools/system-packages bubblewrap
+	@tools/system-packages network
+	$(BIN)/python -m benchmarks.speed.compare --against flower nvflare $(ARGS)
+
+bench-first-merge: $(VENV) ## Time three processes from their start to their first merged model
+	$(BIN)/python -m benchmarks.speed.first_merge $(ARGS)
+
+bench-startup: $(VENV) ## Compare the CPU time of commands and of a first merge with 0.3.0
+	$(BIN)/python -m benchmarks.speed.startup $(ARGS)
+
+bench-demo: $(VENV) $(NODE) ## Measure the demo's accuracy, duration and latency on five seeds (has bounds)
+	$(BIN)/python -m interop.acceptance.endurance --goals $(or $(ARGS),accuracy anvil)
 
 bench-folder: $(VENV) $(NODE) ## Compare a project folder's time, disk and memory with the bare engine's, e.g. ARGS="--mib 2048" (has bounds)
 	@tools/system-packages bubblewrap
@@ -28,7 +47,7 @@ bench-lost-site: $(VENV) $(VALIDATOR) ## Measure the rounds after one of five si
 	@tools/system-packages network
 	$(BIN)/python -m interop.acceptance.lost_site $(ARGS)
 
-bench-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 30 minutes
+bench-many: $(VENV) ## Measure swarms of 12 to 64 members, also on busy cores, in about 30 minutes (has bounds)
 	$(BIN)/python -m benchmarks.speed.many_members $(ARGS)
 
 bench-busy-demo: $(VENV) ## Compare the demo's CPU time with 16 members on free cores and beside 30 busy processes (has bounds)
@@ -66,15 +85,77 @@ accuracy: $(VENV) ## Compare the accuracy of swarms with central training, in ab
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m benchmarks.learning.accuracy $(ARGS)
 
-accept-tests: $(VENV) interop-programs $(GETH) $(GETH_DEV) $(EVMD) ## Run the tests marked `long` that no other acceptance target runs, including those on geth and evmd
+# These names of benchmarks date from the time when they were part of `make accept`.
+.PHONY: accept-hivemind accept-compare accept-many
+accept-hivemind: bench-hivemind
+accept-compare: bench-deployments
+accept-many: $(VENV)
+	$(BIN)/python -m benchmarks.speed.many_members $(or $(ARGS),--members 12 24)
+
+# The release set, which plain `make accept` runs. The empty -m lets pytest select cases that are marked `long`.
+JOURNEYS = $(BIN)/python -m pytest -m "" -v --durations=0 $(ARGS)
+
+accept-release-apps: $(VENV) ## Release set: the README's example from a wheel, and a peer inside a web service
+	$(JOURNEYS) \
+		"interop/acceptance/embedding/accept_create.py::test_the_readme_example_trains_on_three_hosts_with_one_open_port[asyncio]" \
+		interop/acceptance/embedding/accept_service.py::test_the_service_answers_throughout_twenty_rounds_stops_on_sigterm_and_resumes
+
+accept-release-devices: $(VENV) ## Release set: a fleet of example nodes with reboots, a late device and a copied ticket
+	$(JOURNEYS) interop/acceptance/embedding/accept_fleet.py::test_a_fleet_survives_reboots_and_takes_late_and_new_devices
+
+accept-release-interop: $(VENV) $(KUBO) ## Release set: the interop suites against a tester's own Kubo node, blockchain and relay
+	$(JOURNEYS) \
+		interop/test_options.py::test_a_running_kubo_keeps_its_own_content \
+		interop/test_options.py::test_a_chain_without_a_faucet_costs_its_tester_little \
+		interop/test_options.py::test_a_running_relay_carries_the_transfer_and_the_chain_is_unchanged
+
+accept-release-hospitals: $(VENV) ## Release set: the five commands, a study that loses its founder, and a regression at four hospitals
+	@tools/system-packages bubblewrap
+	$(JOURNEYS) \
+		interop/apps/test_afternoon.py::test_five_commands_train_one_model_on_two_firewalled_hosts \
+		interop/acceptance/studies/accept_continuation.py::test_the_others_finish_and_admit_a_site_without_the_founder \
+		interop/acceptance/statistics/accept_hospitals.py::test_a_regression_equals_statsmodels_although_a_service_is_killed
+
+accept-release-failures: $(VENV) $(VALIDATOR) ## Release set: a killed leader, a lost site, a restored backup, a partition, dishonest members and host faults
+	@tools/system-packages bubblewrap
+	@tools/system-packages go 25
+	$(JOURNEYS) \
+		"interop/apps/test_demo.py::test_masked_swarm_recovers_from_a_killed_peer[leader-claim]" \
+		interop/acceptance/embedding/accept_validators.py::test_four_apps_finish_without_their_founder \
+		interop/apps/test_backup.py::test_a_partner_and_then_the_founder_are_restored_and_train_on \
+		interop/acceptance/validators/accept_faults.py::test_even_partition_stops_the_chain_until_it_heals \
+		interop/acceptance/validators/accept_faults.py::test_proposer_of_invalid_blocks_cannot_stop_the_other_three \
+		"tests/peer/round/test_merge_rules.py::test_only_robust_rules_withstand_one_byzantine_member_of_five[trimmed_mean-True]"
+	$(BIN)/python -m interop.acceptance.chaos 4 --first 4
+
+accept-release-upgrades: $(VENV) ## Release set: members upgrade one at a time, and an earlier release's fleet resumes
+	$(JOURNEYS) \
+		interop/compatibility/test_mixed_releases.py::test_members_upgrade_one_at_a_time \
+		interop/compatibility/test_released_hosted.py::test_a_fleet_resumes_and_admits_the_holder_of_its_unused_ticket
+
+accept-learning-results: $(VENV) ## Check the results of the benchmarks of tables, statistics and learning, at small sizes
+	$(BIN)/python -m pytest interop/acceptance/results/accept_learning.py $(ARGS)
+
+accept-swarm-results: $(VENV) $(NODE) $(VALIDATOR) ## Check the results of the benchmarks' swarms, at small sizes; needs root
+	@tools/system-packages bubblewrap
+	@tools/system-packages network
+	$(BIN)/python -m pytest interop/acceptance/results/accept_swarms.py $(ARGS)
+
+accept-deprecated-chains: $(VENV) $(GETH) $(EVMD) ## Build evmd and geth with Clique, and run swarms and studies on them
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -m deprecated_chain -o faulthandler_timeout=3600 $(ARGS) \
+		interop/control/test_cometbft.py interop/control/test_geth.py interop/control/test_organisations.py \
+		interop/control/test_web3.py interop/acceptance/studies/evmd_validators.py tests/studies/test_validators.py
+
+accept-tests: $(VENV) interop-programs $(GETH_DEV) ## Run the tests marked `long`, except those of the manual, packaging and deprecated chains
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -o faulthandler_timeout=3600 \
-		-m "long$(if $(ARGS),, and not manual and not packaging)" $(ARGS)
+		-m "long and not deprecated_chain$(if $(ARGS),, and not manual and not packaging)" $(ARGS)
 
 accept-manual: $(VENV) $(NODE) $(VALIDATOR) ## Run the code blocks of the manual, in about half an hour
-	$(BIN)/python -m pytest -rP tests/test_*.py interop/manual -n $(CORES) -m manual $(ARGS)
+	$(BIN)/python -m pytest -rP tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py -n $(CORES) -m manual $(ARGS)
 
-accept-loop: $(VENV) $(NODE) ## Test the demo's accuracy and crash recovery, and simulate the protocol; LONG=1 takes hours
+accept-loop: $(VENV) $(NODE) ## Test the demo and its crash recovery, and simulate the protocol; LONG=1 takes hours
 	$(BIN)/python -m interop.acceptance.endurance $(or $(ARGS),$(if $(LONG),,--short))
 
 accept-merge: $(VENV) ## Check that merges are bit-identical across NumPy versions, without SIMD and on emulated aarch64
@@ -99,18 +180,6 @@ accept-slow: $(VENV) ## Train with a slow link and a slow learner, in about half
 accept-far: $(VENV) ## Train with latencies of 300 ms and, in scaled time, 40 minutes; takes about ten minutes
 	$(BIN)/python -m interop.acceptance.high_latency $(ARGS)
 
-accept-many: $(VENV) ## Check the round times of 12 and 24 members, also on busy cores
-	$(BIN)/python -m benchmarks.speed.many_members $(or $(ARGS),--members 12 24)
-
-accept-hivemind: $(VENV) $(NODE) $(HIVEMIND) ## Check the bounds on int4 round times relative to hivemind; needs root
-	@tools/system-packages network
-	$(BIN)/python -m benchmarks.speed.compare --rate 100 --wire int4 --check $(ARGS)
-
-accept-compare: $(VENV) $(MIGRATION) ## Check the bound on round times relative to Flower and NVIDIA FLARE
-	@tools/system-packages bubblewrap
-	@tools/system-packages network
-	$(BIN)/python -m benchmarks.speed.compare --against flower nvflare $(ARGS)
-
 accept-afternoon: $(VENV) ## Subset of interop and accept-tests: the README's commands on two hosts, the templates and prediction
 	@tools/system-packages bubblewrap
 	@tools/system-packages chromium
@@ -124,7 +193,7 @@ accept-consortium: $(VENV) ## Run six swarms of eight hospitals behind firewalls
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m interop.acceptance.consortium $(or $(ARGS),$(if $(LONG),,--seeds 2))
 
-accept-studies: $(VENV) $(EVMD) ## Run studies with sweeps, lost machines and validators, in about half an hour
+accept-studies: $(VENV) ## Run studies with sweeps and lost machines, in about half an hour
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/studies/accept_*.py)
 
@@ -160,7 +229,7 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a comp
 accept-packaging: $(VENV) ## Build a release, install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
 	@tools/system-packages go 25
 	@tools/system-packages bubblewrap
-	$(BIN)/python -m pytest -rP -m packaging interop/manual interop/acceptance/packaging/accept_*.py $(ARGS)
+	$(BIN)/python -m pytest -rP -m packaging interop/manual/test_packages.py interop/acceptance/packaging/accept_*.py $(ARGS)
 
 accept-debian: $(VENV) $(DEBIAN_ROOT) ## Run demo and test in a Debian that has only git, make and Python; needs root
 	@tools/system-packages podman
@@ -172,9 +241,6 @@ accept-frameworks: $(VENV) $(FRAMEWORKS) ## Train with PyTorch, TensorFlow and J
 accept-migration: $(VENV) $(MIGRATION) ## Compare Flower apps and NVIDIA FLARE jobs with the results of their own simulators
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/migration/accept_*.py)
-
-bench-first-merge: $(VENV) ## Time three processes from their start to their first merged model
-	$(BIN)/python -m benchmarks.speed.first_merge $(ARGS)
 
 accept-embedding: $(VENV) $(VALIDATOR) ## Test apps that create and join swarms, the FastAPI example, and fleets
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/embedding/accept_*.py)

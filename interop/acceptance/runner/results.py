@@ -1,75 +1,78 @@
-"""The local record of acceptance runs, and the table that summarizes it."""
+"""The record of acceptance runs, which all of a user's clones share.
 
-import json
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
-from datetime import timedelta
+A run has the files `TARGET/KEY/NUMBER.log` and `TARGET/KEY/NUMBER.json`, where `KEY` is the hash of its inputs. Each
+file is written by one process only, so the record needs no lock.
+"""
+
+import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from interop.acceptance.runner.repository import files_changed_since
-from interop.acceptance.runner.targets import Target
+from pydantic import BaseModel, ValidationError
 
-RECORD_DIR = Path(".accept")
+from interop.acceptance.runner.inputs import Digests, key_of
+
 Outcome = Literal["passed", "failed", "interrupted", "checkout changed"]
+_NUMBER = "[0-9]" * 4
 
 
-@dataclass(frozen=True)
-class Result:
-    """One run of a target. It is stored as a JSON file beside its log."""
+class Result(BaseModel, frozen=True, strict=True):
+    """One run of a target."""
 
     target: str
     commit: str
     long: bool
     outcome: Outcome
+    started_at: float
+    """The Unix time."""
     seconds: float
-    log: str
+    inputs: dict[str, str]
 
-    def save(self) -> None:
-        """Write this result atomically."""
-        temporary = Path(self.log).with_suffix(".tmp")
-        temporary.write_text(json.dumps(asdict(self)) + "\n", encoding="utf-8")
-        temporary.replace(temporary.with_suffix(".json"))
-
-
-def next_log_path(target: Target) -> Path:
-    """Return a path for a new run's log, which sorts after those of all earlier runs."""
-    last = max((int(path.name[:6]) for path in RECORD_DIR.glob("[0-9]" * 6 + "-*")), default=0)
-    return RECORD_DIR / f"{last + 1:06}-{target.name}.log"
+    def save(self, log: Path) -> None:
+        """Write this result atomically beside the run's log."""
+        temporary = log.with_suffix(".tmp")
+        temporary.write_text(self.model_dump_json(), encoding="utf-8")
+        temporary.replace(log.with_suffix(".json"))
 
 
-def valid_results(target: Target, commit: str, *, long: bool) -> list[Result]:
-    """Return the finished runs of `target` that are valid for `commit`, oldest first.
-
-    If `long` is true, a pass of the target's short form does not count.
-    """
-    results = []
-    for path in sorted(RECORD_DIR.glob(f"??????-{target.name}.json")):
-        result = Result(**json.loads(path.read_text(encoding="utf-8")))
-        too_short = long and target.has_long_form and not result.long
-        if result.outcome == "failed" or (result.outcome == "passed" and not too_short):
-            changed = files_changed_since(result.commit, commit)
-            if changed is not None and not any(map(target.depends_on, changed)):
-                results.append(result)
-    return results
+def record_dir() -> Path:
+    """Return the directory of the record."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME", ""))
+    if not cache.is_absolute():  # The XDG specification says to ignore a relative path.
+        cache = Path.home() / ".cache"
+    return cache / "swarmp2p-dev" / "acceptance"
 
 
-def has_passed(results: Sequence[Result]) -> bool:
-    """Return whether the latest of a target's results is a pass."""
-    return bool(results) and results[-1].outcome == "passed"
+def create_log(target: str, inputs: Digests) -> Path:
+    """Create a new run's log, whose name sorts after those of all earlier runs with the same inputs."""
+    folder = record_dir() / target / key_of(inputs)
+    folder.mkdir(parents=True, exist_ok=True)
+    while True:
+        last = max((int(path.name[:4]) for path in folder.glob(f"{_NUMBER}.*")), default=0)
+        log = folder / f"{last + 1:04}.log"
+        with suppress(FileExistsError):  # Another clone has just taken this number.
+            log.touch(exist_ok=False)
+            return log
 
 
-def format_table(results_by_target: Mapping[str, Sequence[Result]]) -> str:
-    """Return a Markdown table of each target's latest result. It counts earlier failures, which reveal flaky tests."""
-    lines = ["| Target | Commit | Duration | Result | Log |", "|---|---|---|---|---|"]
-    for name, results in results_by_target.items():
-        if not results:
-            lines.append(f"| `{name}` | | | not run | |")
-            continue
-        *earlier, last = results
-        failures = sum(result.outcome == "failed" for result in earlier)
-        outcome = last.outcome + (f" (earlier failures: {failures})" if failures else "")
-        command = f"{name} LONG=1" if last.long else name
-        duration = timedelta(seconds=round(last.seconds))
-        lines.append(f"| `{command}` | `{last.commit[:8]}` | {duration} | {outcome} | `{last.log}` |")
-    return "\n".join(lines)
+def _read_result(path: Path) -> Result | None:
+    try:
+        result = Result.model_validate_json(path.read_bytes())
+    except (OSError, ValidationError):
+        return None
+    is_in_place = path.parent.parts[-2:] == (result.target, key_of(result.inputs))
+    return result if is_in_place else None
+
+
+def read_results(target: str, inputs: Digests) -> dict[Path, Result | None]:
+    """Return the runs with exactly these inputs by their logs, oldest first. A damaged result is None."""
+    paths = sorted((record_dir() / target / key_of(inputs)).glob(f"{_NUMBER}.json"))
+    return {path.with_suffix(".log"): _read_result(path) for path in paths}
+
+
+def find_latest_pass(target: str) -> Result | None:
+    """Return the target's most recent pass, whatever its inputs were."""
+    results = map(_read_result, (record_dir() / target).glob(f"*/{_NUMBER}.json"))
+    passes = [result for result in results if result is not None and result.outcome == "passed"]
+    return max(passes, key=lambda result: result.started_at, default=None)
