@@ -1,5 +1,6 @@
 # The developer commands, which `make help` lists. Each target installs what it needs: Python packages in .venv, the
-# contract tools in contracts/node_modules, and other programs in .tools.
+# contract tools in contracts/node_modules, and other programs in .tools. tools/build_cache.py keeps Go programs, compiled
+# contracts and mypy's results for other clones.
 
 PYTHON ?= python3
 ARGS ?=
@@ -26,6 +27,7 @@ VENV := .venv/installed
 DEMO := .venv/installed-demo
 PACKAGE := pyproject.toml constraints.txt swarmp2p/dataplane/content/_leaves.c swarmp2p/dataplane/content/_receiving.c swarmp2p/ml/merge/_steps.c
 NODE := contracts/node_modules/installed
+FORGE_OUTPUT := contracts/cache/restored
 VALIDATOR := $(BIN)/swarmp2p-validator
 GETH := .tools/bin/geth
 GETH_DEV := .tools/bin/geth-dev
@@ -63,9 +65,15 @@ $(NODE): contracts/package.json contracts/package-lock.json
 	cd contracts && npm ci --no-audit --no-fund --loglevel=error
 	@touch $@
 
+# Only a fresh clone needs this. Afterward, forge itself recompiles the sources that change.
+$(FORGE_OUTPUT): | $(NODE)
+	@contracts/tools/precompile "$(PYTHON)"
+	@touch $@
+
 $(VALIDATOR): $(wildcard validator/*.*) | $(DEMO)
 	@tools/system-packages go 25
-	wheel="$$($(BIN)/python validator/build_wheel.py dist)" && $(BIN)/python tools/uv pip install --quiet --reinstall "$$wheel"
+	wheel="$$($(BIN)/python tools/build_cache.py validator dist --go --input validator --input LICENSE -- \
+		$(BIN)/python validator/build_wheel.py {out})" && $(BIN)/python tools/uv pip install --quiet --reinstall "$$wheel"
 	@touch $@
 
 $(GETH): tools/geth
@@ -129,7 +137,7 @@ quick: $(VENV) ## Test the protocol's rules in about a minute
 lint: $(VENV) ## Check style, types and the direction of imports
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
+	$(BIN)/python -m tools.run_mypy
 	$(BIN)/lint-imports
 
 lint-workflows: ## Check the GitHub Actions workflow with actionlint, which needs Go
@@ -152,7 +160,7 @@ migration-test: $(VENV) $(MIGRATION) ## Run the short tests that need Flower or 
 	@tools/system-packages bubblewrap
 	@$(BIN)/python -m pytest -m short interop/acceptance/migration/accept_*.py $(ARGS)
 
-contracts: $(NODE) ## Test the contracts, and check their formatting and their compiled copies in the package
+contracts: $(NODE) $(FORGE_OUTPUT) ## Test the contracts, and check their formatting and their compiled copies in the package
 	cd contracts && npm run --silent fmt
 	cd contracts && npm run --silent check
 	cd contracts && npm run --silent test
@@ -167,10 +175,11 @@ dist: $(DEMO) ## Build the source distribution and all wheels in dist/VERSION/, 
 	@tools/system-packages go 25
 	$(BIN)/python tools/build_release.py dist
 
-# With the same flags as build_wheel.py, the engines are compiled only once.
+# With the same flags as build_wheel.py, the engines are compiled only once. Without -count=1, Go would skip the tests
+# that have passed before.
 validator-test: $(VALIDATOR) ## Run gofmt, go vet and the validator's Go tests
 	! gofmt -l validator interop/acceptance/validators | grep .
-	cd validator && CGO_ENABLED=0 go vet -trimpath && CGO_ENABLED=0 go test -trimpath -vet=off $(ARGS)
+	cd validator && CGO_ENABLED=0 go vet -trimpath && CGO_ENABLED=0 go test -count=1 -trimpath -vet=off $(ARGS)
 
 kubo: $(KUBO) ## Install the Kubo IPFS node with micromamba, or else build it
 

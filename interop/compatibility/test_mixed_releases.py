@@ -4,7 +4,6 @@ The code of each earlier release comes from the Git history.
 """
 
 import json
-import os
 import re
 import shutil
 import socket
@@ -31,6 +30,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.status_file import read_status
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.long_runs import long_cases
+from tools.build_cache import build_once
 from tools.revisions import ROOT, checkout, has_revision
 
 pytestmark = pytest.mark.real_start
@@ -318,8 +318,8 @@ def python_of_f080f565(find_code, tmp_path_factory):
     venv.create(folder, symlinks=True)
     (packages,) = folder.glob("lib/*/site-packages")
     (packages / "release.pth").write_text(f"{code}\n{sysconfig.get_path('purelib')}\n")
-    build = "go", "build", "-trimpath", "-buildvcs=false", "-o", folder / "bin"
-    subprocess.run(build, cwd=code / "validator", env=os.environ | {"CGO_ENABLED": "0"}, check=True)
+    build = "env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-buildvcs=false", "-o", "{out}"
+    build_once("validator-f080f565", folder / "bin", [code / "validator"], build, go=True, cwd=code / "validator")
     python = folder / "bin/python"
     paths = "import swarmp2p.control.validator.program as module; print(module.__file__, module.find_program())"
     module, program = subprocess.check_output([python, "-c", paths], cwd=folder, text=True).split()

@@ -1,8 +1,6 @@
 """Real validators under load, which a test can kill, partition, restore and give wrong clocks."""
 
-import os
 import shutil
-import subprocess
 from collections import defaultdict
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -22,6 +20,7 @@ from swarmp2p.control.validator.process import LOG_FILE
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.dataplane.relay.loopback import serve_on_loopback
 from swarmp2p.studies.transport.tunnels import forward_to_loopback
+from tools.build_cache import build_once
 
 TIMEOUT = 180
 STORE_AND_LOG = bytes.fromhex("4260005560006000a0")
@@ -34,9 +33,10 @@ def build_program_with_faults(folder):
         shutil.copytree(source, folder, dirs_exist_ok=True)
     edit(folder / "engines.go", "n.signer.forComet()", "journal{n.signer.forComet()}")
     edit(folder / "engines.go", "ClientCreator(n.app)", "ClientCreator(maybeCheat(n.app))")
-    command = ["go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w -checklinkname=0", "-o", "program"]
-    subprocess.run(command, cwd=folder, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
-    return folder / "program"
+    flags = ["-trimpath", "-buildvcs=false", "-ldflags=-s -w -checklinkname=0"]
+    command = ["env", "CGO_ENABLED=0", "go", "build", *flags, "-o", "{out}/program"]
+    (program,) = build_once("validator-with-faults", folder, [folder], command, go=True, cwd=folder)
+    return program
 
 
 class FaultySite:
