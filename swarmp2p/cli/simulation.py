@@ -54,22 +54,35 @@ class SimulationOptions:
 
 def simulate_learner(learner: str, data: str | None, request: SimulationOptions) -> None:
     """Simulate a swarm and output its results. `learner` and `data` have the form MODULE:NAME."""
-    _run_simulation(_prepare_learner_simulation(learner, data, request.settings), request, is_script=False)
+    prepare = partial(_prepare_learner_simulation, learner, data, request.settings)
+    _run_simulation(prepare, request, is_script=False)
 
 
 def simulate_script(request: SimulationOptions) -> None:
     """Simulate a swarm with the current project's training script, and output its results."""
-    simulate = _prepare_script_simulation(request.settings, request.unconfined, request.patience)
-    _run_simulation(simulate, request, is_script=True)
+    prepare = partial(_prepare_script_simulation, request.settings, request.unconfined, request.patience)
+    _run_simulation(prepare, request, is_script=True)
     has_swarm = Path(PEER_HOME_DIR, ACCEPTED_MEMBERSHIP_OFFER_FILE).exists() or Path("swarm.toml").exists()
     if not request.is_quiet and not has_swarm:
         echo("\nTo train with partners on other machines, run: swarmp2p open PARTNER …")
 
 
-def _run_simulation(simulate: "Callable[..., History]", request: SimulationOptions, *, is_script: bool) -> None:
-    restore_gc_frequency()
-    settings, quiet, last_round = request.settings, request.is_quiet, request.settings["rounds"]
+def _run_simulation(
+    prepare: "Callable[[], Callable[..., History]]", request: SimulationOptions, *, is_script: bool
+) -> None:
+    settings = request.settings
+    quiet = request.is_quiet
     with _open_status_line() as show_status:
+        show_status("preparing the simulation")
+        simulate = prepare()
+        restore_gc_frequency()
+        last_round = settings["rounds"]
+
+        def report_start(started: int, members: int) -> None:
+            show_status(f"starting the members: {started} of {members} ready")
+            # Each script takes seconds to start, so a log without a status line gets the progress as well.
+            if is_script and not quiet and not _has_terminal():
+                echo(f"Starting the members: {started} of {members} ready.", err=True)
 
         def report_round(round_: "SimulatedRound") -> None:
             if not quiet:
@@ -82,7 +95,9 @@ def _run_simulation(simulate: "Callable[..., History]", request: SimulationOptio
         def report_turn(number: int, member: str) -> None:
             show_status(f"round {number} of {last_round}: training member {member}")
 
-        history = call_user_code(partial(simulate, **settings, on_round=report_round, on_turn=report_turn))
+        history = call_user_code(
+            partial(simulate, **settings, on_start=report_start, on_round=report_round, on_turn=report_turn)
+        )
         if is_script and settings["compare"] and not history.interrupted:
             show_status("training the standard models")
             _add_standard_models(history, settings)
@@ -181,10 +196,14 @@ def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patie
     return partial(simulate_swarm_with_script, runner, terms)
 
 
+def _has_terminal() -> bool:
+    return sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+
+
 @contextmanager
 def _open_status_line() -> Iterator[Callable[[str], None]]:
     """Yield a function that shows a status at the bottom of the terminal. Without a terminal, the function does nothing."""
-    if not sys.stderr.isatty() or os.environ.get("TERM", "dumb") == "dumb":
+    if not _has_terminal():
         yield lambda text: None
         return
     with StatusLine(sys.stderr) as line:

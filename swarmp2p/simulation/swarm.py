@@ -591,6 +591,7 @@ def simulate(
     leave_one_out: bool = False, gpus: str | Sequence[int] | None = None, ray: str | None = None,
     metric: str | Metric | None = None, maximize: bool | None = None, patience: int = 0,
     report: ModelValidationDisclosureMode = "metric", colluders: int | None = None,
+    on_start: Callable[[int, int], object] | None = None,
 ) -> History:  # fmt: skip
     """Simulate a swarm's training in this process, without a chain or a network.
 
@@ -650,6 +651,8 @@ def simulate(
         report: What the members share, as under `[metric]` in `swarm.toml`: their "metric", or only "votes".
         colluders: The tolerated number of dishonest members, which limits the influence of single members' scores. By
             default, that of a real swarm of this size.
+        on_start: A function that is called with the number of members whose learners exist and the number of all
+            members: first with 0, and then once for each member. With `keep_learners=False`, only the first call is made.
 
     Returns:
         The metrics of every round, the best and the final weights, and any baselines.
@@ -678,6 +681,8 @@ def simulate(
         )
         processes = parse_integer_option("processes", processes)
         evaluator = None if evaluate is None else _isolate_evaluator_side_effects(evaluate, seed)
+        if on_start is not None:
+            on_start(0, len(rows))
         if gpus is not None or ray is not None:
             factory, evaluator, processes = _move_learners_to_workers(factory, evaluator, processes, gpus, ray, stack)
         swarm, kind = _create_swarm(factory, rule, apply, overlap, initial_model, evaluator, stack)
@@ -688,6 +693,10 @@ def simulate(
             _require_members_can_be_held_out(swarm)
         evaluations = deque[Sequence[MemberModelEvaluation]](maxlen=1)
         history, pool = History(parts=factory.rows), stack.enter_context(open_simulation_worker_pool(swarm, processes))
+        if keep_learners:
+            for started, _ in enumerate(pool.map_members(_start_member), start=1):
+                if on_start is not None:
+                    on_start(started, len(rows))
         with _stop_on_interrupt(history, rounds):
             models = MergedModelSequence(swarm.terms, swarm.genesis, folder)
             for round_ in run_rounds(
@@ -735,6 +744,12 @@ def simulate(
 def _read_merged_weights(swarm: SimulatedSwarm, model: Path, kind: ArrayFramework) -> Mapping[str, Any]:
     schema = swarm.terms.weights_schema
     return with_aliases(read_weights(model, kind, schema.by_name()), schema)
+
+
+def _start_member(swarm: SimulatedSwarm, index: int) -> None:
+    """Create a member's learner, in the process in which it will train."""
+    with swarm.members[index].learner():
+        pass
 
 
 def _load_model_at_member(swarm: SimulatedSwarm, index: int, *, model: Path) -> None:

@@ -1,8 +1,10 @@
 """Output and error handling of `swarmp2p simulate`."""
 
 import json
+import re
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -90,7 +92,39 @@ def test_only_the_table_remains_on_the_terminal(tmp_path: Path) -> None:
     assert [line.split()[0] for line in shown if line] == ["round", "1", "2"]
 
 
+def test_the_status_line_counts_the_members_that_have_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "averages.py").write_text(LEARNER)
+    statuses: list[str] = []
+    monkeypatch.setattr("swarmp2p.cli.simulation._open_status_line", lambda: nullcontext(statuses.append))
+    assert swarmp2p(tmp_path, "simulate", "averages:Average", "--data=averages:data", "--members=2", "--rounds=1") == 0
+    assert statuses[:5] == [
+        "preparing the simulation",
+        "starting the members: 0 of 2 ready",
+        "starting the members: 1 of 2 ready",
+        "starting the members: 2 of 2 ready",
+        "round 1 of 1: training member 0",
+    ]
+
+
 @pytest.mark.integration
+def test_a_pipe_gets_the_progress_of_scripts_on_stderr_but_not_with_json(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
+    command = "simulate", "--members=2", "--rounds=1", "--no-sandbox"
+    capsys.readouterr()
+    assert swarmp2p(tmp_path / "project", *command) == 0
+    output = capsys.readouterr()
+    assert re.findall(r"^Starting the members: (\d) of 2 ready", output.err, re.MULTILINE) == ["0", "1", "2"]
+    assert output.out.split()[0] == "round"
+    assert swarmp2p(tmp_path / "project", *command, "--json") == 0
+    output = capsys.readouterr()
+    assert len(json.loads(output.out)["rounds"]) == 1
+    assert "Starting" not in output.err
+
+
+@pytest.mark.integration
+@pytest.mark.real_start
 def test_ctrl_c_prints_the_completed_rounds(tmp_path: Path) -> None:
     done = simulate(tmp_path, "averages:Interrupted", "--data", "averages:data", "--json")
     assert done.returncode == 0

@@ -325,3 +325,21 @@ def test_finished_members_stay_out_of_a_masked_sum(finishing: int, included: lis
 
     history = simulate(Finishing, NUMBERS, members=4, rounds=3, rule="weighted_mean;wire=masked")
     assert [each.included for each in history.rounds] == included
+
+
+def test_on_start_follows_the_creation_of_each_learner_before_any_member_trains() -> None:
+    events: list[object] = []
+
+    def make_learner(numbers: Any) -> Average:
+        events.append("created")
+        return Average(numbers)
+
+    simulate(
+        make_learner,
+        NUMBERS,
+        members=2,
+        rounds=1,
+        on_start=lambda *counts: events.append(counts),
+        on_turn=lambda *_: events.append("turn"),
+    )
+    assert events == [(0, 2), "created", (1, 2), "created", (2, 2), "turn", "turn"]
