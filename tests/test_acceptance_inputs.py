@@ -103,7 +103,7 @@ def test_a_new_file_with_a_long_case_is_an_input(files):
 
 
 def test_every_acceptance_run_and_no_benchmark_is_a_target(files):
-    described = re.findall(r"^(accept-[a-z-]+):.* ## (?!Subset)", files[LONG_RUNS].content.decode(), re.MULTILINE)
+    described = re.findall(r"^(accept-[a-z-]+):.* ## (?!Subset|Alias)", files[LONG_RUNS].content.decode(), re.MULTILINE)
     assert TARGETS.keys() == set(described)
     for name, target in TARGETS.items():
         assert target.has_long_form == ("$(LONG)" in recipe_of(name, files)), name

@@ -85,11 +85,11 @@ accuracy: $(VENV) ## Compare the accuracy of swarms with central training, in ab
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m benchmarks.learning.accuracy $(ARGS)
 
-# These names of benchmarks date from the time when they were part of `make accept`.
-.PHONY: accept-hivemind accept-compare accept-many
-accept-hivemind: bench-hivemind
-accept-compare: bench-deployments
-accept-many: $(VENV)
+accept-hivemind: bench-hivemind ## Alias of bench-hivemind
+
+accept-compare: bench-deployments ## Alias of bench-deployments
+
+accept-many: $(VENV) ## Alias of bench-many with 12 and 24 members
 	$(BIN)/python -m benchmarks.speed.many_members $(or $(ARGS),--members 12 24)
 
 # The release set, which plain `make accept` runs. The empty -m lets pytest select cases that are marked `long`.
