@@ -212,7 +212,7 @@ screenshots: $(VENV) ## Regenerate the manual's screenshot
 bench: bench-$(or $(SELECTED),round) ## Run a benchmark, e.g. NAME=tables; NAME=list lists them
 
 # interop/acceptance/targets.toml lists the targets that this one runs without a NAME.
-accept: $(if $(SELECTED),accept-$(SELECTED),$(VENV)) ## Run all acceptance runs for a release, or one, e.g. NAME=merge; NAME=list lists them
+accept: $(if $(SELECTED),accept-$(SELECTED),$(VENV)) ## Run the release set, every due target with ARGS=--all, or one, e.g. NAME=merge; NAME=list lists them
 	$(if $(SELECTED),,@exec $(BIN)/python -m interop.acceptance.runner $(if $(LONG),--long) $(ARGS))
 
 bench-list accept-list:
@@ -220,5 +220,5 @@ bench-list accept-list:
 
 include $(LONG_RUNS)
 
-clean: ## Remove the environments, tools and build output, but keep the acceptance record
+clean: ## Remove the environments, tools and build output
 	rm -rf .venv contracts/node_modules contracts/out contracts/cache contracts/.slither-venv site .cache .demo .tools interop/node_modules
