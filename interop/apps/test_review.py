@@ -13,6 +13,8 @@ import pytest
 from interop.support.cli_runner import Site, edit, run_in_process, tickets_of
 from swarmp2p.common.ports import free_ports
 
+pytestmark = pytest.mark.real_start
+
 RECORDER = Path(__file__).parents[1] / "support" / "recorded_connections.py"
 MEMBERS = "The other members, at the addresses that they publish on the blockchain"
 PROBE = """
@@ -178,7 +180,6 @@ def test_each_listed_path_has_the_access_that_the_review_states(swarm):
     }
 
 
-@pytest.mark.real_start
 def test_the_script_reaches_nothing_that_the_review_leaves_out(swarm):
     paths, probe = swarm["paths"], swarm["probe"]
     assert all(path.exists() for path in swarm["unlisted"])

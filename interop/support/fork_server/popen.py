@@ -21,6 +21,7 @@ from interop.support.fork_server.program import ForkedProgram, PythonCommand
 
 ROOT = Path(__file__).parents[3]
 REAL_POPEN = subprocess.Popen
+OWN_MOUNT_NAMESPACE = "/proc/thread-self/ns/mnt"
 STARTUP_VARIABLES = ("PYTHON", "LANG", "LC_", "LD_", "TZ", "OMP_", "OPENBLAS_", "MKL_", "NPY_", "LIBP2P_")
 """The prefixes of the environment variables that the interpreter or a library reads only at its start."""
 UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "pass_fds", "shell", "uid", "gid", "gids")
@@ -33,6 +34,7 @@ class ForkServer(forkserver.ForkServer):
         super().__init__()
         self.environment = dict(environment)
         self.process_group = process_group
+        self.mount_namespace: str | None = None
 
     def ensure_running(self) -> None:
         with self._lock:
@@ -56,6 +58,7 @@ class ForkServer(forkserver.ForkServer):
             os.close(alive)
             process.returncode = 0  # Nobody waits for the server.
             self._forkserver_address = address
+            self.mount_namespace = os.readlink(OWN_MOUNT_NAMESPACE)
 
     def close(self) -> None:
         """Let the server end once its forks have."""
@@ -127,6 +130,8 @@ class ForkedPopen(REAL_POPEN):
             -1,
         ):
             return None
+        if server.mount_namespace not in (None, os.readlink(OWN_MOUNT_NAMESPACE)):
+            return None
         if not options["start_new_session"] and os.getpgrp() != server.process_group:
             return None
         environment = dict(os.environ if options["env"] is None else options["env"])
@@ -165,6 +170,7 @@ def _prepare_fork(environment: Mapping[str, str], process_group: int, prepare: C
     server = ForkedPopen.server = ForkServer(environment, process_group)
     server._forkserver_address = forkserver._forkserver._forkserver_address
     server._forkserver_alive_fd = forkserver._forkserver._forkserver_alive_fd
+    server.mount_namespace = os.readlink(OWN_MOUNT_NAMESPACE)
     subprocess.Popen = ForkedPopen
     if prepare is not None:
         prepare()

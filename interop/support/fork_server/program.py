@@ -25,8 +25,8 @@ class PythonCommand:
     """A command of the form `[nsenter --net=PATH] python [-P] (-m MODULE | SCRIPT.py) ARGUMENT...`."""
 
     network_namespace: str
-    safe_path: bool
-    is_module: bool
+    options: list[str]
+    """The interpreter's options, which are `-P` and `-m`, one of them or neither."""
     argv: list[str]
     """The module or script, and its arguments."""
 
@@ -40,13 +40,17 @@ class PythonCommand:
             del words[:2]
         if words[:1] != [sys.executable]:
             return None
-        safe_path = words[1:2] == ["-P"]
-        match words[2 if safe_path else 1 :]:
+        options = ["-P"] if words[1:2] == ["-P"] else []
+        match words[1 + len(options) :]:
             case ["-m", module, *arguments] if module.partition(".")[0] in OWN_PACKAGES:
-                return cls(namespace, safe_path, True, [module, *arguments])
+                return cls(namespace, [*options, "-m"], [module, *arguments])
             case [script, *arguments] if script.endswith(".py"):
-                return cls(namespace, safe_path, False, [script, *arguments])
+                return cls(namespace, options, [script, *arguments])
         return None
+
+    @property
+    def is_module(self) -> bool:
+        return "-m" in self.options
 
 
 @dataclass(frozen=True)
@@ -98,8 +102,9 @@ class ForkedProgram:
 
         command = self.command
         sys.argv = list(command.argv)
+        sys.orig_argv = [sys.executable, *command.options, *command.argv]
         sys.path[:0] = filter(None, self.environment.get("PYTHONPATH", "").split(os.pathsep))
-        if not command.safe_path:
+        if "-P" not in command.options:
             sys.path.insert(0, os.getcwd() if command.is_module else os.path.dirname(os.path.abspath(sys.argv[0])))
         if command.is_module and not hasattr(sys.modules.get(sys.argv[0]), "__path__"):
             sys.modules.pop(sys.argv[0], None)  # runpy warns about a module that is already imported.
