@@ -57,6 +57,7 @@ def test_only_relay_proxy_and_chain_ports_are_reachable(tmp_path: Path) -> None:
         }
 
 
+@pytest.mark.long
 def test_hospitals_without_open_ports_train_together(tmp_path: Path) -> None:
     short = ["--scenario", "closed", "--seeds", "1", "--rounds", "5", "--folder", str(tmp_path)]
     command = [sys.executable, "-m", "interop.acceptance.consortium", *short]

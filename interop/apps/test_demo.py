@@ -62,7 +62,7 @@ def test_ipfs_gives_the_merged_model_the_same_cid(demo: DemoRun, model: Path, tm
     assert added.stdout.strip() == demo.result["contract_head"]
 
 
-@pytest.mark.real_start
+@pytest.mark.long
 def test_demo_restarts_an_externally_killed_peer() -> None:
     command = [sys.executable, "-m", "swarmp2p", "demo", "--rounds", "8", "--swarm-only"]
     said = []

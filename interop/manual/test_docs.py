@@ -29,6 +29,7 @@ def follow(reader: Reader, *pages: str) -> None:
         reader.follow(list(blocks_of(ROOT / "docs" / f"{page}.md")))
 
 
+@pytest.mark.long
 def test_setup_rewards_and_membership_pages_end_with_one_model_and_correct_balances(tmp_path: Path) -> None:
     with reader_in(tmp_path) as reader:
         follow(reader, "tutorials/manual-setup", "guides/operations/rewards", "guides/operations/membership")
