@@ -93,6 +93,11 @@ def test_changed_pins_affect_the_targets_that_install_them(due_after):
     assert due_after("Makefile", "mlflow==", "mlflow>=") == {"accept-tracking", "accept-debian"}
 
 
+def test_only_the_linters_settings_in_pyproject_affect_no_target(due_after):
+    assert due_after("pyproject.toml", '"Imports point down the layers"', '"Layers"') == set()
+    assert due_after("pyproject.toml", '"trio>=', '"trio==') >= RELEASE_SET
+
+
 def test_a_changed_recipe_affects_only_its_target(due_after):
     assert due_after(LONG_RUNS, "merge_bytes --need", "merge_bytes") == {"accept-merge"}
 

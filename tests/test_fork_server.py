@@ -13,7 +13,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux
 
 IS_FORK = "import sys; print('trio' in sys.modules)"
 PROGRAMS = {
-    "state": "import os, sys; print(sys.argv, sys.orig_argv, __name__, sys.path[0], os.getcwd(), os.environ['ADDED'], input())",
+    "arguments": "import sys; print(sys.argv, sys.orig_argv, __name__, sys.path[0])",
+    "surroundings": "import os; print(os.getcwd(), os.environ['ADDED'], input())",
     "exit code": "raise SystemExit(3)",
     "exit message": "raise SystemExit('No.')",
     "exception": "print('before'); raise KeyError('missing')",

@@ -48,7 +48,7 @@ def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathF
     install = ("pip", "install", "--quiet", "--constraints", CONSTRAINTS, "--python", programs / "python")
     # The README passes the override. Without it, the hint for a missing extra uses pip, which one case has to test.
     overrides = () if request.param == OWN_CASE else ("--overrides", CHECKOUT / "swarmp2p" / "overrides.txt")
-    # As in the guide. The sandbox cannot cache bytecode, so each member would otherwise compile scikit-learn again.
+    # As in the guide. Each member would otherwise compile scikit-learn again.
     done(*UV, *install, "--compile-bytecode", *overrides, source, "uv", folder=folder)
     if kind == "wheel":  # without the extra: the command says how to get it
         refused = run(programs / "swarmp2p", "demo", folder=folder)

@@ -6,6 +6,7 @@ import json
 import platform
 import re
 import sys
+import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import PurePosixPath
 
@@ -18,6 +19,8 @@ PACKAGE = "swarmp2p/"
 """Nearly every test imports most of this directory, so its files are inputs only where a target names them."""
 _NOT_BUILT = (".md", "_test.go")
 """The endings of files that a rule's wildcard matches, although they do not affect the program that it builds."""
+_LINTERS = ("importlinter", "mypy", "ruff")
+"""The tools whose settings in pyproject.toml affect no target. A new module often changes them."""
 
 Digests = Mapping[str, str]
 """The hash of each input, by the input's name."""
@@ -76,13 +79,22 @@ def find_input_files(target: Target, files: Snapshot) -> set[str]:
     return subject | _add_support_files(named, files, uses_pytest="-m pytest" in rules)
 
 
+def _relevant_content(path: str, files: Snapshot) -> bytes:
+    if path != "pyproject.toml":
+        return files[path].content
+    project = tomllib.loads(files[path].content.decode())
+    for linter in _LINTERS:
+        project.get("tool", {}).pop(linter, None)
+    return json.dumps(project, sort_keys=True).encode()
+
+
 def hash_inputs(target: Target, files: Snapshot) -> Digests:
     """Hash the target's files, its parts of the Makefiles, and the platform."""
     digests = {"platform": _hash(f"{platform.machine()} {sys.implementation.cache_tag}".encode())}
     for name, text in definitions_used_by(target.name, files).items():
         digests[f"Make {name}"] = _hash(text.encode())
     for path in find_input_files(target, files):
-        digests[path] = _hash(bytes([files[path].is_executable]) + files[path].content)
+        digests[path] = _hash(bytes([files[path].is_executable]) + _relevant_content(path, files))
     return digests
 
 
