@@ -202,6 +202,7 @@ def test_uncommitted_changes_are_refused(repository):
 
 
 @pytest.mark.parametrize("stop_signal", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.real_start
 def test_an_interrupted_run_stops_detached_processes_and_resumes(repository, stop_signal):
     repository.write("ignored/manual", "(setsid sh -c 'echo $$ > ignored/pid; exec sleep 600' &)\nexec sleep 600")
     os.mkfifo(repository.path / "ignored/pid")

@@ -79,6 +79,19 @@ def test_what_a_fork_cannot_imitate_is_really_started(options, server, tmp_path)
     assert run(ForkedPopen, tmp_path, IS_FORK, server=server, **options)[1] == "False\n"
 
 
+def test_a_script_beside_another_release_imports_that_release(server, tmp_path):
+    (tmp_path / "swarmp2p").mkdir()
+    (tmp_path / "swarmp2p/__init__.py").write_text("print('another release')")
+    assert run(ForkedPopen, tmp_path, "import swarmp2p", server=server)[1] == "another release\n"
+
+
+def test_a_program_that_waits_for_its_parent_is_a_real_child(server, tmp_path):
+    (tmp_path / "program.py").write_text("import os; print(os.getppid())")
+    command = [sys.executable, tmp_path / "program.py", "--with-parent"]
+    with ForkedPopen(command, stdout=subprocess.PIPE, server=server) as process:
+        assert int(process.stdout.read()) == os.getpid()
+
+
 def test_a_fork_can_be_polled_and_signaled(server, tmp_path):
     (tmp_path / "program.py").write_text("input()")
     with ForkedPopen([sys.executable, tmp_path / "program.py"], stdin=subprocess.PIPE, server=server) as process:

@@ -35,6 +35,7 @@ class ForkServer(forkserver.ForkServer):
         self.environment = dict(environment)
         self.process_group = process_group
         self.mount_namespace: str | None = None
+        self._process: subprocess.Popen[bytes] | None = None
 
     def ensure_running(self) -> None:
         with self._lock:
@@ -47,7 +48,7 @@ class ForkServer(forkserver.ForkServer):
                 listener.bind(address := f"{directory}/socket")
                 listener.listen()
                 descriptors = listener.fileno(), alive
-                process = REAL_POPEN(
+                self._process = REAL_POPEN(
                     [sys.executable, "-m", "interop.support.fork_server.server", *map(str, descriptors)],
                     cwd=ROOT,
                     env=self.environment,
@@ -56,15 +57,16 @@ class ForkServer(forkserver.ForkServer):
                     pass_fds=descriptors,
                 )
             os.close(alive)
-            process.returncode = 0  # Nobody waits for the server.
             self._forkserver_address = address
             self.mount_namespace = os.readlink(OWN_MOUNT_NAMESPACE)
 
     def close(self) -> None:
-        """Let the server end once its forks have."""
-        if self._forkserver_address is not None:
+        """Stop the server, if this process has started it. Its forks are not stopped."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
             os.close(self._forkserver_alive_fd)
-            self._forkserver_address = None
+            self._process = self._forkserver_address = None
 
     def can_provide(self, environment: Mapping[str, str]) -> bool:
         """Return whether a program would start in `environment` as the server has."""
@@ -139,6 +141,11 @@ class ForkedPopen(REAL_POPEN):
         if command is None or not server.can_provide(environment):
             return None
         directory = os.path.abspath(options["cwd"] or ".")
+        if not os.path.isdir(directory) or "--with-parent" in command.argv:  # That option waits for the parent to end.
+            return None
+        first = command.first_import_directory(directory)
+        if first is not None and first.resolve() != ROOT.resolve() and (first / "swarmp2p").exists():
+            return None
         prepare = partial(_prepare_fork, server.environment, server.process_group, self._prepare)
         return ForkedProgram(command, directory, environment, options["start_new_session"], prepare)
 
@@ -149,7 +156,10 @@ class ForkedPopen(REAL_POPEN):
         poller.register(self._exit_pipe, select.POLLIN)
         if not poller.poll(0 if wait_flags & os.WNOHANG else None):
             return 0, 0
-        code = forkserver.read_signed(self._exit_pipe)
+        try:
+            code = forkserver.read_signed(self._exit_pipe)
+        except EOFError:  # The server has ended, so the exit code is unknown. multiprocessing reports the same value.
+            code = 255
         os.close(self._exit_pipe)
         return self.pid, -code if code < 0 else code << 8
 

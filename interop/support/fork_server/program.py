@@ -52,6 +52,12 @@ class PythonCommand:
     def is_module(self) -> bool:
         return "-m" in self.options
 
+    def first_import_directory(self, working_directory: str) -> Path | None:
+        """Return the directory that Python puts at the front of `sys.path`, if any."""
+        if "-P" in self.options:
+            return None
+        return Path(working_directory) if self.is_module else Path(working_directory, self.argv[0]).resolve().parent
+
 
 @dataclass(frozen=True)
 class ForkedProgram:
@@ -104,8 +110,8 @@ class ForkedProgram:
         sys.argv = list(command.argv)
         sys.orig_argv = [sys.executable, *command.options, *command.argv]
         sys.path[:0] = filter(None, self.environment.get("PYTHONPATH", "").split(os.pathsep))
-        if "-P" not in command.options:
-            sys.path.insert(0, os.getcwd() if command.is_module else os.path.dirname(os.path.abspath(sys.argv[0])))
+        if (first := command.first_import_directory(os.getcwd())) is not None:
+            sys.path.insert(0, str(first))
         if command.is_module and not hasattr(sys.modules.get(sys.argv[0]), "__path__"):
             sys.modules.pop(sys.argv[0], None)  # runpy warns about a module that is already imported.
 
