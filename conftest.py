@@ -31,7 +31,7 @@ FORK_SERVER = pytest.StashKey[ForkServer]()
 def pytest_addoption(parser):
     parser.addoption("--skip-missing", action="store_true", help="Skip the tests whose programs are not available.")
     parser.addoption(
-        "--real-starts", action="store_true", help="Start every Python program anew instead of forking it."
+        "--real-starts", action="store_true", help="Start new interpreters instead of using the fork server."
     )
 
 
@@ -45,14 +45,18 @@ def pytest_sessionfinish(session):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Fork the Python programs that a test and its fixtures start. Acceptance runs start them as users do."""
-    starts_anew = (
+    """Fork the Python programs that an integration or interop test starts, including those of its fixtures.
+
+    Unit tests start too few programs to make up for the server's own start. Acceptance runs start them as users do.
+    """
+    uses_real_starts = (
         item.config.getoption("--real-starts")
         or sys.platform != "linux"
-        or item.nodeid.startswith("interop/acceptance/")
+        or not (item.get_closest_marker("integration") or item.nodeid.startswith("interop/"))
+        or item.nodeid.startswith(("interop/acceptance/", "tests/sandbox/"))
         or any(item.get_closest_marker(name) for name in ("real_start", "long"))
     )
-    with nullcontext() if starts_anew else forking(item.session.stash[FORK_SERVER]):
+    with nullcontext() if uses_real_starts else forking(item.session.stash[FORK_SERVER]):
         return (yield)
 
 

@@ -100,6 +100,10 @@ def test_a_fork_can_be_polled_and_signaled(server, tmp_path):
         assert process.wait() == process.poll() == -signal.SIGTERM
 
 
+def test_an_integration_test_gets_forks(tmp_path, request):
+    assert run(subprocess.Popen, tmp_path, IS_FORK)[1] == f"{not request.config.getoption('--real-starts')}\n"
+
+
 @pytest.mark.real_start
 def test_the_marker_turns_forking_off(tmp_path):
     assert run(subprocess.Popen, tmp_path, IS_FORK)[1] == "False\n"

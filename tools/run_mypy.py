@@ -51,7 +51,8 @@ def could_hide_a_change(cached: Sources, current: Sources) -> bool:
 
 
 def compute_key() -> str:
-    packages = sorted({f"{package.name} {package.version}" for package in distributions()})
+    # The validator has no Python code, and only some targets install it.
+    packages = sorted({f"{each.name} {each.version}" for each in distributions() if each.name != "swarmp2p-validator"})
     settings = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["tool"]["mypy"]
     return make_key(sys.version, packages, settings)
 

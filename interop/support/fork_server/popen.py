@@ -28,7 +28,7 @@ UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "pass_fds", "shell", "uid", "
 
 
 class ForkServer(forkserver.ForkServer):
-    """The connection to a server, which starts on first use with `environment`, and ends with its last client."""
+    """A server that starts on first use with `environment`, and ends at `close` or with its last client."""
 
     def __init__(self, environment: Mapping[str, str], process_group: int) -> None:
         super().__init__()
@@ -127,10 +127,9 @@ class ForkedPopen(REAL_POPEN):
         server = self.server
         if server is None or not isinstance(self.args, list | tuple):
             return None
-        if any(options[name] for name in UNSUPPORTED_OPTIONS) or (options["umask"], options["process_group"]) != (
-            -1,
-            -1,
-        ):
+        if any(options[name] for name in UNSUPPORTED_OPTIONS):
+            return None
+        if options["umask"] != -1 or options["process_group"] != -1:
             return None
         if server.mount_namespace not in (None, os.readlink(OWN_MOUNT_NAMESPACE)):
             return None

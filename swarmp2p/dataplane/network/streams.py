@@ -7,10 +7,15 @@ from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.interface import Host, Stream
 
+STREAM_IDLE_TIMEOUT = 30.0
+"""Seconds without progress after which a single-request stream is abandoned."""
+_MIN_BYTES_PER_TIMEOUT_PERIOD = 1 << 16
+
 
 async def receive_exactly(
     stream: Stream, length: int, eof_message: str = "The stream ended in the middle of a message."
 ) -> bytes:
+    """Receive `length` bytes. Raise `MessageRefused` with `eof_message` if the stream ends earlier."""
     data = b""
     while len(data) < length:
         piece = await stream.receive_some(length - len(data))
@@ -18,11 +23,6 @@ async def receive_exactly(
             raise MessageRefused(eof_message)
         data += piece
     return data
-
-
-STREAM_IDLE_TIMEOUT = 30.0
-"""Seconds without progress after which a single-request stream is abandoned."""
-_MIN_BYTES_PER_TIMEOUT_PERIOD = 1 << 16
 
 
 async def send_with_eof(stream: Stream, data: bytes) -> None:
