@@ -116,7 +116,7 @@ accept-release-hospitals: $(VENV) ## Release set: the five commands, a study tha
 		interop/acceptance/studies/accept_continuation.py::test_the_others_finish_and_admit_a_site_without_the_founder \
 		interop/acceptance/statistics/accept_hospitals.py::test_a_regression_equals_statsmodels_although_a_service_is_killed
 
-accept-release-failures: $(VENV) $(VALIDATOR) ## Release set: a killed leader, a lost site, a restored backup, a partition, dishonest members and host faults
+accept-release-failures: $(VENV) $(NODE) $(VALIDATOR) ## Release set: a killed leader, a lost site, a restored backup, a partition, dishonest members and host faults
 	@tools/system-packages bubblewrap
 	@tools/system-packages go 25
 	$(JOURNEYS) \
