@@ -1,0 +1,95 @@
+"""The `swarmp2p observe` command, and the temporary peer that delivers per-case predictions."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+import trio
+
+from swarmp2p.cli import options
+from swarmp2p.cli.console import echo
+from swarmp2p.cli.run import exit_for_restart_on_error
+from swarmp2p.common.home import key_of
+from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.core.errors import HomeLocked
+from swarmp2p.core.types import Address
+
+
+@click.command("observe")
+@options.manifest_argument
+@options.peer_home_option
+@click.option(
+    "--invitation",
+    type=options.INPUT_FILE_TYPE,
+    help="Invitation file with which to join the swarm, if you are not a member yet.",
+)
+@options.network_options
+@exit_for_restart_on_error()
+def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
+    """Follow a swarm without training, until you press Ctrl-C.
+
+    This command is for observers, such as a statistician or a regulator, who are invited with --max-weight 0. Any
+    member can also use it after the swarm has stopped. While it runs, it exchanges per-site results, prediction
+    requests and their responses with other members.
+    """
+    from swarmp2p.peer import SwarmPeer
+    from swarmp2p.peer.hosting.local_chain import run_embedded_chain
+    from swarmp2p.peer.hosting.node_settings import load_peer_network_options
+
+    key_of(home)
+    peer_options = load_peer_network_options(home) | {name: value for name, value in overrides.items() if value}
+
+    async def observe() -> None:
+        async with (
+            SwarmPeer.open(manifest, learner=None, home=home, **peer_options) as peer,
+            trio.open_nursery() as nursery,
+        ):
+            echo(f"Observing the swarm as {peer.address}.")
+            nursery.start_soon(_print_result_sharing_events, peer.events())
+            async for round_ in peer.rounds():
+                echo(str(round_))
+            echo(
+                "The swarm has stopped. This peer is still exchanging per-site results, prediction requests and responses. "
+                "Press Ctrl-C to exit."
+            )
+
+    with unwrapped(), run_embedded_chain(home):
+        trio.run(observe)
+
+
+async def _print_result_sharing_events(events: trio.MemoryReceiveChannel[Any]) -> None:
+    async for event in events:
+        if event.kind == "statement" and (text := event.data["words"]):
+            echo(text)
+
+
+def deliver_prediction_response(manifest: Path, home: Path, answer_cid: str, readers: set[Address]) -> None:
+    """Run a temporary peer until all members in `readers` have downloaded the predictions file `answer_cid`.
+
+    If a peer is already running in the directory `home`, it delivers the file instead.
+    """
+    from swarmp2p.peer.chain_watcher import ChainWatcher
+    from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
+    from swarmp2p.peer.hosting.node_settings import load_peer_network_options
+    from swarmp2p.peer.options import PeerOptions
+    from swarmp2p.peer.startup import open_peer_context
+
+    async def deliver() -> None:
+        opened = open_peer_context(manifest, PeerOptions(learner=None, home=home, **load_peer_network_options(home)))
+        async with opened as ctx, trio.open_nursery() as nursery:
+            echo("Encrypted your predictions. Waiting until all recipients have downloaded them.")
+            statement_sync = EvaluationResultsExchange(ctx)
+            nursery.start_soon(ChainWatcher(ctx).run)
+            nursery.start_soon(statement_sync.run)
+            while readers:
+                await trio.sleep(EVALUATION_SYNC_POLL_INTERVAL)
+                readers.difference_update(statement_sync.members_offered(answer_cid))
+            nursery.cancel_scope.cancel()
+
+    try:
+        with unwrapped():
+            trio.run(deliver)
+    except HomeLocked:
+        echo("Encrypted your predictions. Your running peer will deliver them to the request's recipients.")
+    else:
+        echo("All recipients have received your predictions.")
