@@ -39,7 +39,7 @@ from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.keywords import Terms
-from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings, open_or_create_home
+from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE, INVITATION_FILE, NodeSettings, open_or_create_home
 from swarmp2p.peer.hosting.offered_terms import (
     CONTACT_INVITER_HINT,
     OFFERED_TERMS_NAME,
@@ -59,8 +59,6 @@ from swarmp2p.peer.status_file import STATUS_FILE
 _log = logging.getLogger(__name__)
 ResultT = TypeVar("ResultT")
 
-DEVICE_STATE_FILE = "device.json"
-"""A file in a member's home directory, whose key `ticket` holds the SHA-256 digest of the secret that it used."""
 INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 10.0
 """The first and the longest delay in seconds between attempts to reach the founder."""
 

@@ -21,6 +21,8 @@ from swarmp2p.peer.options import EvaluationDisclosureSettings, resolve_evaluati
 
 NODE_SETTINGS_FILE, INVITATION_FILE = "node.json", "invitation.json"
 """The names of the files in a home directory that hold the node's settings and its invitation."""
+DEVICE_STATE_FILE = "device.json"
+"""A file in the home of a ticket's holder, whose key `ticket` holds the SHA-256 digest of the secret that it used."""
 DEFAULT_LISTEN_ADDRESSES = ("0.0.0.0:4001",)
 """The default of a founder, whose port must be known in advance to open it in a firewall."""
 SHARE_NO_TEST_RESULTS_OPTION = "nothing"
