@@ -7,6 +7,7 @@ verify who invited each member.
 import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import trio
@@ -19,12 +20,15 @@ from swarmp2p.control.chain.accounts import build_not_a_member_error
 from swarmp2p.control.chain.contract import SwarmContract, states_equal_ignoring_block
 from swarmp2p.control.chain.enrollment import trim_multiaddrs_to_contract_limit
 from swarmp2p.control.chain.interface import Control
+from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
-from swarmp2p.core.errors import ChainUnreachable, ConfigError, NotAMember, SwarmError
+from swarmp2p.core.contract_events import Enrolled, KeyNamed, SwarmContractEvent
+from swarmp2p.core.errors import ChainUnreachable, ConfigError, NotAMember, SwarmError, WrongChain
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.scan_checkpoints import keep_scan_checkpoints_recent
 
 ResultT = TypeVar("ResultT")
 _log = logging.getLogger(__name__)
@@ -68,6 +72,7 @@ class ChainWatcher:
             nursery.start_soon(self._watch_chain)
             nursery.start_soon(self._find_members)
             nursery.start_soon(self._disconnect_expired)
+            nursery.start_soon(keep_scan_checkpoints_recent, self._ctx)
 
     async def _watch_chain(self) -> None:
         """Apply each change of the contract's state, retrying while the chain is unreachable."""
@@ -261,7 +266,24 @@ async def publish_own_multiaddr_changes(
 
 
 INVITATION_CHECK_INTERVAL = 30.0
-"""Seconds between reads of the enrollment history, which takes many requests on a long chain."""
+"""Seconds between reads of the enrollment history, which takes requests for every enrollment."""
+
+
+async def _read_enrollments(ctx: Context, members: Collection[Address]) -> Sequence[SwarmContractEvent]:
+    """Read the enrollments, from the contract's deployment if those in the checkpoint do not account for `members`.
+
+    A node that was faulty for a while must not leave a wrong checkpoint behind forever.
+    """
+    contract: Any = ctx.contract
+    if isinstance(contract, SwarmContract) and contract.scanner.has_checkpoint(ENROLLMENT_LOGS):
+        with suppress(WrongChain):
+            records = await contract.enrolments(ctx.manifest.transaction)
+            require_all_members_invited(records, ctx.config, ctx.domain)
+            enrolled = {record.address for record in records if isinstance(record, Enrolled)}
+            if {*members} <= enrolled | {record.key for record in records if isinstance(record, KeyNamed)}:
+                return records
+        contract.scanner.forget(ENROLLMENT_LOGS)
+    return await contract.enrolments(ctx.manifest.transaction)
 
 
 async def verified_member_owners(context: Context, members: Collection[Address]) -> Mapping[Address, Address]:
@@ -271,11 +293,10 @@ async def verified_member_owners(context: Context, members: Collection[Address])
     The chain is queried only if one of `members` is not known yet. If the contract client provides no event history,
     all of `members` count as invited and as their own owners.
     """
-    read_enrollments = getattr(context.contract, "enrolments", None)
-    if read_enrollments is None:
+    if getattr(context.contract, "enrolments", None) is None:
         return {member: member for member in members}
     if not context.invited.keys() >= {*members}:
-        records = await read_enrollments(context.manifest.transaction)
+        records = await _read_enrollments(context, members)
         context.invited = find_signature_proven_member_accounts(records, context.config, context.domain)
     return context.invited
 
@@ -286,8 +307,7 @@ async def keep_verifying_invitations(ctx: Context) -> None:
     Raises:
         WrongChain: If the chain nodes show members that no one invited.
     """
-    read_enrollments = getattr(ctx.contract, "enrolments", None)
-    if read_enrollments is None:  # A custom control layer does not have to provide history.
+    if getattr(ctx.contract, "enrolments", None) is None:  # A custom control layer does not have to provide history.
         return
     checked: set[bytes] = set()
     while True:
@@ -296,7 +316,7 @@ async def keep_verifying_invitations(ctx: Context) -> None:
             await ctx.wait_for_new_view()
             continue
         try:
-            records = await read_enrollments(ctx.manifest.transaction)
+            records = await _read_enrollments(ctx, members)
         except SwarmError as error:
             _log.info("Could not read the members' invitations from the blockchain to verify them: %s", error)
         else:

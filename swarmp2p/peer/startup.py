@@ -77,6 +77,7 @@ from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProv
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.peer.round_log import describe_membership_expiry
+from swarmp2p.peer.scan_checkpoints import SCAN_CHECKPOINTS_FOLDER
 from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManager, open_tls_connection_manager
 
 _log = logging.getLogger(__name__)
@@ -128,6 +129,7 @@ async def open_resources(
 
     async with rpc, AsyncExitStack() as stack:
         contract = SwarmContract(rpc, manifest.contract, key.secret, home.journal)
+        contract.scanner.folder = home.path / SCAN_CHECKPOINTS_FOLDER
         config = await retry_until_chain_reachable(lambda: verify_deployed_swarm_contracts(rpc, manifest, contract))
         if network is None:
             recorded = await retry_until_chain_reachable(lambda: contract.addresses_of([key.address]))

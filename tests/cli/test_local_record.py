@@ -352,6 +352,7 @@ def test_a_reorganization_may_be_deeper_than_the_entries_in_memory(site, monkeyp
 def test_windows_do_not_grow_while_they_are_full_of_logs(site, monkeypatch):
     for name in ("FIRST_WINDOW_BLOCKS", "RESCANNED_BLOCKS", "LOGS_PER_WINDOW"):
         monkeypatch.setattr(f"swarmp2p.control.audit.record_writer.{name}", 1)
+    monkeypatch.setattr("swarmp2p.control.chain.log_scan.LOGS_PER_WINDOW", 1)
     history = site.load().history
     site.path.unlink()
 

@@ -5,11 +5,12 @@ that is killed while writing leaves a valid file.
 """
 
 import json
-from collections.abc import Iterator
+import os
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO, Generic, TypeVar
 
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms.manifest import Manifest
@@ -22,6 +23,8 @@ MAX_LINE_BYTES = 32 * 1024 * 1024
 REPLACE_RECORD_HINT = "Replace it with another member's copy, or delete it and run `swarmp2p observe` to rebuild it."
 MALFORMED_DATA_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 """The errors that JSON data of an unexpected shape causes."""
+
+EntryT = TypeVar("EntryT")
 
 
 class RecordMissing(SwarmError):
@@ -56,15 +59,17 @@ class RecordEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class RecordFile:
+class RecordFile(Generic[EntryT]):
     """The parsed but unverified content of a record."""
 
     salt: Digest
     """The value that identifies the contract's deployment in all signed messages."""
-    entries: list[RecordEntry]
+    entries: list[EntryT]
     """The entries that no reorganization has replaced."""
     size: int
     """The number of bytes in complete lines."""
+    is_whole: bool
+    """Whether `entries` begins with the record's first entry."""
 
 
 def _encode_line(value: dict[str, Any]) -> bytes:
@@ -96,7 +101,7 @@ def reject_malformed_record(path: Path) -> Iterator[None]:
         raise RecordInvalid(f"The local record {path} is damaged or was altered.", REPLACE_RECORD_HINT) from error
 
 
-def read_record_file(path: Path, manifest: Manifest) -> RecordFile:
+def read_record_file(path: Path, manifest: Manifest) -> RecordFile[RecordEntry]:
     """Parse a record and check that it names the manifest's swarm. An unfinished last line is ignored.
 
     Raises:
@@ -104,29 +109,49 @@ def read_record_file(path: Path, manifest: Manifest) -> RecordFile:
         RecordTooNew: If the file has a later format version.
         RecordInvalid: If the file is malformed or belongs to another swarm.
     """
-    salt, entries, size = None, list[RecordEntry](), 0
-    with reject_malformed_record(path):
-        for line in _complete_lines(path):
+    return scan_record_file(path, manifest, lambda entry: entry)
+
+
+def scan_record_file(
+    path: Path, manifest: Manifest, convert: Callable[[RecordEntry], EntryT], tail_bytes: int | None = None
+) -> RecordFile[EntryT]:
+    """Parse a record as `read_record_file` does, but keep only what `convert` returns for each entry.
+
+    With `tail_bytes`, only the header and the lines that begin in so many last bytes are read and checked. The entries
+    are then some of the last ones, or none.
+    """
+    if not path.is_file():
+        raise missing_record_error(path)
+    entries, last_blocks = list[EntryT](), list[int]()
+    with reject_malformed_record(path), path.open("rb") as file:
+        if not (header := _read_complete_line(file)):
+            raise missing_record_error(path)
+        salt = _parse_header(parse_untrusted_json(header), path, manifest)
+        start = 0 if tail_bytes is None else os.fstat(file.fileno()).st_size - tail_bytes
+        is_whole = start <= len(header)
+        if not is_whole:
+            file.seek(start - 1)
+            _read_complete_line(file)
+        size = file.tell()
+        while line := _read_complete_line(file):
             value, size = parse_untrusted_json(line), size + len(line)
-            if salt is None:
-                salt = _parse_header(value, path, manifest)
-            elif "rewind" in value:
-                if not 0 <= value["rewind"] < len(entries):
+            if "rewind" in value:
+                if value["rewind"] < 0 or (is_whole and value["rewind"] >= len(entries)):
                     raise ValueError(
                         "A line in the local record of the swarm's history retracts earlier entries that do not exist."
                     )
-                del entries[value["rewind"] :]
+                kept = value["rewind"] if is_whole else 0
+                del entries[kept:], last_blocks[kept:]
             else:
                 entry = RecordEntry(value["logs"], value["transactions"], value["confirmed"] is True)
                 blocks = [int(log["blockNumber"], 16) for log in entry.logs]
-                if blocks != sorted(blocks) or blocks[0] <= (entries[-1].block if entries else -1):
+                if blocks != sorted(blocks) or blocks[0] <= (last_blocks[-1] if last_blocks else -1):
                     raise ValueError(
                         "The blocks are not in order: block numbers must increase throughout the history file."
                     )
-                entries.append(entry)
-    if salt is None:
-        raise missing_record_error(path)
-    return RecordFile(salt, entries, size)
+                entries.append(convert(entry))
+                last_blocks.append(entry.block)
+    return RecordFile(salt, entries, size, is_whole)
 
 
 def missing_record_error(path: Path) -> RecordMissing:
@@ -137,14 +162,14 @@ def missing_record_error(path: Path) -> RecordMissing:
     )
 
 
-def _complete_lines(path: Path) -> Iterator[bytes]:
-    if not path.is_file():
-        return
-    with path.open("rb") as file:
-        while (line := file.readline(MAX_LINE_BYTES)).endswith(b"\n"):
-            yield line
+def _read_complete_line(file: BinaryIO) -> bytes:
+    """Return the next line, or empty bytes at an unfinished line or the end of the file."""
+    line = file.readline(MAX_LINE_BYTES)
+    if line.endswith(b"\n"):
+        return line
     if len(line) == MAX_LINE_BYTES:
         raise ValueError("A line is too long for a record of the swarm's history.")
+    return b""
 
 
 def _parse_header(header: Any, path: Path, manifest: Manifest) -> Digest:

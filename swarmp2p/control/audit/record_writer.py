@@ -4,10 +4,9 @@ import logging
 import os
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
-from itertools import groupby
+from dataclasses import dataclass, replace
+from itertools import accumulate, groupby
 from pathlib import Path
-from typing import Any
 
 import trio
 
@@ -18,12 +17,11 @@ from swarmp2p.control.audit.record_file import (
     RecordMissing,
     encode_header,
     encode_rewind,
-    read_record_file,
-    reject_malformed_record,
+    scan_record_file,
 )
 from swarmp2p.control.audit.transaction_checks import SIGNED_EVENTS, recover_signed_call, trim_transaction
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
-from swarmp2p.control.chain.block_numbers import find_deployment_block
+from swarmp2p.control.chain.block_numbers import find_deployment_block, read_block_hash
 from swarmp2p.control.chain.history import (
     block_times_in_logs,
     decode_event_arguments,
@@ -34,6 +32,14 @@ from swarmp2p.control.chain.history import (
     read_logs,
 )
 from swarmp2p.control.chain.json_rpc import from_hex
+from swarmp2p.control.chain.log_scan import (
+    FIRST_WINDOW_BLOCKS,
+    LOGS_PER_WINDOW,
+    REQUESTS_PER_WINDOW,
+    RESCANNED_BLOCKS,
+    Logs,
+    adapt_window,
+)
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ChainUnreachable, WrongChain
@@ -41,29 +47,43 @@ from swarmp2p.core.types import Digest
 
 LOGS_PER_ENTRY = 100
 """The number of logs after which a new entry begins with the next block. It limits each burst of requests."""
-FIRST_WINDOW_BLOCKS, REQUESTS_PER_WINDOW = 1_000, 10
-"""The number of blocks in the first window of a long scan, and the number of log requests to which windows grow."""
-LOGS_PER_WINDOW = 1_000
-"""The number of logs to which windows adapt, so that a record that has fallen behind needs little memory."""
-RESCANNED_BLOCKS = 64
-"""The number of latest blocks that never count as scanned, because a lagging node may have omitted their logs."""
+TAIL_BYTES = 256 * 1024
+"""The number of bytes at the end of a record that are read to find its latest model. More are read if they name none."""
 MAX_ENTRIES_IN_MEMORY = 64
 """The number of latest entries whose ends stay in memory after a write. A deeper reorganization reads the file again."""
 _LOG_FIELDS = ("blockNumber", "blockHash", "transactionHash", "topics", "data")
 
 _log = logging.getLogger(__name__)
 
-Logs = list[dict[str, Any]]
-
 
 @dataclass(frozen=True, slots=True)
 class _EntryEnd:
-    """The last block of an entry, whose hash commits to all earlier blocks, and the swarm's state at that block."""
+    """The last block of an entry, whose hash commits to all earlier blocks, and the swarm's state at that block.
+
+    A part of the state is None as long as it depends on earlier entries.
+    """
 
     block: int
     hash: str
-    head: Digest
-    is_stopped: bool
+    head: Digest | None
+    is_stopped: bool | None
+
+    @classmethod
+    def of(cls, entry: RecordEntry) -> "_EntryEnd":
+        head, is_stopped = None, None
+        # A merge and a reopening are followed by one of these events in the same transaction.
+        for log in reversed(entry.logs):
+            if (name := event_name_of(log)) in ("Opened", "Stopped", "RolledBack"):
+                head = head or decode_event_arguments(load_compiled_contract(), name, log)["head"]
+                if name != "RolledBack":
+                    is_stopped = name == "Stopped"
+                    break
+        return cls(entry.block, entry.logs[-1]["blockHash"], head, is_stopped)
+
+    def after(self, previous: "_EntryEnd") -> "_EntryEnd":
+        """Return this end with the state that its entry has left unchanged."""
+        is_stopped = previous.is_stopped if self.is_stopped is None else self.is_stopped
+        return replace(self, head=self.head or previous.head, is_stopped=is_stopped)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +104,8 @@ class RecordWriter:
     def __init__(self, path: Path, manifest: Manifest, salt: Digest, rpc: RpcClient) -> None:
         self._path, self._manifest, self._salt, self._rpc = path, manifest, salt, rpc
         self._ends: list[_EntryEnd] = []
-        self._earlier_entries = 0
-        """The number of entries in the record that precede those in `_ends`."""
+        self._earlier_entries: int | None = 0
+        """The number of entries in the record that precede those in `_ends`, or None if they have not been counted."""
         self._size = 0
         self._file_version: tuple[int, int, int] | None = None
         self._cursor: _ScanCursor | None = None
@@ -98,35 +118,41 @@ class RecordWriter:
     @property
     def head(self) -> Digest:
         """The latest model that the record names."""
-        return self._ends[-1].head if self._ends else self._manifest.genesis
+        return (self._ends[-1].head if self._ends else None) or self._manifest.genesis
 
     @property
     def is_stopped(self) -> bool:
         """Whether the swarm had stopped at the end of the record."""
-        return bool(self._ends) and self._ends[-1].is_stopped
+        return bool(self._ends and self._ends[-1].is_stopped)
 
     def open(self) -> None:
         """Find the end of an existing record. This call blocks.
 
-        A file that is damaged or belongs to another deployment is renamed, and the record starts again.
+        Only the file's header and tail are read. If they are damaged or belong to another deployment, the file is
+        renamed, and the record starts again. An audit finds damage anywhere else.
 
         Raises:
             RecordTooNew: If a later release wrote the file.
         """
+        self._read_ends(TAIL_BYTES)
+
+    def _read_ends(self, tail_bytes: int | None) -> None:
         version = self._read_file_version()
         self._ends, self._earlier_entries, self._size = [], 0, 0
         try:
-            file = read_record_file(self._path, self._manifest)
-            if file.salt != self._salt:
-                raise RecordInvalid(f"The local record {self._path} belongs to another deployment of the contract.")
-            with reject_malformed_record(self._path):
-                for entry in file.entries:
-                    self._ends.append(self._end_of(entry))
-            self._size = file.size
+            while True:
+                file = scan_record_file(self._path, self._manifest, _EntryEnd.of, tail_bytes)
+                if file.salt != self._salt:
+                    raise RecordInvalid(f"The local record {self._path} belongs to another deployment of the contract.")
+                ends = [*accumulate(file.entries, lambda previous, end: end.after(previous))]
+                if file.is_whole or tail_bytes is None or (ends and ends[-1].is_stopped is not None):
+                    break
+                tail_bytes *= 8
+            self._ends, self._earlier_entries, self._size = ends, 0 if file.is_whole else None, file.size
         except RecordMissing:
             pass
         except RecordInvalid as error:
-            self._ends, version = [], None
+            version = None
             renamed = self._path.rename(self._path.with_suffix(f".{time.time_ns()}.old"))
             _log.warning(
                 "%s The invalid history file was renamed to %s, and a new record is being written",
@@ -194,13 +220,12 @@ class RecordWriter:
             self._cursor = _ScanCursor(next_block, next_hash, logs[-1]["blockHash"] if logs else end_hash)
         self.has_more_blocks = last < last_block
         if self.has_more_blocks or len(logs) > LOGS_PER_WINDOW:
-            self._window = max(1, min(2 * window, (last - first) * LOGS_PER_WINDOW // max(1, len(logs))))
+            self._window = adapt_window(window, last - first, len(logs))
         return [log for log in logs if int(log["blockNumber"], 16) > end_block]
 
     async def _read_block_hash(self, number: int) -> str | None:
         self.scan_requests += 1
-        block = await self._rpc.call("eth_getBlockByNumber", hex(number), False)
-        return None if block is None else str(block["hash"])
+        return await read_block_hash(self._rpc, number)
 
     def forget_scanned_blocks(self) -> None:
         """Start the next scan at the last recorded event, because the node may have omitted events."""
@@ -211,19 +236,18 @@ class RecordWriter:
 
         A block that the node merely lacks does not count as replaced, because the node may be lagging.
         """
-        kept = len(self._ends)
+        kept, reaches_chain = len(self._ends), False
         for index, end in reversed([*enumerate(self._ends)]):
-            block = await self._rpc.call("eth_getBlockByNumber", hex(end.block), False)
-            if block is not None and block["hash"] == end.hash:
+            block_hash = await read_block_hash(self._rpc, end.block)
+            if reaches_chain := block_hash == end.hash:
                 break
-            if block is not None:
+            if block_hash is not None:
                 kept = index
-        else:
-            if self._earlier_entries:
-                await trio.to_thread.run_sync(self.open)
-                return await self._withdraw_replaced_entries()
-        if kept == len(self._ends):
+        if kept == len(self._ends) and (reaches_chain or self._earlier_entries == 0):
             return False
+        if self._earlier_entries is None or (self._earlier_entries and not reaches_chain):
+            await trio.to_thread.run_sync(self._read_ends, None)
+            return await self._withdraw_replaced_entries()
         _log.warning(
             "The blockchain has replaced block %d, so the local record now follows the new blocks. If such "
             "reorganizations are normal on this blockchain, increase `confirmations` under [local] in swarm.toml",
@@ -256,20 +280,11 @@ class RecordWriter:
                 {hash_: trim_transaction(transaction) for hash_, transaction in transactions.items()},
                 confirmed,
             )
-            self._write(entry.encode(), [*self._ends, self._end_of(entry)])
+            end = _EntryEnd.of(entry)
+            self._write(entry.encode(), [*self._ends, end.after(self._ends[-1]) if self._ends else end])
 
         await trio.to_thread.run_sync(write)
         return len(without_time) + len(transactions)
-
-    def _end_of(self, entry: RecordEntry) -> _EntryEnd:
-        head, is_stopped = self.head, self.is_stopped
-        # A merge and a reopening are followed by one of these events in the same transaction.
-        for log in reversed(entry.logs):
-            if (name := event_name_of(log)) in ("Opened", "Stopped", "RolledBack"):
-                head = decode_event_arguments(load_compiled_contract(), name, log)["head"]
-                is_stopped = is_stopped if name == "RolledBack" else name == "Stopped"
-                break
-        return _EntryEnd(entry.block, entry.logs[-1]["blockHash"], head, is_stopped)
 
     def _write(self, line: bytes, ends: list[_EntryEnd]) -> None:
         """Write a line after the last complete one, replacing what an interrupted write may have left there."""
@@ -288,7 +303,8 @@ class RecordWriter:
         if not self._size:
             fsync_directory(self._path.parent)
         self._ends, self._size = ends[-MAX_ENTRIES_IN_MEMORY:], self._size + len(line)
-        self._earlier_entries += len(ends) - len(self._ends)
+        if self._earlier_entries is not None:
+            self._earlier_entries += len(ends) - len(self._ends)
         self._file_version = self._read_file_version()
 
 

@@ -83,6 +83,12 @@ class ContractStateReader:
         return await self._state_at(hex(number))
 
 
+async def read_block_hash(rpc: RpcClient, number: int) -> str | None:
+    """Return the hash of a block, or None if the node does not have it."""
+    block = await rpc.call("eth_getBlockByNumber", hex(number), False)
+    return None if block is None else str(block["hash"])
+
+
 async def find_deployment_block(rpc: RpcClient, contract: Address, last_block: int, transaction: bytes = b"") -> int:
     """Return the number of the block in which a contract was deployed.
 

@@ -11,7 +11,7 @@ from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.abi_codec import decode_contract_state, load_compiled_contract, swarm_config_to_abi_tuple
 from swarmp2p.control.chain.accounts import PrivateKeyOrSigningAccount
-from swarmp2p.control.chain.block_numbers import BlockHeightTracker, ContractStateReader, find_deployment_block
+from swarmp2p.control.chain.block_numbers import BlockHeightTracker, ContractStateReader
 from swarmp2p.control.chain.contract_client import ContractClient
 from swarmp2p.control.chain.deployment import (
     DeployedContractAddressAndTx,
@@ -20,18 +20,15 @@ from swarmp2p.control.chain.deployment import (
     verify_deployment,
 )
 from swarmp2p.control.chain.fees import add_gas_margin
-from swarmp2p.control.chain.history import (
-    get_swarm_event_topics,
-    logs_to_event_records,
-    read_logs,
-    read_swarm_contract_events,
-)
+from swarmp2p.control.chain.history import get_swarm_event_topics, logs_to_event_records, read_logs
 from swarmp2p.control.chain.interface import Receipt, RoundResult, TransactionJournal
 from swarmp2p.control.chain.json_rpc import Json, JsonRpcResponseError, from_hex, is_hex_data, to_hex
+from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS, build_update_count_query
+from swarmp2p.control.chain.log_scan import LogScanner
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config
-from swarmp2p.core.contract_events import Joined, Reported, SwarmContractEvent, Updated
+from swarmp2p.core.contract_events import Reported, SwarmContractEvent, Updated
 from swarmp2p.core.errors import ConfigError, SwarmError, TransactionFailed, WrongChain
 from swarmp2p.core.messages import Attestation, Invite, Signed, Vote
 from swarmp2p.core.pacing import DEADLINE_MARGIN_FRACTION_OF_GRACE
@@ -110,6 +107,8 @@ class SwarmContract(ContractClient):
         self._height_tracker = BlockHeightTracker()
         self.numbers = ContractStateReader(rpc, self._state_at)
         """The state reader, which corrects block numbers on rollups whose contracts see the parent chain's numbers."""
+        self.scanner = LogScanner(rpc, address)
+        """The reader of the whole history for `enrolments` and `count_updates`."""
         self._domain: bytes | None = None
         self._gas_used: dict[str, int] = {}
         """The gas last used by each contract function that is called in every round."""
@@ -514,10 +513,8 @@ class SwarmContract(ContractClient):
         Returns:
             The `Enrolled` and `KeyNamed` records in chain order.
         """
-        last = await self.rpc.block_number()
-        return await read_swarm_contract_events(
-            self.rpc, self.address, last, transaction, events=("Enrolled", "KeyNamed")
-        )
+        logs = await self.scanner.summarize(ENROLLMENT_LOGS, transaction)
+        return tuple(await logs_to_event_records(self.rpc, self.address, logs))
 
     async def reports(self, first: int, last: int) -> tuple[Updated | Reported, ...]:
         """Read the model validation results that members recorded in a range of blocks.
@@ -563,12 +560,8 @@ class SwarmContract(ContractClient):
         Returns:
             The number of distinct updates.
         """
-        last = await self.rpc.block_number()
-        first = await find_deployment_block(self.rpc, self.address, last, transaction)
-        records = await self.records(("Updated", "Joined"), first, last)
-        masking_rounds = {record.round + 1 for record in records if isinstance(record, Joined)}
-        member_updates = [record for record in records if isinstance(record, Updated) and record.address == member]
-        return len({record.digest for record in member_updates if not masked or record.round in masking_rounds})
+        summary = await self.scanner.summarize(build_update_count_query(member, masked=masked), transaction)
+        return int(summary["count"])
 
     async def reopenings(self) -> int:
         """Return the number of times that the members have voted to resume training after the swarm had stopped."""

@@ -65,10 +65,14 @@ async def retry_while_overloaded(step: Callable[[], Awaitable[ResultT]]) -> Resu
 
 
 class FailoverNodeGroup:
-    """A group of nodes in order of preference. Requests stay with one node until it fails or is busy."""
+    """A group of nodes in order of preference. Requests stay with one node until it fails or is busy.
 
-    def __init__(self, nodes: Sequence[RpcEndpoint]) -> None:
+    `on_answer` is called with the node whenever one has answered `ask`.
+    """
+
+    def __init__(self, nodes: Sequence[RpcEndpoint], on_answer: Callable[[RpcEndpoint], None] = lambda _: None) -> None:
         self._nodes = nodes
+        self._on_answer = on_answer
         self._current = 0
         self._failback_at = 0.0
         self._warned = False
@@ -100,7 +104,7 @@ class FailoverNodeGroup:
             elif failures[index] and failures[index] == max(failures):
                 await trio.sleep(_RETRY_DELAY)
             try:
-                return await node.query(body, timeout, usable)
+                response = await node.query(body, timeout, usable)
             except NoResponseError as error:
                 problems[node.url] = error
                 if not isinstance(error, RetryLaterError):
@@ -116,6 +120,9 @@ class FailoverNodeGroup:
                     self._failback_at = trio.current_time() + timeouts.scale_for_latency(
                         FAILBACK_TO_PREFERRED_NODE_SECONDS
                     )
+            else:
+                self._on_answer(node)
+                return response
         raise all_nodes_unreachable_error(problems)
 
     def _choose_node(self, failures: Sequence[int], not_before: Sequence[float]) -> int | None:

@@ -45,7 +45,7 @@ from swarmp2p.control.chain.quorum import WAIT_FOR_BLOCK_METHOD, QuorumNodeGroup
 from swarmp2p.control.chain.quorum import QuorumResponseResolver as QuorumResponseResolver
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError
 from swarmp2p.dataplane.relay.rpc_proxy import ForwardRpcRequestFunction, error_response
 
 LONG_POLL_TIMEOUT = 20.0
@@ -155,6 +155,8 @@ class RpcClient:
         self._identity = identity
         self._fallback_clock = clocks[0]
         self._fallbacks: list[str] = []
+        self.fallback_answers = 0
+        """The number of responses so far from the members that `fall_back_to` has added."""
         self._batch_size = MAX_BATCH_SIZE
         self._rejected_batch_size = MAX_BATCH_SIZE + 1
         self._supports_long_poll: bool | None = None
@@ -196,7 +198,11 @@ class RpcClient:
         self._uses_quorum = False
         self._clock = clock = self._fallback_clock
         added = [RpcEndpoint(proxy, proxy.url, self.chain_id, self._timeout, clock, adaptive=True) for proxy in proxies]
-        self.nodes = FailoverNodeGroup([*self._endpoints, *added])
+        self.nodes = FailoverNodeGroup([*self._endpoints, *added], self._count_fallback_answer)
+
+    def _count_fallback_answer(self, node: RpcEndpoint) -> None:
+        if node not in self._endpoints:
+            self.fallback_answers += 1
 
     @property
     def _timeout(self) -> float:
@@ -339,6 +345,13 @@ class RpcClient:
     @property
     def is_embedded(self) -> bool:
         """The earlier name of `has_swarm_methods`."""
+        return self.has_swarm_methods
+
+    async def probe_swarm_methods(self) -> bool:
+        """Return `has_swarm_methods`, after asking the node if that is not known yet."""
+        if self._supports_long_poll is None:
+            with contextlib.suppress(ChainUnreachable):  # Some gateways refuse unknown methods with an HTTP error.
+                await self._long_poll_for_block(0, 0)
         return self.has_swarm_methods
 
     async def block_number(self) -> int:

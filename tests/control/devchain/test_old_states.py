@@ -70,6 +70,19 @@ def test_pruning_keeps_the_current_state(slots: Slots) -> None:
     slots.check()
 
 
+def test_a_restart_does_not_make_the_next_pruning_traverse_a_large_state(
+    slots: Slots, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocks, "MAX_KEPT_TRIE_NODES_PER_PRUNED_STATE", 1)
+    for slot in range(8):
+        slots.write(slot, 1)
+    slots.reopen()
+    monkeypatch.setattr(blocks.StatePruner, "_collect_nodes", lambda *_: pytest.fail("The state was traversed."))
+    for slot in range(4):
+        slots.write(slot, 2)
+    slots.check()
+
+
 def test_old_states_are_pruned_but_blocks_are_kept(slots: Slots) -> None:
     for value in range(1, 21):
         slots.write(0, value)

@@ -105,6 +105,7 @@ MAX_KEPT_TRIE_NODES_PER_PRUNED_STATE = 64
 """The number of retained trie nodes per old state at which pruning runs, so that larger states are traversed less often."""
 
 _OLDEST_RETAINED_STATE_DB_KEY = "first_state"
+_RETAINED_NODE_COUNT_DB_KEY = "retained_nodes"
 _TRIE_BRANCH_CHILD_COUNT = 16
 """The number of children of a trie branch node, which also has a value. Other nodes hold a partial path and its target."""
 _TRIE_LEAF_FLAG = 0x20
@@ -119,10 +120,11 @@ class StatePruner:
     def __init__(self, store: BlockStore, root_of: Callable[[int], bytes]) -> None:
         self._store = store
         self._root_of = root_of
-        self.oldest_stored = int.from_bytes(store.meta().get(_OLDEST_RETAINED_STATE_DB_KEY, b""), "big")
+        meta = store.meta()
+        self.oldest_stored = int.from_bytes(meta.get(_OLDEST_RETAINED_STATE_DB_KEY, b""), "big")
         """The number of the oldest block whose state is stored."""
-        self._retained_node_count = 0
-        """The number of trie nodes that the last pruning retained."""
+        self._retained_node_count = int.from_bytes(meta.get(_RETAINED_NODE_COUNT_DB_KEY, b""), "big")
+        """The number of trie nodes that the last pruning retained. It is stored, so that a start causes no traversal."""
 
     def oldest_available(self, head: int) -> int:
         """Return the oldest block whose state may be queried when `head` is the latest block. Older states may still be
@@ -144,7 +146,8 @@ class StatePruner:
             self._collect_nodes(self._root_of(number), seen)
         for hash_ in seen - retained:
             del self._store[hash_]
-        self._store.commit({_OLDEST_RETAINED_STATE_DB_KEY: new_oldest.to_bytes(8, "big")})
+        meta = {_OLDEST_RETAINED_STATE_DB_KEY: new_oldest, _RETAINED_NODE_COUNT_DB_KEY: len(retained)}
+        self._store.commit({name: number.to_bytes(8, "big") for name, number in meta.items()})
         self.oldest_stored = new_oldest
         self._retained_node_count = len(retained)
 
