@@ -86,6 +86,9 @@ class Pool:
             self.mine()
         return answer
 
+    def _swarm_waitForBlock(self, *_: object) -> JsonRpcResponseError:  # noqa: N802
+        return JsonRpcResponseError("swarm_waitForBlock", -32601, "method not found", b"")
+
     def _eth_chainId(self) -> str:  # noqa: N802
         return "0x1"
 

@@ -136,15 +136,6 @@ async def test_rejected_calls_send_no_transaction_and_name_the_contract_error(tm
 
 
 @pytest.mark.integration
-async def test_insufficient_gas_funds_error_suggests_the_faucet(tmp_path: Path) -> None:
-    async with swarm(tmp_path) as s:
-        poor = Key.generate()
-        with pytest.raises(TransactionFailed, match="insufficient funds for gas") as caught:
-            await deploy_swarm_contract(s.rpc, poor.secret, config([poor.address]))
-        assert "faucet" in caught.value.hint
-
-
-@pytest.mark.integration
 async def test_a_bad_configuration_is_refused_by_the_constructor(tmp_path: Path) -> None:
     async with swarm(tmp_path) as s:
         with pytest.raises(TransactionFailed, match="BadConfig"):

@@ -43,6 +43,7 @@ INITIAL_BASE_FEE = 10**9
 SUGGESTED_PRIORITY_FEE_WEI = 10**9
 """The customary tip in wei per gas that `eth_maxPriorityFeePerGas` suggests. This chain does not require a tip."""
 FAUCET_INITIAL_BALANCE = 10**30
+"""The faucet's balance in wei, which lasts for 10**11 top-ups. Each takes a block, so no client can use them up."""
 FAUCET_TOP_UP_BALANCE_WEI = 10 * 10**18
 """The balance in wei to which the faucet tops up an account. An account with at least half of it gets nothing."""
 
@@ -235,6 +236,8 @@ class EmbeddedChain:
     def send(self, raw_transactions: Sequence[bytes]) -> list[bytes | ChainRequestRefusedError]:
         """Mine signed transactions immediately, in one block if they fit. They are on disk when this returns.
 
+        The faucet first tops up an account that has paid for transactions before, and can no longer pay for gas.
+
         Returns:
             For each transaction, its hash or the reason for rejecting it: malformed data, a wrong chain ID or nonce, or
             insufficient funds.
@@ -251,12 +254,16 @@ class EmbeddedChain:
             if accepted:
                 self._mine(accepted)
         except ChainRequestRefusedError as error:
-            return (
-                [error]
-                if len(raw_transactions) == 1
-                else [outcome for raw in raw_transactions for outcome in self.send([raw])]
-            )
+            if len(raw_transactions) > 1:
+                return [outcome for raw in raw_transactions for outcome in self.send([raw])]
+            if self._has_used_up_funds(accepted[0]) and self.fund(accepted[0].sender) is not None:
+                return self.send(raw_transactions)
+            return [error]
         return outcomes
+
+    def _has_used_up_funds(self, transaction: Transaction) -> bool:
+        max_fee = transaction.gas * transaction.max_fee_per_gas
+        return bool(transaction.nonce > 0 and self.balance(transaction.sender) < max_fee)
 
     def _decode_and_check_nonce(self, raw: bytes, preceding: Sequence[Transaction]) -> Transaction:
         """Decode a transaction, and check that its nonce follows the preceding transactions of its block."""
