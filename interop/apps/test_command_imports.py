@@ -24,6 +24,8 @@ COMMANDS = [
     (STUDIES, "sites --offline", 0),
     (STUDIES, "audit --offline", 0),
     (STUDIES, "report --offline", 0),
+    (STUDIES, "export", 0),
+    (".", f"export --home {STUDIES} --latest", 0),
     (STUDIES, "study", 0),
     (STUDIES, "study new another", 0),
     (STUDIES, "study decline pending", 0),

@@ -27,7 +27,10 @@ class _LazyCommandGroup(click.Group):
     """
 
     COMMANDS_BY_MODULE: Mapping[str, str] = {
-        "inspection": "abi audit check cid dashboard rounds status",
+        "inspection": "abi audit cid rounds",
+        "status": "status",
+        "check": "check",
+        "dashboard": "dashboard",
         "membership": "agree end found invite join key leave terms",
         "money": "balance claim fund meter prove refund rewards stake token transfer withdraw",
         "health": "health",
@@ -37,6 +40,7 @@ class _LazyCommandGroup(click.Group):
         "results": "cases report sites",
         "observe": "observe",
         "predict": "predict",
+        "export": "export",
         "pretrained": "pretrained",
         "inference": "answer ask",
         "run": "relay run",
@@ -52,7 +56,7 @@ class _LazyCommandGroup(click.Group):
         "Operating a swarm": "check status health dashboard rounds invite vote leave end relay",
         "Many studies": "serve study",
         "Edge devices": "fleet",
-        "Results": "predict sites report cases observe",
+        "Results": "predict export sites report cases observe",
         "Private inference": "answer ask",
         "Local testing": "demo chain",
         "Manual setup": "key found terms agree join delegate",
@@ -63,7 +67,7 @@ class _LazyCommandGroup(click.Group):
     """The space-separated command names under each heading of `--help-all`, with the most commonly needed first."""
     EVERYDAY_HELP_SECTIONS: Mapping[str, str] = {
         "Getting started": "new simulate open accept run",
-        "Results": "predict report dashboard",
+        "Results": "predict export report dashboard",
         "Operating a swarm": "check status invite leave",
         "Many studies": "serve study",
     }
@@ -156,7 +160,8 @@ def cli(verbose: int) -> None:
       swarmp2p accept TICKET --data FILE   Review and accept an invitation ticket
       swarmp2p run                         Start training
 
-    Some commands take a MANIFEST, the swarm's configuration file, which defaults to swarm.toml in the current directory.
+    Some commands take a MANIFEST, the swarm's configuration file. It defaults to swarm.toml in the current directory, or
+    to that of the home that --home names.
     """
     level = {0: logging.WARNING, 1: logging.INFO}.get(verbose, logging.DEBUG)
     configure_logging(level)

@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeVar, cast
 import click
 from click.core import ParameterSource
 
+from swarmp2p.cli.swarm_selection import choose_manifest, explain_missing_manifest, is_project, resolve_project_home
 from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import DEFAULT_PEER_HOME_DIR, HOME_ENV_VAR, use_peer_home_dir
 from swarmp2p.common.identity import parse_address
@@ -19,7 +20,6 @@ from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     MANIFEST_FILE,
     PEER_HOME_DIR,
-    STUDIES_DIR,
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_FILE,
     ProjectDir,
@@ -238,17 +238,18 @@ def _choose_peer_home_dir(home: Path) -> Path:
     """
     ctx = click.get_current_context()
     directory = Path(ctx.params.get("manifest") or MANIFEST_FILE).parent
-    is_project = (
-        ProjectDir.detect(directory) is not None
-        or (directory / PEER_HOME_DIR / STUDIES_DIR).is_dir()
-        or (directory / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists()
-    )  # `accept` may not have reached anyone yet.
     source = ctx.get_parameter_source("home")
     # The environment variable applies to the whole machine and may be left over from another swarm.
     is_overridable = source is ParameterSource.DEFAULT or (
         source is ParameterSource.ENVIRONMENT and (directory / PEER_HOME_DIR).is_dir()
     )
-    return directory / PEER_HOME_DIR if is_project and is_overridable else home
+    return directory / PEER_HOME_DIR if is_overridable and is_project(directory) else home
+
+
+def _accept_project_as_home(ctx: click.Context, parameter: click.Parameter, home: Path) -> Path:
+    """Let --home name a project folder, in the commands that use the home of an existing swarm."""
+    has_manifest = any(isinstance(other, _ManifestArgument) for other in ctx.command.params)
+    return resolve_project_home(home) if has_manifest else home
 
 
 def _make_home_option(help_text: str, *, pass_home: bool = True) -> OptionDecorator:
@@ -264,6 +265,8 @@ def _make_home_option(help_text: str, *, pass_home: bool = True) -> OptionDecora
         default=DEFAULT_PEER_HOME_DIR,
         envvar=HOME_ENV_VAR,
         show_envvar=True,
+        is_eager=True,  # MANIFEST depends on it.
+        callback=_accept_project_as_home,
         help=help_text,
     )
 
@@ -326,8 +329,8 @@ def _requires_explicit_manifest(ctx: click.Context) -> bool:
 
 
 class _ManifestArgument(click.Argument):
-    """The optional first command-line argument, the path of the swarm's manifest. It defaults to `swarm.toml` if the
-    first word is not a manifest.
+    """The optional first command-line argument, the path of the swarm's manifest. If the first word is not a
+    manifest, `choose_manifest` decides.
     """
 
     def make_metavar(self, ctx: click.Context) -> str:
@@ -347,8 +350,12 @@ class _ManifestArgument(click.Argument):
             and (arguments[-1].required or not os.path.exists(first))
         )
         if is_last_argument_unset and is_not_manifest:
-            opts.update(zip(names, [self.default, first, *words], strict=False))
+            opts.update(zip(names, [words[-1], first, *words], strict=False))
         return super().handle_parse_result(ctx, opts, args)
+
+
+def _resolve_manifest_argument(ctx: click.Context, parameter: click.Parameter, manifest: Path) -> Path:
+    return choose_manifest(ctx) if ctx.get_parameter_source("manifest") is ParameterSource.DEFAULT else manifest
 
 
 def _check_manifest_argument(ctx: click.Context, parameter: click.Parameter, manifest: Path) -> Path:
@@ -358,7 +365,7 @@ def _check_manifest_argument(ctx: click.Context, parameter: click.Parameter, man
     """
     if _requires_explicit_manifest(ctx) and ctx.get_parameter_source("manifest") is ParameterSource.DEFAULT:
         raise click.MissingParameter(ctx=ctx, param_type="argument", param_hint="'MANIFEST'")
-    return require_manifest(manifest)
+    return require_manifest(_resolve_manifest_argument(ctx, parameter, manifest))
 
 
 def describe_next_setup_step(project: Path) -> str:
@@ -379,6 +386,9 @@ def require_manifest(manifest: Path) -> Path:
         path = manifest.absolute()
         if ProjectDir.detect(path.parent) is not None and path.name == MANIFEST_FILE:
             raise ConfigError("This project's swarm has not been created yet.", describe_next_setup_step(path.parent))
+        ctx = click.get_current_context(silent=True)
+        if ctx is not None and manifest == Path(MANIFEST_FILE) and (error := explain_missing_manifest(ctx)):
+            raise error
         subprojects = [
             script.parents[1].name
             for script in sorted(path.parent.glob(f"*/{TRAINING_SCRIPT_DIR}/{TRAINING_SCRIPT_FILE}"))[:1]
@@ -395,7 +405,7 @@ manifest_argument = click.argument(
     "manifest", cls=_ManifestArgument, type=INPUT_FILE_TYPE, default=MANIFEST_FILE, callback=_check_manifest_argument
 )
 possibly_missing_manifest_argument = click.argument(
-    "manifest", cls=_ManifestArgument, type=INPUT_FILE_TYPE, default=MANIFEST_FILE
+    "manifest", cls=_ManifestArgument, type=INPUT_FILE_TYPE, default=MANIFEST_FILE, callback=_resolve_manifest_argument
 )
 """The MANIFEST argument without the check that the file exists.
 

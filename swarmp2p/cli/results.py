@@ -2,20 +2,18 @@
 
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
-from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 import trio
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
+from swarmp2p.cli.dashboard_state import load_dashboard_state, load_local_dashboard_state, member_name_options
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH, HistorySource, offline_option
-from swarmp2p.cli.inspection import load_dashboard_state, load_local_dashboard_state, member_name_options
+from swarmp2p.cli.home_chain import needs_chain
 from swarmp2p.cli.observe import deliver_prediction_response
-from swarmp2p.cli.options import CommandT
 from swarmp2p.cli.program_kinds import kind_in
 from swarmp2p.cli.signing import check_optional_home_directory, format_utc, print_result, write_csv
 from swarmp2p.cli.statistics import exact_option
@@ -23,8 +21,7 @@ from swarmp2p.cli.study_results import compare_runs_if_study
 from swarmp2p.cli.training_report import AuditedSwarm
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.home import key_of
-from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
-from swarmp2p.core.errors import ConfigError, MessageRefused, NotAMember, PortInUse
+from swarmp2p.core.errors import ConfigError, MessageRefused, NotAMember
 from swarmp2p.core.types import Address
 
 if TYPE_CHECKING:
@@ -36,38 +33,12 @@ PREDICTION_REQUEST_ID_LENGTH = 8
 """The number of trailing characters of a request's CID that serve as its short name."""
 
 
-def _with_builtin_blockchain(command: CommandT, *, is_read_only: bool = False) -> CommandT:
-    """Run the built-in blockchain that is stored in the peer's home directory while a command runs, if there is one and
-    no node has started it.
-
-    The member who created a swarm may be the host of its blockchain. A read-only command does not need that
-    blockchain with --offline.
-    """
-
-    @wraps(command)
-    def wrapper(*args: Any, home: Path, **kwargs: Any) -> Any:
-        with ExitStack() as stack:
-            if (home / BUILTIN_BLOCKCHAIN_DIR).is_dir() and not (is_read_only and kwargs.get("offline")):
-                from swarmp2p.peer.hosting.local_chain import run_embedded_chain
-
-                with suppress(PortInUse):
-                    stack.enter_context(run_embedded_chain(home, timeout=0.0))
-            return command(*args, home=home, **kwargs)
-
-    return cast("CommandT", wrapper)
-
-
-def _with_builtin_blockchain_unless_offline(command: CommandT) -> CommandT:
-    return _with_builtin_blockchain(command, is_read_only=True)
-
-
 @click.command("sites")
 @options.manifest_argument
 @options.peer_home_option
 @member_name_options
 @options.json_output_option
 @offline_option
-@_with_builtin_blockchain_unless_offline
 def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any) -> None:
     """Show how the swarm's model performs at each site.
 
@@ -113,7 +84,6 @@ def sites_command(manifest: Path, home: Path, as_json: bool, **display_args: Any
     "reveal its cases' outcomes.",
 )
 @offline_option
-@_with_builtin_blockchain_unless_offline
 def report_command(
     manifest: Path, home: Path, out: Path, offline: bool, exact: bool, full_equation: bool = False, **display_args: Any
 ) -> int:
@@ -145,7 +115,7 @@ def report_command(
             "Choose a new or empty directory with --out.",
         )
     state = load_local_dashboard_state(manifest, check_optional_home_directory(home), **display_args)
-    audit, history, record = HistorySource(state.manifest, home, offline=offline).audit()
+    audit, history, record = HistorySource(manifest, home, offline=offline).audit()
     if history is None or history.config.manifest != state.manifest.digest:
         echo(f"Audit failed: {audit.finding}. No report was written.", err=True)
         return EXIT_AUDIT_MISMATCH
@@ -254,7 +224,7 @@ def _describe_prediction_request(state: "DashboardState", request: "Statement[Pr
     multiple=True,
     help="Address of a member that may receive and decrypt the predictions. May be repeated.  [default: your own]",
 )
-@_with_builtin_blockchain
+@needs_chain
 def ask_command(manifest: Path, home: Path, why: str, readers: tuple[Address, ...]) -> None:
     """Request per-case predictions from all members."""
     from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, PredictionRequest
@@ -302,7 +272,6 @@ async def _fetch_public_keys(state: "DashboardState", readers: Sequence[Address]
 @options.manifest_argument
 @options.peer_home_option
 @options.json_output_option
-@_with_builtin_blockchain_unless_offline
 def list_command(manifest: Path, home: Path, as_json: bool) -> None:
     """List prediction requests and the responses received so far."""
     from swarmp2p.peer.evaluation.signed_results import PredictionRequest, format_address_as_hex, statements_of_kind
@@ -332,7 +301,7 @@ def list_command(manifest: Path, home: Path, as_json: bool) -> None:
 @click.option(
     "--yes", is_flag=True, help="Share the predictions without prompting for confirmation. Requires REQUEST_ID."
 )
-@_with_builtin_blockchain
+@needs_chain
 def give_command(manifest: Path, request: str | None, home: Path, yes: bool) -> None:
     """Share your per-case predictions in response to a request.
 
@@ -407,7 +376,6 @@ def _is_member(state: "DashboardState", account: Address) -> bool:
     metavar="FILE",
     help="CSV file to write the predictions to, or - for standard output.",
 )
-@_with_builtin_blockchain_unless_offline
 def read_command(manifest: Path, request: str | None, home: Path, file: Path) -> None:
     """Decrypt the responses to a request and write them as CSV.
 

@@ -21,12 +21,14 @@ from click.core import ParameterSource
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo, echo_file_content
+from swarmp2p.cli.swarm_selection import require_existing_home
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.core.errors import ConfigError, NotAMember
 
 if TYPE_CHECKING:
+    from swarmp2p.cli.history_source import ContractReader
     from swarmp2p.control.chain.accounts import Account
     from swarmp2p.control.chain.idempotency import IdempotentCommandInvocation
     from swarmp2p.control.terms.manifest import Manifest
@@ -52,11 +54,7 @@ def check_optional_home_directory(home: Path) -> Path:
         ConfigError: If the user specified the directory and it does not exist. The default directory may be missing.
     """
     is_explicit = click.get_current_context().get_parameter_source("home") is not ParameterSource.DEFAULT
-    if is_explicit and not os.path.isdir(home):
-        raise ConfigError(
-            f"The home directory {home} does not exist.", "Pass --home with the home directory of a peer."
-        )
-    return home
+    return require_existing_home(home) if is_explicit else home
 
 
 def print_result(as_json: bool, body: Any, *lines: str) -> None:
@@ -270,45 +268,64 @@ async def sign_document(
             the account's.
         NotAMember: If the account's signature would not count.
     """
-    from swarmp2p.control.chain.accounts import SignerProgram, verify_wallet_signature
     from swarmp2p.control.chain.idempotency import open_verified_contract_client
-    from swarmp2p.control.terms.invitation import Invitation
-    from swarmp2p.core.eip712 import Domain, domain_separator, signing_digest, to_eip712_typed_data
 
+    require_document_of_swarm(document, manifest)
+    async with open_verified_contract_client(manifest, Key.generate()) as (contract, _):
+        return await sign_document_for_contract(contract, document, account, manifest, signature)
+
+
+def require_document_of_swarm(document: "SignedDocument[Any]", manifest: "Manifest") -> None:
+    """Raise `ConfigError` if an invitation or a vote belongs to another swarm."""
     if (document.chain_id, document.contract) != (manifest.chain_id, manifest.contract):
         raise ConfigError(
             "The ballot or invitation belongs to a different swarm.", "Pass the swarm.toml of that swarm."
         )
+
+
+async def sign_document_for_contract(
+    contract: "ContractReader",
+    document: SignableDocumentT,
+    account: "Account",
+    manifest: "Manifest",
+    signature: bytes | None = None,
+) -> SignableDocumentT:
+    """Sign like `sign_document`, with an open contract of the document's swarm. A `signature` needs the blockchain."""
+    from swarmp2p.control.chain.accounts import SignerProgram, verify_wallet_signature
+    from swarmp2p.control.chain.contract import SwarmContract
+    from swarmp2p.control.terms.invitation import Invitation
+    from swarmp2p.core.eip712 import Domain, domain_separator, signing_digest, to_eip712_typed_data
+
     address = f"0x{account.address.hex()}"
-    async with open_verified_contract_client(manifest, Key.generate()) as (contract, _):
-        owner = await contract.owner_of(account.address)
-        if owner != account.address:
+    owner = await contract.owner_of(account.address)
+    if owner != account.address:
+        raise ConfigError(
+            f"The key {address} may only train on behalf of the account 0x{owner.hex()}, and cannot sign "
+            f"invitations or votes.",
+            "Pass --home with the directory that holds the account's key, or use --signer or --owner.",
+        )
+    view = await contract.state()
+    is_inviting_founder = isinstance(document, Invitation) and account.address in manifest.founders
+    if view.owned_by(account.address) is None and not is_inviting_founder:
+        raise NotAMember(
+            f"{address} is not a member of this swarm, so its signature would not count.",
+            "Pass --home with a member's home directory, or use --signer or --owner.",
+        )
+    domain = Domain(manifest.chain_id, manifest.contract, view.salt)
+    digest = signing_digest(document.body, domain_separator(domain, keccak256), keccak256)
+    if signature is not None:
+        assert isinstance(contract, SwarmContract)
+        signature = await verify_wallet_signature(contract.rpc, account.address, digest, signature)
+        if signature is None:
             raise ConfigError(
-                f"The key {address} may only train on behalf of the account 0x{owner.hex()}, and cannot sign "
-                f"invitations or votes.",
-                "Pass --home with the directory that holds the account's key, or use --signer or --owner.",
+                f"--signature is not a valid signature by {address} for this ballot or invitation.",
+                "Run the command without --signature to print the EIP-712 typed data, and sign that data "
+                "with the account named by --owner.",
             )
-        view = await contract.state()
-        is_inviting_founder = isinstance(document, Invitation) and account.address in manifest.founders
-        if view.owned_by(account.address) is None and not is_inviting_founder:
-            raise NotAMember(
-                f"{address} is not a member of this swarm, so its signature would not count.",
-                "Pass --home with a member's home directory, or use --signer or --owner.",
-            )
-        domain = Domain(manifest.chain_id, manifest.contract, view.salt)
-        digest = signing_digest(document.body, domain_separator(domain, keccak256), keccak256)
-        if signature is not None:
-            signature = await verify_wallet_signature(contract.rpc, account.address, digest, signature)
-            if signature is None:
-                raise ConfigError(
-                    f"--signature is not a valid signature by {address} for this ballot or invitation.",
-                    "Run the command without --signature to print the EIP-712 typed data, and sign that data "
-                    "with the account named by --owner.",
-                )
-        elif isinstance(account, Key):
-            signature = account.sign(digest)
-        elif isinstance(account, SignerProgram):
-            signature = await account.sign_message(document.body, domain)
+    elif isinstance(account, Key):
+        signature = account.sign(digest)
+    elif isinstance(account, SignerProgram):
+        signature = await account.sign_message(document.body, domain)
     if signature is None:
         echo(
             f"Sign the following EIP-712 typed data with the account {address}. Its hash is 0x{digest.hex()}.", err=True

@@ -1,5 +1,6 @@
 """The `swarmp2p vote` commands, with which members propose, sign and execute joint decisions."""
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,25 +13,31 @@ import trio
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
+from swarmp2p.cli.history_source import ContractReader, HistorySource
+from swarmp2p.cli.home_chain import needs_chain, stores_chain, use_chain
 from swarmp2p.cli.pending_votes import format_signers, load_member_names, prefix_addresses_with_names
 from swarmp2p.cli.signing import (
     check_optional_home_directory,
+    require_document_of_swarm,
     resolve_account,
     run_ignoring_already_done_error,
     sign_document,
+    sign_document_for_contract,
 )
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, TRAINING_SCRIPT_VERSIONS_DIR, ProjectDir
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError, SwarmWaiting, TransactionFailed
-from swarmp2p.core.types import NO_ADDRESS, Address, VoteKind, iter_bits
+from swarmp2p.core.types import NO_ADDRESS, Address, Phase, VoteKind, iter_bits
 
 if TYPE_CHECKING:
     from swarmp2p.control.chain.contract import SwarmContract
     from swarmp2p.control.terms.ballot import Ballot
     from swarmp2p.control.terms.document_store import BallotAndInvitationStore, BallotOrInvitation
     from swarmp2p.control.terms.manifest import Manifest
+    from swarmp2p.core.chain_view import View
+    from swarmp2p.core.config import Config
 
 DEFAULT_VOTE_VALIDITY_DAYS, MAX_VOTE_VALIDITY_DAYS = 7.0, 60.0
 """The default and the longest validity of a vote in days. Peers reject longer ones (see `peer.proposals`)."""
@@ -50,6 +57,9 @@ def vote_command() -> None:
     If your peer is running, it forwards proposals and signatures to other members, and executes proposals that have
     passed. You can also exchange the ballot files manually. If several members propose the same decision, their
     signatures count toward the same ballot.
+
+    You can also propose and sign while no peer is running, such as to reopen a finished swarm. If the blockchain does not
+    answer, the commands use the local record in your home directory.
     """
 
 
@@ -162,6 +172,7 @@ def reopen(max_rounds: tuple[int, bool]) -> _VoteProposalFields:
     default=DEFAULT_VOTE_VALIDITY_DAYS,
     help="Number of days until the proposal expires.",
 )
+@needs_chain
 def program(manifest: Path, home: Path, unconfined: bool, patience: float, days: float) -> None:
     """Propose the files in program/ as the new training script.
 
@@ -184,59 +195,56 @@ def program(manifest: Path, home: Path, unconfined: bool, patience: float, days:
 )
 def list_(manifest: Path, home: Path, wait: float | None) -> None:
     """List pending proposals and invitations, and who signed them."""
-    from swarmp2p.control.chain.idempotency import open_verified_contract_client
     from swarmp2p.control.terms.ballot import Ballot, votes_needed
     from swarmp2p.control.terms.document_store import describe_ballot_or_invitation, is_ballot_or_invitation_used
 
     store = _open_vote_and_invitation_store(check_optional_home_directory(home))
+    source = HistorySource(manifest, home)
+    terms = source.manifest
+    term_by_owner: dict[Address, int] = {}
 
-    async def show() -> None:
-        async with open_verified_contract_client(manifest, Key.generate()) as (contract, loaded_manifest):
-            view, domain, config = await contract.state(), await contract.domain(), await contract.config()
-            term_by_owner = {member.owner: member.term for member in view.members}
-            own_owner = None if wait is None else await contract.owner_of(key_of(home).address)
-            for known in store.documents().values():
-                # A member that left or was expelled is no longer in the view.
-                if not isinstance(known, Ballot) and known.invite.invitee not in term_by_owner:
-                    term_by_owner[known.invite.invitee] = (await contract.member(known.invite.invitee)).term
+    async def read_contract(contract: ContractReader) -> "tuple[View, bytes, Config, Address | None]":
+        view = await contract.state()
+        term_by_owner.update({member.owner: member.term for member in view.members})
+        for known in store.documents().values():
+            # A member that left or was expelled is no longer in the view.
+            if not isinstance(known, Ballot) and known.invite.invitee not in term_by_owner:
+                term_by_owner[known.invite.invitee] = (await contract.member(known.invite.invitee)).term
+        own_owner = None if wait is None else await contract.owner_of(key_of(home).address)
+        return view, await contract.domain(), await contract.config(), own_owner
 
-        def is_pending(document: "BallotOrInvitation") -> bool:
-            """Return whether a document is for this swarm and not yet executed or used. A home keeps past ones for a
-            while.
-            """
-            if (document.chain_id, document.contract) != (loaded_manifest.chain_id, loaded_manifest.contract):
-                return False
-            term = 0 if isinstance(document, Ballot) else term_by_owner.get(document.invite.invitee, 0)
-            return not is_ballot_or_invitation_used(document, view, term)
+    view, domain, config, own_owner = source.use_contract(read_contract)
 
-        def read_pending() -> "dict[str, BallotOrInvitation]":
-            return {id_: stored for id_, stored in store.documents().items() if is_pending(stored)}
+    def is_pending(document: "BallotOrInvitation") -> bool:
+        """Return whether a document is for this swarm and not yet executed or used. A home keeps past ones for a while."""
+        if (document.chain_id, document.contract) != (terms.chain_id, terms.contract):
+            return False
+        term = 0 if isinstance(document, Ballot) else term_by_owner.get(document.invite.invitee, 0)
+        return not is_ballot_or_invitation_used(document, view, term)
 
-        documents = read_pending()
-        if wait is not None:
-            deadline = trio.current_time() + wait
-            while all(own_owner in document.signers(domain) for document in documents.values()):
-                if trio.current_time() > deadline:
-                    raise SwarmWaiting(
-                        f"No proposal or invitation to sign arrived in {home} within {wait:g} s.",
-                        "Check that a peer is running with that home directory.",
-                    )
-                await trio.sleep(PROPOSAL_POLL_INTERVAL)
-                documents = read_pending()
-        names = load_member_names(manifest)
-        for id_, document in documents.items():
-            subject, signers = (
-                prefix_addresses_with_names(describe_ballot_or_invitation(document, loaded_manifest.min_stake), names),
-                document.signers(domain),
-            )
-            needed = (
-                f", {_format_signatures_needed(votes_needed(view, config.min_decision_signatures))}"
-                if isinstance(document, Ballot)
-                else ""
-            )
-            echo(f"{id_}: {subject}; signed by {format_signers(signers, names)}{needed}")
+    def read_pending() -> "dict[str, BallotOrInvitation]":
+        return {id_: stored for id_, stored in store.documents().items() if is_pending(stored)}
 
-    trio.run(show)
+    documents = read_pending()
+    if wait is not None:
+        deadline = time.monotonic() + wait
+        while all(own_owner in document.signers(domain) for document in documents.values()):
+            if time.monotonic() > deadline:
+                raise SwarmWaiting(
+                    f"No proposal or invitation to sign arrived in {home} within {wait:g} s.",
+                    "Check that a peer is running with that home directory.",
+                )
+            time.sleep(PROPOSAL_POLL_INTERVAL)
+            documents = read_pending()
+    names = load_member_names(manifest)
+    for id_, document in documents.items():
+        subject = prefix_addresses_with_names(describe_ballot_or_invitation(document, terms.min_stake), names)
+        needed = (
+            f", {_format_signatures_needed(votes_needed(view, config.min_decision_signatures))}"
+            if isinstance(document, Ballot)
+            else ""
+        )
+        echo(f"{id_}: {subject}; signed by {format_signers(document.signers(domain), names)}{needed}")
     if (home / TRAINING_SCRIPT_VERSIONS_DIR).is_dir():
         from swarmp2p.project.program_versions import TrainingScriptStore
 
@@ -249,13 +257,13 @@ def list_(manifest: Path, home: Path, wait: float | None) -> None:
 
 
 @vote_command.command("sign")
-@options.pass_loaded_manifest
+@options.manifest_argument
 @click.argument("paper", metavar="PROPOSAL_ID")
 @options.peer_home_option
 @options.account_options
 @options.external_signature_option
 @_output_file_option
-def sign(manifest: "Manifest", paper: str, home: Path, signature: bytes | None, out: Path | None) -> None:
+def sign(manifest: Path, paper: str, home: Path, signature: bytes | None, out: Path | None) -> None:
     """Sign a pending proposal or invitation.
 
     PROPOSAL_ID is an ID from `swarmp2p vote list`, or the path of a ballot or invitation file.
@@ -264,11 +272,18 @@ def sign(manifest: "Manifest", paper: str, home: Path, signature: bytes | None, 
 
     account = resolve_account(home)
     document = _load_vote_or_invitation(paper, home)
+    source = HistorySource(manifest, home)
+    terms = source.manifest
+    require_document_of_swarm(document, terms)
 
-    async def add_signature() -> "BallotOrInvitation":
-        return await sign_document(document, account, manifest, signature)
+    async def add_signature(contract: ContractReader) -> "BallotOrInvitation":
+        return await sign_document_for_contract(contract, document, account, terms)
 
-    signed_document = trio.run(add_signature)
+    if signature is None:
+        signed_document = source.use_contract(add_signature, prefers_chain=True)
+    else:  # Only the blockchain can verify the signature of a wallet contract.
+        with use_chain(home, manifest):
+            signed_document = trio.run(sign_document, document, account, terms, signature)
     if signed_document is document:
         return
     merged = _open_vote_and_invitation_store(home).add(signed_document)
@@ -276,12 +291,18 @@ def sign(manifest: "Manifest", paper: str, home: Path, signature: bytes | None, 
         merged.save(out)
     elif Path(paper).is_file():
         merged.save(Path(paper))
-    names = load_member_names(click.get_current_context().params["manifest"])
+    names = load_member_names(manifest)
     echo(
         f"Signed: "
-        f"{prefix_addresses_with_names(describe_ballot_or_invitation(merged, manifest.min_stake), names)}; it "
+        f"{prefix_addresses_with_names(describe_ballot_or_invitation(merged, terms.min_stake), names)}; it "
         f"now has {len(merged.signatures)} signature(s)."
     )
+    _explain_later_delivery(source)
+
+
+def _explain_later_delivery(source: HistorySource) -> None:
+    if source.outage is not None:
+        echo("Your signature reaches the other members when their peers and yours next run together.", err=True)
 
 
 @vote_command.command("send")
@@ -289,6 +310,7 @@ def sign(manifest: "Manifest", paper: str, home: Path, signature: bytes | None, 
 @click.argument("paper", metavar="PROPOSAL_ID")
 @options.peer_home_option
 @options.max_gas_price_option
+@needs_chain
 def send(manifest: Path, paper: str, home: Path, max_gas_price: float | None) -> None:
     """Execute a proposal that has enough signatures.
 
@@ -338,6 +360,8 @@ def send(manifest: Path, paper: str, home: Path, max_gas_price: float | None) ->
                 # Someone else may have reported the expiry to the contract in the meantime.
                 with suppress(TransactionFailed):
                     await contract.advance(list(iter_bits(view.voters & ~unexpired_view.voters)))
+            if stores_chain(home, manifest):  # Later commands must not rely on the record until a peer has updated it.
+                _open_vote_and_invitation_store(home).add(ballot)
             await contract.execute(ballot.vote, signatures)
             echo(f"Executed the vote: {describe_vote(ballot.vote)}.")
 
@@ -381,7 +405,6 @@ def _propose_vote(manifest: Path, home: Path, out: Path | None, days: float, req
     `home`, and print its ID.
     """
     from swarmp2p.control.chain.accounts import ByHand
-    from swarmp2p.control.chain.idempotency import open_verified_contract_client
     from swarmp2p.control.terms.ballot import (
         Ballot,
         create_vote_proposal,
@@ -395,19 +418,22 @@ def _propose_vote(manifest: Path, home: Path, out: Path | None, days: float, req
     from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 
     account = resolve_account(home)
+    source = HistorySource(manifest, home)
+    terms = source.manifest
 
-    async def build_ballots() -> "tuple[list[Ballot], int]":
-        async with open_verified_contract_client(manifest, Key.generate()) as (contract, terms):
-            view, config = await contract.state(), await contract.config()
-            if request.target != NO_ADDRESS:
-                target = await contract.member(await contract.owner_of(request.target))
-                require_valid_member_to_vote_on(request.kind, target, config.founders, config.contracts)
-                if request.kind is VoteKind.EXPEL and not target.term:
-                    echo(
-                        f"0x{target.owner.hex()} has never been a member. If this vote passes, expelling the "
-                        f"account will prevent it from joining.",
-                        err=True,
-                    )
+    async def build_ballots(contract: ContractReader) -> "tuple[list[Ballot], int]":
+        view, config = await contract.state(), await contract.config()
+        if request.target != NO_ADDRESS:
+            target = await contract.member(await contract.owner_of(request.target))
+            require_valid_member_to_vote_on(request.kind, target, config.founders, config.contracts)
+            if request.kind is VoteKind.EXPEL and not target.term:
+                echo(
+                    f"0x{target.owner.hex()} has never been a member. If this vote passes, expelling the "
+                    f"account will prevent it from joining.",
+                    err=True,
+                )
+        if request.kind is VoteKind.REOPEN and source.uses_record and view.phase is not Phase.STOPPED:
+            raise source.outage or ConfigError("Cannot reopen the swarm, because the local record lacks its end.")
         now, arg = contract.now(), request.arg + view.merged_rounds * request.is_relative
         vote = create_vote_proposal(
             view,
@@ -422,12 +448,11 @@ def _propose_vote(manifest: Path, home: Path, out: Path | None, days: float, req
         )
         if not isinstance(account, Key):  # A wallet is asked for one signature only.
             ballots = ballots[-1:] if not ballots[-1].signatures else ballots[:1]
-        return [await sign_document(candidate, account, terms) for candidate in ballots], votes_needed(
-            view, config.min_decision_signatures
-        )
+        signed = [await sign_document_for_contract(contract, candidate, account, terms) for candidate in ballots]
+        return signed, votes_needed(view, config.min_decision_signatures)
 
     store = _open_vote_and_invitation_store(home)
-    ballots, needed = trio.run(build_ballots)
+    ballots, needed = source.use_contract(build_ballots, prefers_chain=True)
     ballot, *_ = [store.add(candidate) for candidate in ballots]
     if out is not None:
         ballot.save(out)
@@ -446,6 +471,8 @@ def _propose_vote(manifest: Path, home: Path, out: Path | None, days: float, req
         f"{id_}: {prefix_addresses_with_names(describe_vote(ballots[0].vote), load_member_names(manifest))}; {state}",
         err=is_unsigned,
     )
+    if not is_unsigned:
+        _explain_later_delivery(source)
 
 
 def _format_signatures_needed(count: int) -> str:

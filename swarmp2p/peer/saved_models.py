@@ -8,22 +8,23 @@ import logging
 import math
 import re
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
-from swarmp2p.ml.tied_tensors import with_aliases
+from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
 
 _log = logging.getLogger(__name__)
 
@@ -60,6 +61,39 @@ def read_model(path: Path, rule: Rule, framework: ArrayFramework | None) -> dict
     return with_aliases(copies, schema)
 
 
+def write_exported_model(source: Path, destination: Path, rule: Rule, write_unchanged: Callable[[], None]) -> None:
+    """Write a swarm's model atomically, without the merge rule's state, and with tied tensors under all their names.
+
+    If that changes nothing, `write_unchanged` is called to put the file at `destination`, so that it keeps its CID.
+    """
+    schema = read_schema(source)
+    weights = rule.weights_schema(schema)
+    if weights.head == schema.head and not omitted_aliases(schema):
+        write_unchanged()
+    else:
+        copy_with_aliases(source, destination, weights)
+
+
+class SavedSwarm(NamedTuple):
+    """The swarm of a home's saved models, with the ID of its merge rule."""
+
+    contract: Address
+    rule: str
+
+
+def read_saved_swarm(home: Path) -> SavedSwarm | None:
+    """Return the swarm of a home's saved models, or None if no peer has saved any."""
+    folder = home / SAVED_MODELS_FOLDER
+    state = read_saved_command_state(folder / _SWARM_FILE) if folder.is_dir() else {}
+    return SavedSwarm(bytes.fromhex(state["contract"].removeprefix("0x")), state["rule"]) if state else None
+
+
+def list_saved_models(home: Path, kind: ModelKind) -> list[tuple[Digest, Path]]:
+    """Return the digest and the unverified file of each saved model of a kind, newest first."""
+    paths = _list_newest_first(home / SAVED_MODELS_FOLDER, kind)
+    return [(bytes.fromhex(path.name.rpartition("-")[2]), path) for path in paths]
+
+
 def _list_newest_first(folder: Path, kind: ModelKind) -> list[Path]:
     paths = (path for path in folder.glob(f"{kind}-*") if re.fullmatch(r"\w+-\d{12}-[0-9a-f]{64}", path.name))
     return sorted(paths, reverse=True)
@@ -93,14 +127,14 @@ def load_weights(
     kind = parse_model_kind(which)
     require_array_framework(framework)
     folder = expand_user(home) / SAVED_MODELS_FOLDER
-    swarm = read_saved_command_state(folder / _SWARM_FILE) if folder.is_dir() else {}
+    swarm = read_saved_swarm(folder.parent)
     tried = None
     while swarm and tried != (paths := _list_newest_first(folder, kind)):
         tried = paths
         for path in paths:
             try:
                 if path.name.endswith(hash_file(path).digest.hex()):
-                    return read_model(path, rule_from_id(swarm["rule"]), framework)
+                    return read_model(path, rule_from_id(swarm.rule), framework)
             except (OSError, RuntimeError):  # PyTorch reports a missing file as a RuntimeError.
                 if path.exists():
                     raise

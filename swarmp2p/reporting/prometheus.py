@@ -41,7 +41,7 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
         "chain_answers",
         "gauge",
         "1 if the blockchain node is responding, otherwise 0.",
-        [({}, float(view is not None and not state.trouble))],
+        [({}, float(view is not None and state.record is None and not state.trouble))],
     )
     if state.balance is not None:
         yield (

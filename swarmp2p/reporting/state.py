@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -28,13 +28,15 @@ from swarmp2p.control.terms.manifest_file import parse_manifest, template_text
 from swarmp2p.control.validator.health import ChainHealth, read_chain_health
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import SwarmContractEvent
-from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.errors import ChainUnreachable, SwarmError
 from swarmp2p.core.types import NO_ADDRESS, Address
 from swarmp2p.money.earnings import PayStatement
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
 from swarmp2p.peer.status_file import read_status
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
+from swarmp2p.reporting.missing_members import MissingMembers
+from swarmp2p.reporting.record_follower import RecordFollower
 
 
 @dataclass
@@ -77,6 +79,7 @@ class DashboardState:
     lock: threading.Lock = field(default_factory=threading.Lock)
     own_metrics: Mapping[str, float] = field(default_factory=dict)
     """The metric that the local peer has measured, by the model's CID."""
+    missing_members: MissingMembers = field(default_factory=MissingMembers)
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -144,6 +147,59 @@ LOCAL_PEER_POLL_INTERVAL = 1.0
 _log = logging.getLogger(__name__)
 
 
+class ChainOutageHandler:
+    """The owner of a `DashboardState` while its chain cannot be read. It shows the record in `home` if that is newer.
+
+    Args:
+        state: The state to update.
+        home: The local peer's home, or None to keep the last known state.
+        explain: Returns the error to show if the chain does not answer.
+        expects_other_chain: Whether a node that lacks the swarm is no error once the swarm has ended.
+    """
+
+    def __init__(
+        self,
+        state: DashboardState,
+        home: Path | None = None,
+        *,
+        explain: Callable[[ChainUnreachable], ChainUnreachable] = lambda error: error,
+        expects_other_chain: bool = False,
+    ) -> None:
+        self._state = state
+        self._home = home
+        self._explain = explain
+        self._expects_other_chain = expects_other_chain
+        self._records: RecordFollower | None = None
+
+    async def handle(self, error: SwarmError) -> None:
+        """Show the record, and the error unless the record proves that the swarm has ended."""
+        await trio.to_thread.run_sync(self._handle, error)
+
+    def _handle(self, error: SwarmError) -> None:
+        state = self._state
+        if self._records is None and self._home is not None:  # The swarm may not have been founded at first.
+            self._records = RecordFollower(self._home, state.manifest)
+        record = None if self._records is None else self._records.read()
+        if record is not None and record is not state.record and self._replaces_view(record):
+            state.set_history(record.history, record)
+        is_unreachable = isinstance(error, ChainUnreachable)
+        if state.record is not None and state.record.is_complete and (is_unreachable or self._expects_other_chain):
+            trouble = ""
+        else:
+            trouble = str(self._explain(error) if isinstance(error, ChainUnreachable) else error)
+        if state.trouble != trouble:
+            with state.writing():
+                state.trouble = trouble
+
+    def _replaces_view(self, record: Record) -> bool:
+        shown = self._state.view
+        recorded = record.history.view
+        if shown is None or recorded.block_number > shown.block_number:
+            return True
+        # The chain may have further blocks without events of this swarm.
+        return record.is_complete and (recorded.round, recorded.phase) == (shown.round, shown.phase)
+
+
 class ChainStateReader:
     """A reader that updates a `DashboardState` from the chain. It needs no key and sends no transactions.
 
@@ -174,12 +230,13 @@ class ChainStateReader:
     async def refresh(self) -> None:
         """Wait for a change on the chain and apply it to the state. The first call loads the whole history."""
         state, event_reader = self._state, self._event_reader
-        view = await self._contract.wait_for_change(state.view, STATE_REFRESH_INTERVAL)
+        is_current = state.record is None and not state.trouble
+        view = await self._contract.wait_for_change(state.view if is_current else None, STATE_REFRESH_INTERVAL)
         await event_reader.read_up_to(view.block_number)
         domain = state.domain or await self._contract.domain()
-        is_restarted = event_reader.beginnings != self._restarts_seen
+        is_restarted = event_reader.beginnings != self._restarts_seen or state.record is not None
         new_records = event_reader.records[0 if is_restarted else self._records_applied :]
-        if view is state.view and not new_records and not state.trouble:
+        if view is state.view and not new_records and is_current:
             return
 
         def apply_records() -> None:
@@ -187,13 +244,15 @@ class ChainStateReader:
             with state.writing():
                 history.apply_records(new_records)
                 state.past, state.view, state.domain, state.trouble = history, view, domain, ""
+                state.record = None
 
         await trio.to_thread.run_sync(apply_records)  # The first call may have to apply a hundred thousand records.
         self._restarts_seen, self._records_applied = event_reader.beginnings, len(event_reader.records)
 
-    async def follow(self) -> None:
-        """Keep the state up to date until cancelled. Failures are recorded in the state and retried."""
+    async def follow(self, outage: ChainOutageHandler | None = None) -> None:
+        """Keep the state up to date until cancelled. Failures are passed to `outage` and retried."""
         state, checked = self._state, False
+        outage = outage or ChainOutageHandler(state)
         async with trio.open_nursery() as nursery:
             if state.manifest.rewards is not None:
                 nursery.start_soon(self._follow_treasury)
@@ -207,9 +266,7 @@ class ChainStateReader:
                     await trio.sleep(MIN_CHAIN_POLL_INTERVAL)
                 except SwarmError as error:
                     _log.info("Could not read the swarm's state from the blockchain: %s (retrying)", error)
-                    if state.trouble != str(error):
-                        with state.writing():
-                            state.trouble = str(error)
+                    await outage.handle(error)
                     await trio.sleep(CHAIN_RETRY_DELAY)
 
     async def _follow_balance(self) -> None:
@@ -230,7 +287,7 @@ class ChainStateReader:
         state, last_block, elapsed = self._state, None, 0.0
         while True:
             view = state.view
-            if view is not None and view.block_number != last_block:
+            if view is not None and state.record is None and view.block_number != last_block:
                 started_at = trio.current_time()
                 try:
                     async with open_money(state.manifest) as money:
@@ -262,12 +319,14 @@ def state_before_swarm_deployment(home: Path) -> DashboardState:
     )
 
 
-async def poll_local_peer_files(state: DashboardState, home: Path, names: Path | None = None) -> None:
+async def poll_local_peer_files(
+    state: DashboardState, home: Path, names: Path | None = None, manifest_file: Path | None = None
+) -> None:
     """Keep the dashboard's `state` up to date with the files in the local peer's directory `home`, until cancelled.
 
     These hold the peer's status, the messages of running commands, and the members' signed test results and prediction
     requests and responses. The file `names`, with the member names, is reread as well, because members are added to it
-    as they join.
+    as they join. With `manifest_file`, the tickets that the first round waits for are read too.
     """
 
     stores: dict[Address, EvaluationStatementStore] = {}
@@ -281,6 +340,8 @@ async def poll_local_peer_files(state: DashboardState, home: Path, names: Path |
             updates["statements"] = stores.setdefault(
                 manifest.contract, EvaluationStatementStore(home, manifest)
             ).statements()
+        if manifest_file is not None and (view := state.view) is not None:
+            updates["missing_members"] = MissingMembers.read(home, manifest_file, view, manifest.config())
         if notices and not manifest.founded:
             updates["manifest"] = replace(manifest, name=notices["name"], purpose=notices["purpose"])
         with suppress(SwarmError, OSError):

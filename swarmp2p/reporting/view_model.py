@@ -89,7 +89,7 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         "doubt": single_founder_trust_warning(manifest),
     }  # fmt: skip
     result: JsonObject = {"now": time.time(), "swarm": swarm, "trouble": state.trouble, "own": _local_peer_json(state)}
-    result |= {"notices": state.notices, "founded": manifest.founded}
+    result |= {"notices": [*state.notices, *_record_notices(state)], "founded": manifest.founded}
     if view is None:
         return result | {"round": None}
     best = best_round(state, view)
@@ -104,6 +104,12 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         "members": _members_json(state, view),
         "money": _stakes_and_rewards_json(state),
     }
+
+
+def _record_notices(state: DashboardState) -> list[list[str]]:
+    if state.record is None or not state.record.is_complete:
+        return []
+    return [["This page shows the local record of the finished swarm, because its blockchain is not available."]]
 
 
 def best_round(state: DashboardState, view: View) -> int:
@@ -139,6 +145,8 @@ def _current_round_json(state: DashboardState, view: View) -> JsonObject:
         "last_update_at": max(record.submitted.values(), default=0) if record is not None else 0,
         "waits_for": [to_hex(member.owner) for member in view.members if waited >> member.index & 1],
         "not_joined": max(0, absent) if view.phase is Phase.COLLECTING else 0,
+        "missing_members": state.missing_members.phrase,
+        "unused_tickets": state.missing_members.tickets,
         "founders_to_join": [
             state.display_name(founder) for founder in state.manifest.founders if founder not in state.past.people
         ],

@@ -21,7 +21,8 @@ from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.errors import ConfigError, SwarmError, TransactionFailed
+from swarmp2p.core.config import Config
+from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError, TransactionFailed
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, PinnedCertificates
 from swarmp2p.dataplane.network.addresses import host_and_port
@@ -45,18 +46,28 @@ CONNECT_TIMEOUT = 5.0
 EXPIRY_WARNING_DAYS = 60
 APPROX_GAS_PER_ROUND = 100_000
 """The approximate amount of gas that a member pays for in one round."""
+_MEMBERS_MAY_BE_OFFLINE = CheckResult("members", "training has ended, so the other members may be offline")
 
 
-async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[[CheckResult], None]) -> None:
-    """Check the disk, key, clock, chain, membership, gas and connectivity, and pass each result to `on_result` as it
-    arrives.
+async def run_health_checks(
+    manifest: Manifest,
+    home: Path,
+    on_result: Callable[[CheckResult], None],
+    *,
+    on_state: Callable[[View, Config], None] = lambda view, config: None,
+    explain_outage: Callable[[ChainUnreachable], ChainUnreachable] = lambda error: error,
+) -> None:
+    """Check the disk, key, clock, chain, membership, gas and connectivity.
+
+    Args:
+        manifest: The swarm's manifest.
+        home: The member's home directory.
+        on_result: Receives each result as it arrives.
+        on_state: Receives the contract's state and configuration, for further checks.
+        explain_outage: Returns the error to report if the blockchain does not answer.
     """
     on_result(check_disk_space(manifest, home))
-    try:
-        own_address = key_of(home).address
-    except ConfigError as error:
-        own_address = None
-        on_result(CheckResult("key", error.args[0], (error.hint,)))
+    own_address = _check_key(home, on_result)
     try:
         async with open_verified_contract_client(manifest, Key.generate()) as (contract, _):
             clock_offset = round(time.time() - contract.rpc.now())
@@ -67,14 +78,16 @@ async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[
             on_result(CheckResult("clock", skew_message, (skew_hint,)) if clock_offset else clock_ok)
             view = await contract.state()
             on_result(CheckResult("chain", f"the blockchain node is reachable; the swarm is in round {view.round}"))
+            on_state(view, await contract.config())
             if own_address is not None:
-                on_result(await _check_membership(contract, own_address))
+                on_result(await _check_membership(contract, own_address, view))
+            if own_address is not None and view.phase is not Phase.STOPPED:
                 on_result(await _check_gas_balance(manifest, contract, own_address))
             if expiring := _find_expiring_memberships(view, contract.rpc.now()):
                 on_result(expiring)
             peer_status = await read_fresh_status(home, manifest.contract) or {}
             if view.phase is Phase.STOPPED and not (peer_status.get("running") and peer_status["connected"]):
-                on_result(CheckResult("members", "training has ended, so the other members may be offline"))
+                on_result(_MEMBERS_MAY_BE_OFFLINE)
                 return
             if peer_status.get("running"):
                 on_result(_check_own_port_reachable(peer_status))
@@ -88,7 +101,25 @@ async def run_health_checks(manifest: Manifest, home: Path, on_result: Callable[
             else:
                 on_result(await _check_members_reachable(manifest, contract, view, own_address or b""))
     except SwarmError as error:
-        on_result(CheckResult("chain", error.args[0], (error.hint,)))
+        explained = explain_outage(error) if isinstance(error, ChainUnreachable) else error
+        on_result(CheckResult("chain", explained.args[0], (explained.hint,)))
+
+
+def check_ended_swarm(home: Path, view: View, on_result: Callable[[CheckResult], None]) -> None:
+    """Check a member whose local record ends with the stop `view`, and whose blockchain does not answer."""
+    _check_key(home, on_result)
+    message = f"the local record shows that training ended after {view.merged_rounds} rounds"
+    on_result(CheckResult("chain", f"{message}, so the blockchain need not be running"))
+    on_result(_MEMBERS_MAY_BE_OFFLINE)
+
+
+def _check_key(home: Path, on_result: Callable[[CheckResult], None]) -> Address | None:
+    """Return the address of the home's key, or report why it cannot be read."""
+    try:
+        return key_of(home).address
+    except ConfigError as error:
+        on_result(CheckResult("key", error.args[0], (error.hint,)))
+        return None
 
 
 def _check_own_port_reachable(peer_status: Mapping[str, Any]) -> CheckResult:
@@ -110,11 +141,13 @@ def _check_own_port_reachable(peer_status: Mapping[str, Any]) -> CheckResult:
     return CheckResult("port", f"{listen_addresses}: {message}")
 
 
-async def _check_membership(contract: SwarmContract, own_address: Address) -> CheckResult:
+async def _check_membership(contract: SwarmContract, own_address: Address, view: View) -> CheckResult:
     member, name = await contract.member(own_address), f"0x{own_address.hex()}"
     if not member.status.enrolled:
         hint = f"Ask a founder to invite the address {name}, then run `swarmp2p join`."
         return CheckResult("member", f"{name} is not a member of the swarm yet", (hint,))
+    if member.expires < time.time() and view.phase is Phase.STOPPED:
+        return CheckResult("member", f"this site was a member until {format_timestamp(member.expires)}")
     if member.expires < time.time():
         return CheckResult(
             "member", describe_membership_expiry(member), ("Ask the other members for a new invitation.",)

@@ -87,7 +87,8 @@ function drawWaiting(summary, named) {
   const { round, members } = summary, waited = round.phase === "collecting" && now() - round.opened_at > LONG;
   const away = members.filter((each) => each.doing === "waited" && each.link !== "self" && (each.link === "missing" || isLate(summary))).map((each) => each.id);
   const absent = round.founders_to_join.length === round.not_joined ? listed(round.founders_to_join) : several(round.not_joined, "more member");
-  const said = round.not_joined ? [`The first round is waiting for ${absent} to join.`, "Partners with a ticket run `swarmp2p accept` and then `swarmp2p run`. Partners with an invitation file run `swarmp2p join`."]
+  const said = round.not_joined && round.unused_tickets.length ? [`The first round is waiting for ${round.missing_members}.`, "Each holder must join with its ticket. Partners run `swarmp2p accept` and then `swarmp2p run`."]
+    : round.not_joined ? [`The first round is waiting for ${absent} to join.`, "Partners with a ticket run `swarmp2p accept` and then `swarmp2p run`. Partners with an invitation file run `swarmp2p join`."]
     : waited && away.length ? [`Round ${round.number} is waiting for ${named(away)}.`, "Each of these members must keep `swarmp2p run` running. They can run `swarmp2p check` to diagnose problems.",
       round.number > 1 && round.submitted >= round.threshold ? "Enough updates have arrived for the round to continue without these members." : "Aggregation is paused until then, and no progress is lost."] : null;
   byId("waiting").hidden = !said;

@@ -1,0 +1,157 @@
+"""The `swarmp2p check` command."""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+import trio
+
+from swarmp2p.cli import options
+from swarmp2p.cli.history_source import HistorySource
+from swarmp2p.cli.home_chain import add_home_hint, use_chain
+from swarmp2p.cli.signing import print_result
+from swarmp2p.common.files import expand_user
+from swarmp2p.common.home import RECORD_FOLDER
+from swarmp2p.common.platform_support import describe_missing_c_extensions
+from swarmp2p.common.project_dir import STUDIES_DIR, ProjectDir
+from swarmp2p.core.errors import SwarmError
+
+if TYPE_CHECKING:
+    from swarmp2p.core.chain_view import View
+    from swarmp2p.core.config import Config
+    from swarmp2p.project.diagnostics.check_result import CheckResult
+
+
+@click.command("check")
+@options.possibly_missing_manifest_argument
+@options.peer_home_option
+@options.sandbox_options
+@options.ranks_option
+@options.launcher_option
+@click.option(
+    "--bundle",
+    type=options.OUTPUT_FILE_TYPE,
+    help="Also write versions, check results, status and recent events to a text file that you can send to your "
+    "coordinator. It has no secrets, data values or output of the training script.",
+)
+@options.json_output_option
+def check_command(manifest: Path, home: Path, bundle: Path | None, as_json: bool, **script_options: Any) -> int:
+    """Check that this machine is ready to run as a member.
+
+    The command checks disk space, the clock, the blockchain connection, your key, your balance for gas, and
+    connectivity to other members. In a project folder, it also checks that the training script is the approved version,
+    runs in the sandbox, reads your data and trains on one batch. It reports the GPUs that the script sees, and warns if
+    this machine has others.
+
+    After training, the blockchain and the other members need not be running.
+
+    Each failed check is followed by a hint. The exit code is 1 if any check fails. The command changes nothing, and is
+    safe to run while your peer is running.
+    """
+    results: list[CheckResult] = []
+
+    def report(result: "CheckResult") -> None:
+        results.append(result)
+        if as_json or not result.is_routine:
+            print_result(as_json, asdict(result), str(result))
+
+    with ExitStack() as stack:
+        if bundle is not None:
+            from swarmp2p.cli.support_bundle import write_bundle_afterward
+
+            stack.enter_context(write_bundle_afterward(bundle, manifest.parent, expand_user(home), results))
+        _run_checks(manifest, home, report, **script_options)
+    return int(any(result.mends for result in results))
+
+
+def _run_checks(
+    manifest: Path,
+    home: Path,
+    report: Callable[["CheckResult"], None],
+    *,
+    unconfined: bool,
+    patience: float,
+    ranks: int | None,
+    launcher: str | None,
+) -> None:
+    from swarmp2p.project.diagnostics.check_result import CheckResult
+
+    if note := describe_missing_c_extensions():
+        report(CheckResult("install", note))
+    folder = ProjectDir.detect(manifest.parent)
+    has_ended = False
+    if folder is None and (ranks, launcher) != (None, None):
+        raise click.UsageError("--ranks and --launcher work only in a project folder, which has a training script.")
+    if folder is None and (home / STUDIES_DIR).is_dir() and not (home / RECORD_FOLDER).is_dir():
+        from swarmp2p.studies.monitoring.site_checks import check_site
+        from swarmp2p.studies.site import Site
+
+        for finding in check_site(Site.open(manifest.parent), sandboxed=not unconfined):
+            report(finding)
+    elif folder is None or manifest.exists():
+        has_ended = _check_swarm(options.require_manifest(manifest), home, report)
+    # A site with studies needs its validator after its first swarm too.
+    if manifest.exists() and (not has_ended or (manifest.parent / STUDIES_DIR).is_dir()):
+        _check_validator(manifest, home, report)
+    if folder is not None:
+        from swarmp2p.cli.run import make_script_runner
+        from swarmp2p.project.diagnostics.program_checks import check_project_training_script
+        from swarmp2p.sandbox.dry_run import load_project_swarm_settings
+
+        if not manifest.exists():
+            report(CheckResult("swarm", f"has not been created yet. {options.describe_next_setup_step(folder.path)}"))
+        for finding in check_project_training_script(
+            make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher),
+            load_project_swarm_settings(folder),
+        ):
+            report(finding)
+
+
+def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], None]) -> bool:
+    """Run the checks of a founded swarm, and return whether it has ended and its blockchain is no longer running."""
+    from swarmp2p.project.diagnostics.check_result import CheckResult
+    from swarmp2p.project.diagnostics.health_checks import check_ended_swarm, run_health_checks
+    from swarmp2p.reporting.missing_members import MissingMembers
+
+    source = HistorySource(manifest, home)
+
+    def check_first_round(view: "View", config: "Config") -> None:
+        if (missing := MissingMembers.read(home, manifest, view, config)).count:
+            report(CheckResult("joining", f"the first round is waiting for {missing.phrase}"))
+
+    with ExitStack() as stack:
+        if not source.is_chain_running():
+            if (record := source.find_final_record()) is not None:
+                check_ended_swarm(home, record.history.view, report)
+                return True
+            try:
+                stack.enter_context(use_chain(home, manifest))
+            except SwarmError as error:
+                report(CheckResult("chain", error.args[0], (error.hint,)))
+                return False
+        trio.run(
+            partial(
+                run_health_checks,
+                source.manifest,
+                home,
+                report,
+                on_state=check_first_round,
+                explain_outage=partial(add_home_hint, home=home, manifest=manifest),
+            )
+        )
+    return False
+
+
+def _check_validator(manifest: Path, home: Path, report: Callable[["CheckResult"], None]) -> None:
+    from swarmp2p.control.validator.program import VALIDATOR_DIR
+    from swarmp2p.peer.hosting.home_description import describe_home
+
+    if (home / VALIDATOR_DIR).exists() or describe_home(home, manifest).settings.genesis:
+        from swarmp2p.cli.run_validator import check_validator
+
+        if result := check_validator(manifest.parent, home):
+            report(result)

@@ -1,0 +1,101 @@
+"""The `swarmp2p export` command, which writes a home's best or latest model to a file."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+from click.core import ParameterSource
+
+from swarmp2p.cli import options
+from swarmp2p.cli.console import echo
+from swarmp2p.cli.signing import print_result
+from swarmp2p.cli.swarm_selection import is_project, require_existing_home
+from swarmp2p.common.home import SAVED_MODELS_FOLDER
+from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
+from swarmp2p.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from swarmp2p.peer.saved_models import ModelKind
+    from swarmp2p.reporting.model_export import ExportedModel
+
+_MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
+
+
+@click.command("export")
+@options.possibly_missing_manifest_argument
+@options.peer_home_option
+@click.option(
+    "--out",
+    type=options.OUTPUT_FILE_TYPE,
+    default="model.safetensors",
+    help="File to write the model to. An existing file is replaced atomically.",
+)
+@click.option("--latest", is_flag=True, help="Export the latest model instead of the best one.")
+@options.json_output_option
+def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json: bool) -> None:
+    """Write the swarm's best or latest model to a safetensors file.
+
+    The command reads only your home directory, so it needs no network and no running peer. It is also safe while your
+    peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names.
+
+    The output names the model's round and CID. A warning says if it is not the swarm's final model, because training
+    has not ended or your home lacks a later model. With --json, the key `final` is false then.
+    """
+    from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.ml.merge.tensors import validate_model_output_path
+    from swarmp2p.reporting.model_export import export_model
+
+    sources = {name: click.get_current_context().get_parameter_source(name) for name in ("manifest", "home")}
+    # The saved models are enough, even if the home does not know where its manifest is.
+    uses_home_alone = (
+        not manifest.exists()
+        and sources == {"manifest": ParameterSource.DEFAULT, "home": ParameterSource.COMMANDLINE}
+        and (home / SAVED_MODELS_FOLDER).is_dir()
+    )
+    terms = None if uses_home_alone else load_manifest(options.require_manifest(manifest))
+    require_existing_home(home)
+    _refuse_to_overwrite_swarm_files(out, home, manifest.parent)
+    kind: ModelKind = "latest" if latest else "best"
+    model = export_model(home, terms, kind, validate_model_output_path(out))
+    body = {
+        "file": str(out),
+        "which": kind,
+        "round": model.round,
+        "cid": model.cid,
+        "final": model.is_final,
+        "missing": model.missing_cid and {"round": model.missing_round, "cid": model.missing_cid},
+    }
+    subject = f"an earlier {kind} model" if model.missing_cid else f"the {kind} model"
+    print_result(as_json, body, f"Wrote {subject} to {out}: {_describe_model(model.round, model.cid)}.")
+    for warning in _explain_why_not_final(model, kind, home):
+        echo(f"Warning: {warning}", err=True)
+
+
+def _refuse_to_overwrite_swarm_files(out: Path, home: Path, folder: Path) -> None:
+    path = out.parent.resolve() / out.name
+    is_in_home = path.is_relative_to(home.resolve())
+    is_exported_model = path.parent == home.resolve() and path.suffix == ".safetensors"
+    if is_in_home and (not is_exported_model or path.name in _MODEL_FILES_OF_PEER):
+        raise ConfigError(
+            f"--out {out} is among the peer's files in {home}.", "Choose a file outside the home directory."
+        )
+    protected = (folder / name for name in (DATA_DIR, TRAINING_SCRIPT_DIR, INITIAL_MODEL_FILE))
+    if is_project(folder) and any(path.is_relative_to(each.resolve()) for each in protected):
+        raise ConfigError(
+            f"--out {out} would change the project's data, training script or initial model.", "Choose another file."
+        )
+
+
+def _describe_model(round_: int | None, cid: str) -> str:
+    return f"{'unknown round' if round_ is None else f'round {round_}'}, CID {cid}"
+
+
+def _explain_why_not_final(model: "ExportedModel", kind: str, home: Path) -> Iterator[str]:
+    if model.missing_cid:
+        yield (
+            f"{home} lacks the swarm's {kind} model ({_describe_model(model.missing_round, model.missing_cid)}). To "
+            "fetch it, run the peer while another member is running."
+        )
+    if not model.has_stopped:
+        yield f"This may not be the final model, because the peer in {home} has not seen the end of training."

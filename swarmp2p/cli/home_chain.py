@@ -1,0 +1,97 @@
+"""Access to a swarm's blockchain from a home whose peer may not be running."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from swarmp2p.cli.options import CommandT
+from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
+from swarmp2p.core.errors import ChainUnreachable
+
+if TYPE_CHECKING:
+    from swarmp2p.control.terms.manifest import Manifest
+
+CHAIN_PROBE_TIMEOUT = 3.0
+"""Seconds to wait for each member that provides the blockchain, if the local record can answer instead."""
+_WRONG_URL_HINT_TEXT = "its URL is correct"
+
+
+def stores_chain(home: Path, manifest: Path) -> bool:
+    """Return whether a command can start the swarm's blockchain from a home. A copy of the home may lack the blocks."""
+    if not (home / BUILTIN_BLOCKCHAIN_DIR).is_dir():
+        return False
+    from swarmp2p.peer.hosting.home_description import describe_home
+
+    return describe_home(home, manifest).hosts_chain
+
+
+@contextmanager
+def use_chain(home: Path, manifest: Path) -> Iterator[None]:
+    """Run the blockchain during the block if the home stores it, and explain a failure to reach any other one."""
+    with ExitStack() as stack:
+        if stores_chain(home, manifest):
+            from swarmp2p.peer.hosting.local_chain import run_embedded_chain
+
+            stack.enter_context(run_embedded_chain(home))
+        try:
+            yield
+        except ChainUnreachable as error:
+            add_home_hint(error, home, manifest)
+            raise
+
+
+def needs_chain(command: CommandT, /) -> CommandT:
+    """Run a command, which has the parameters `manifest` and `home`, inside `use_chain`."""
+
+    @wraps(command)
+    def wrapper(*args: Any, manifest: Path, home: Path, **kwargs: Any) -> Any:
+        with use_chain(home, manifest):
+            return command(*args, manifest=manifest, home=home, **kwargs)
+
+    return cast("CommandT", wrapper)
+
+
+def add_home_hint(error: ChainUnreachable, home: Path, manifest: Path) -> ChainUnreachable:
+    """Replace the advice to check a URL that the user never chose by what has to run, and return the error."""
+    if _WRONG_URL_HINT_TEXT in error.hint and (hint := _describe_chain_host(home, manifest)):
+        error.hint = hint
+    return error
+
+
+def _describe_chain_host(home: Path, manifest: Path) -> str | None:
+    from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.peer.hosting.home_description import Role, describe_home
+
+    description = describe_home(home, manifest)
+    nodes = load_manifest(manifest).rpc
+    own_node = f"http://{description.settings.local_chain_address}"
+    if description.role is Role.MANUAL or not all(node == own_node or node.startswith("/") for node in nodes):
+        return None
+    if description.hosts_chain:
+        return f"The blockchain is stored in {home}, and runs with its peer. Start your program, or `swarmp2p run`."
+    if description.settings.genesis:
+        return (
+            "The members run this blockchain together while their peers run. Start your program or `swarmp2p run`, and "
+            "ask the other members to do the same."
+        )
+    return (
+        "The founder provides the blockchain while its peer runs. Ask the founder to start its program, or "
+        "`swarmp2p observe` if training has ended."
+    )
+
+
+async def probe_members(manifest: "Manifest", *, probes_nodes: bool = False) -> None:
+    """Raise `ChainUnreachable` within seconds if members provide the blockchain, and no node answers.
+
+    The machine of a member that has gone may drop connections instead of refusing them. With `probes_nodes`, a
+    blockchain that no member provides is tried as well.
+    """
+    from swarmp2p import timeouts
+    from swarmp2p.control.chain.rpc import RpcClient
+
+    timeout = timeouts.scale_for_latency(CHAIN_PROBE_TIMEOUT, manifest.settings.round_trip)
+    async with RpcClient.of(manifest, timeout=timeouts.scale_for_load(timeout)) as rpc:
+        if probes_nodes or any(url.startswith("/") for url in rpc.urls):
+            await rpc.block_number()

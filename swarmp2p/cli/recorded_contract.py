@@ -1,0 +1,64 @@
+"""The state of a swarm's contract at the end of a local record, for commands that sign without the blockchain."""
+
+import time
+
+from swarmp2p.control.audit.record import Record
+from swarmp2p.core.chain_view import Member, View
+from swarmp2p.core.config import Config
+from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled, KeyNamed
+from swarmp2p.core.contract_state import OwnersByNodeKey
+from swarmp2p.core.types import NO_DIGEST, Address, Status
+
+
+class RecordedContract:
+    """The reading methods of `SwarmContract`, answered from a record.
+
+    Signing on an outdated state is harmless. A ballot names the contract's count of executed votes and an invitation
+    its invitee's count of enrollments, and the contract refuses both if the count has changed.
+    """
+
+    def __init__(self, record: Record) -> None:
+        self._history = record.history
+        self._owners = OwnersByNodeKey()
+        self._terms: dict[Address, int] = {}
+        self._expelled: set[Address] = set()
+        for event in record.history.records:
+            if isinstance(event, KeyNamed):
+                self._owners[event.key] = event.owner
+            elif isinstance(event, Enrolled):
+                self._terms[self._owners[event.address]] = event.term + 1
+            elif isinstance(event, Expelled):
+                self._expelled.add(self._owners[event.address])
+            elif isinstance(event, Acquitted):
+                self._expelled.discard(self._owners[event.address])
+
+    def now(self) -> float:
+        return time.time()
+
+    async def state(self) -> View:
+        return self._history.view
+
+    async def config(self) -> Config:
+        return self._history.config
+
+    async def domain(self) -> bytes:
+        return self._history.domain
+
+    async def owner_of(self, key: Address) -> Address:
+        return self._owners[key]
+
+    async def member(self, account: Address) -> Member:
+        """Look up a member. One that is not enrolled has only its owner, status and term."""
+        owner = self._owners[account]
+        return self._history.view.owned_by(owner) or Member(
+            index=0,
+            address=owner,
+            status=Status.BARRED if owner in self._expelled else Status.NONE,
+            weight=0,
+            max_weight=0,
+            expires=0,
+            last_round=0,
+            seq=0,
+            term=self._terms.get(owner, 0),
+            digest=NO_DIGEST,
+        )

@@ -1,0 +1,225 @@
+"""The `swarmp2p status` command."""
+
+import time
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmp2p.cli import options
+from swarmp2p.cli.console import echo
+from swarmp2p.cli.history_source import ContractReader, HistorySource
+from swarmp2p.cli.signing import print_result
+from swarmp2p.cli.swarm_selection import require_existing_home_if_given
+from swarmp2p.common.files import expand_user
+from swarmp2p.common.job_status import read_job_status
+from swarmp2p.core.errors import ChainUnreachable, SwarmWaiting
+from swarmp2p.core.types import Phase
+from swarmp2p.dataplane.content.unixfs import cid
+
+if TYPE_CHECKING:
+    from swarmp2p.control.terms.manifest import Manifest
+    from swarmp2p.core.chain_view import View
+    from swarmp2p.core.config import Config
+
+STATE_REFRESH_INTERVAL = 30.0
+"""Seconds after which a waiting `status` command rereads the contract's state even if no change was seen."""
+
+
+@click.command("status")
+@options.manifest_argument
+@options.peer_home_option
+@click.option(
+    "--wait-merged",
+    type=options.make_round_count_click_type(),
+    help="Wait until this many rounds have been aggregated in total. Use +N to wait for N more rounds.",
+)
+@click.option(
+    "--wait-members", type=options.IntegerRange(0), help="Wait until the swarm has exactly this many active members."
+)
+@click.option("--wait-stopped", is_flag=True, help="Wait until the swarm has stopped.")
+@click.option(
+    "--timeout",
+    type=options.NumberRange(0.0),
+    default=600.0,
+    help="Maximum number of seconds to wait for the --wait-* conditions.",
+)
+@options.json_output_option
+def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: Any) -> int:
+    """Show a swarm's current round, latest model and members.
+
+    The status is read from the swarm's smart contract, so you need only the manifest or a home, and no key. If the
+    blockchain does not answer, the command reads the local record in your home directory, and says so. While the first
+    round waits for members, the output names the unused tickets.
+
+    If a peer is running with your home directory and cannot reach any other member, the output begins with the reason
+    and a hint. If that peer trains with differential privacy, the output also shows how much of its privacy budget is
+    spent. If its training script runs as a cluster job, the output says whether that job is queued or running. If it is
+    connected to members that run another version of swarmp2p, the output names them. If it runs a validator, the output
+    says which validators vote. The exit code is 1 if the peer waits in vain for the blockchain or for a block.
+
+    The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
+    """
+    from swarmp2p.common.member_names import names_file, read_names
+    from swarmp2p.control.terms.signed_document import format_timestamp
+    from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
+    from swarmp2p.control.validator.health import read_chain_health
+    from swarmp2p.peer.member_versions import describe_version_differences
+    from swarmp2p.peer.status_file import wait_for_fresh_status
+    from swarmp2p.reporting.missing_members import MissingMembers
+
+    source = HistorySource(manifest, require_existing_home_if_given(home))
+    terms = source.manifest
+    try:
+        view, config = source.use_contract(partial(_WaitCondition(**wait_options).wait, source))
+    except ChainUnreachable:  # A node starts its chain only after its first job has left the queue.
+        if job := read_job_status(home):
+            echo(job, err=True)
+        raise
+    is_chain_missed = source.uses_record and view.phase is not Phase.STOPPED
+    if is_chain_missed and source.outage is not None:
+        echo(f"Warning: {source.outage}", err=True)
+    missing = MissingMembers.read(home, manifest, view, config)
+    status = _contract_status(terms, view)
+    status["source"] = "record" if source.uses_record else "chain"
+    status["awaited_members"] = missing.count
+    status["unused_tickets"] = missing.tickets
+    status["job"] = job = read_job_status(home)
+    peer_status = wait_for_fresh_status(home, terms.contract) or {}
+    status["privacy"] = privacy = peer_status.get("privacy")
+    status["unreached"] = unreached = peer_status.get("unreached", []) if peer_status.get("running") else []
+    status["versions"] = versions = peer_status.get("versions", {}) if peer_status.get("running") else {}
+    health = read_chain_health(expand_user(home))
+    if health is not None:
+        status["validator"] = asdict(health)
+    lines = [
+        *unreached,
+        *(health.describe() if health else ()),
+        *filter(None, [job]),
+        f"{status['name']}: round {status['round']}, {status['phase']}; {status['merged_rounds']} rounds merged",
+        *([f"The first round is waiting for {missing.phrase}."] if missing.count else []),
+        f"latest model {status['head']}",
+        f"best model   {status['best']}",
+        describe_update_visibility(terms),
+        *filter(None, [describe_privacy_budget(terms)]),
+    ]
+    for member in status["members"]:
+        mark = "submitted" if member["submitted"] else "update pending" if member["waited_for"] else ""
+        mark = f"expired at {format_timestamp(member['expires'])}" if member["expires"] < time.time() else mark
+        owner = "" if member["owner"] == member["address"] else f"  owner {member['owner']}"
+        lines.append(
+            f"  {member['index']:3} {member['address']} {member['status']:7} weight {member['weight']:8} {mark}{owner}"
+        )
+    if note := describe_version_differences(versions, peer_status.get("address")):
+        lines.append(note)
+    if privacy is not None:
+        data_suffix = "" if privacy["data"] is None else f" on {privacy['data']}"
+        lines.append(f"privacy: epsilon {privacy['epsilon']:.2f} of {privacy['budget']:g} spent{data_suffix}")
+    names = read_names(names_file(manifest))
+    for address, name in names.items():
+        lines = [line.replace(f"0x{address.hex()}", f"0x{address.hex()} ({name})") for line in lines]
+    print_result(as_json, status, *lines)
+    is_stalled = (health is not None and health.stalled) or (is_chain_missed and bool(peer_status.get("running")))
+    return int(is_stalled and view.phase is not Phase.STOPPED)
+
+
+class _WaitCondition:
+    """The `--wait-*` options. Their deadline and their number of rounds still hold after a change of source."""
+
+    def __init__(
+        self, wait_merged: tuple[int, bool] | None, wait_members: int | None, wait_stopped: bool, timeout: float
+    ) -> None:
+        self._is_set = wait_merged is not None or wait_members is not None or wait_stopped
+        self._rounds, self._is_relative = wait_merged or (0, False)
+        self._members = wait_members
+        self._stopped = wait_stopped
+        self._timeout = timeout
+        self._deadline: float | None = None
+
+    async def wait(self, source: HistorySource, contract: ContractReader) -> "tuple[View, Config]":
+        """Wait until the contract's state meets the conditions, and return that state and the configuration.
+
+        Raises:
+            SwarmWaiting: If the timeout expires, or the swarm stops before enough rounds are merged.
+            ChainUnreachable: If the record cannot decide, and the blockchain does not answer.
+        """
+        from swarmp2p.cli.recorded_contract import RecordedContract
+
+        view = await contract.state()
+        if self._deadline is None:
+            self._deadline = time.monotonic() + self._timeout
+            self._rounds += view.merged_rounds if self._is_relative else 0
+        if isinstance(contract, RecordedContract):
+            # A record of a running swarm may be outdated.
+            if self._is_set and not (view.phase is Phase.STOPPED and self._is_met(view)):
+                raise source.outage or ChainUnreachable(
+                    "The --wait-* options need the blockchain, but swarm.toml names no node.",
+                    "Set `rpc` under [chain].",
+                )
+            return view, await contract.config()
+        while not self._is_met(view):
+            remaining = self._deadline - time.monotonic()
+            if remaining <= 0:
+                raise SwarmWaiting(
+                    f"Timed out after {self._timeout:g} s waiting for the swarm to meet the --wait-* conditions: "
+                    f"{_describe_progress(view)}.",
+                    "Check the peers' logs, or increase --timeout.",
+                )
+            view = await contract.wait_for_change(view, min(remaining, STATE_REFRESH_INTERVAL))
+        return view, await contract.config()
+
+    def _is_met(self, view: "View") -> bool:
+        """Return whether the conditions hold, or raise `SwarmWaiting` if the swarm has stopped too early."""
+        is_stopped = view.phase is Phase.STOPPED
+        missing_rounds = self._rounds - view.merged_rounds
+        if is_stopped and missing_rounds > 0:
+            raise SwarmWaiting(
+                "The swarm stopped before it completed the number of rounds requested with --wait-merged: "
+                f"{_describe_progress(view)}.",
+                f"Wait for fewer rounds. To train on, most members must run `swarmp2p vote reopen +{missing_rounds}` "
+                "and restart their peers.",
+            )
+        has_members = self._members in (None, view.active.bit_count())
+        return missing_rounds <= 0 and has_members and (is_stopped or not self._stopped)
+
+
+def _describe_progress(view: "View") -> str:
+    return (
+        f"{view.merged_rounds} rounds merged, {view.active.bit_count()} active members, phase {view.phase.name.lower()}"
+    )
+
+
+def _contract_status(manifest: "Manifest", view: "View") -> dict[str, Any]:
+    """Return the contract's state as a JSON-serializable dictionary."""
+    from swarmp2p.core.round_rules import best_model
+
+    return {
+        "name": manifest.name,
+        "masked": manifest.masked,
+        "epsilon": manifest.epsilon,
+        "round": view.round,
+        "phase": view.phase.name.lower(),
+        "stop_reason": view.stop_reason.name.lower(),
+        "merged_rounds": view.merged_rounds,
+        "head": str(cid(view.head, manifest.size)),
+        "best": str(cid(best_model(view, manifest.contracts), manifest.size)),
+        "threshold": view.threshold,
+        "count": view.count,
+        "k": view.k,
+        "members": [
+            {
+                "index": member.index,
+                "address": f"0x{member.address.hex()}",
+                "owner": f"0x{member.owner.hex()}",
+                "status": member.status.name.lower(),
+                "weight": member.weight,
+                "expires": member.expires,
+                "last_round": member.last_round,
+                "submitted": bool(view.submitted >> member.index & 1),
+                "waited_for": bool(view.wait_for >> member.index & 1),
+            }
+            for member in view.members
+        ],
+    }

@@ -1,0 +1,36 @@
+"""The members for which a swarm's first round still waits, as `status`, `check` and the dashboard show them."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.config import Config
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.round_rules import count_awaited_members
+from swarmp2p.peer.status_text import describe_missing_members
+
+
+@dataclass(frozen=True, slots=True)
+class MissingMembers:
+    """The number of members that must still join, the unused tickets in the local home, and a phrase for both."""
+
+    count: int = 0
+    tickets: tuple[str, ...] = ()
+    phrase: str = ""
+
+    @classmethod
+    def read(cls, home: Path, manifest: Path, view: View, config: Config) -> "MissingMembers":
+        """Find the missing members. The tickets are left out if they are unreadable, or belong to another swarm."""
+        count = count_awaited_members(view, config)
+        if not count:
+            return cls()
+
+        from swarmp2p.peer.hosting.home_description import Role, describe_home  # Slow to import.
+        from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
+
+        tickets: list[str] = []
+        with suppress(SwarmError, OSError):
+            if describe_home(home, manifest).role is not Role.MANUAL:
+                tickets = unused_ticket_names(home, view)
+        return cls(count, tuple(tickets), describe_missing_members(view, config, tickets))

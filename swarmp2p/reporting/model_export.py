@@ -1,0 +1,231 @@
+"""The export of a home's best or latest model from its files alone, also while a peer is running there.
+
+The record, the status file and the saved models each name a model, and any of them may lag behind the others.
+"""
+
+import logging
+import math
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from swarmp2p.common.files import fsync_directory, fsync_file, translate_disk_full_errors
+from swarmp2p.common.home import CONTENT_STORE_FOLDER
+from swarmp2p.control.audit.record import Record, load_own_record, record_path
+from swarmp2p.control.audit.record_file import RecordMissing
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, SwarmError
+from swarmp2p.core.round_rules import round_of_best_model
+from swarmp2p.core.types import Address, Digest
+from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
+from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.peer.saved_models import MODEL_KINDS, ModelKind, list_saved_models, read_saved_swarm, write_exported_model
+from swarmp2p.peer.status_file import read_status
+from swarmp2p.reporting.record_follower import RecordFollower
+
+_log = logging.getLogger(__name__)
+
+MAX_EXPORT_ATTEMPTS = 5
+"""How often the model is chosen, because a running peer may delete it before it is opened."""
+RECORD_WAIT_TIMEOUT = 5.0
+"""Seconds to wait for a running peer to record the round of the exported model."""
+_RECORD_POLL_INTERVAL = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class ExportedModel:
+    """The result of an export.
+
+    Attributes:
+        cid: The model's CID in the swarm.
+        round: The round that merged the model, or None if the home's record does not reach that far.
+        has_stopped: Whether the home has seen the swarm stop.
+        missing_cid: The CID of the model that should have been exported instead, if the home lacks it.
+        missing_round: The round that merged that model, if it is known.
+    """
+
+    cid: str
+    round: int | None
+    has_stopped: bool
+    missing_cid: str | None = None
+    missing_round: int | None = None
+
+    @property
+    def is_final(self) -> bool:
+        """Whether this is the model with which the swarm has ended."""
+        return self.has_stopped and self.missing_cid is None
+
+
+class _HomeModels:
+    """A snapshot of the models that a home stores and has heard of."""
+
+    def __init__(self, home: Path, contract: Address, manifest: Manifest | None) -> None:
+        self._home = home
+        self._genesis = None if manifest is None else manifest.genesis
+        self.record = None if manifest is None else _read_record(home, manifest)
+        self.status: dict[str, Any] = read_status(home, contract) or {}
+        saved_swarm = read_saved_swarm(home)
+        is_same_swarm = saved_swarm is not None and saved_swarm.contract == contract
+        self._saved = {kind: list_saved_models(home, kind) if is_same_swarm else [] for kind in MODEL_KINDS}
+        self._rounds = _rounds_by_model(self.record)
+        self._lineage = set(self.record.lineage if self.record else ())
+
+    @property
+    def has_stopped(self) -> bool:
+        if self.record is None or self.status.get("round", 0) > self.record.last_round:
+            return self.status.get("phase") == "stopped"
+        has_seen_stop = self.status.get("phase") == "stopped" and self.status["round"] == self.record.last_round
+        return self.record.is_complete or has_seen_stop
+
+    def round_of(self, model: Digest) -> int | None:
+        return 0 if model == self._genesis else self._rounds.get(model)
+
+    def find_current(self, kind: ModelKind) -> Digest | None:
+        """Return the newest model of a kind that any file names."""
+        recorded = None
+        if self.record is not None:
+            recorded = self.record.best if kind == "best" else self.record.history.view.head
+        text = self.status.get("best" if kind == "best" else "head")
+        reported = parse_cid(text) if text else None
+        saved = next((digest for digest, _ in self._saved[kind]), None)
+        # A peer writes its status when it exits, but seldom before.
+        if self.status.get("ended") and (self.record is None or self.status["round"] > self.record.last_round):
+            return reported
+        candidates = (reported, saved, recorded) if self.status.get("ended") else (saved, reported, recorded)
+        return max((item for item in candidates if item and not self._is_withdrawn(item)), key=self._rank, default=None)
+
+    def _rank(self, model: Digest) -> float:
+        round_ = self.round_of(model)
+        return math.inf if round_ is None else round_
+
+    def _is_withdrawn(self, model: Digest) -> bool:
+        """Return whether the members have returned to an earlier model, by a rollback or by reopening the swarm."""
+        return model in self._rounds and model not in self._lineage
+
+    def list_files(self, kind: ModelKind, current: Digest) -> Iterator[tuple[Digest, Path]]:
+        """Yield the files that may hold the model `current`, followed by those of earlier models of its kind."""
+        yield from (item for items in self._saved.values() for item in items if item[0] == current)
+        yield current, self._home / CONTENT_STORE_FOLDER / "objects" / current.hex()
+        yield from (item for item in self._saved[kind] if item[0] != current and not self._is_withdrawn(item[0]))
+
+
+def _read_record(home: Path, manifest: Manifest) -> Record | None:
+    try:
+        return load_own_record(record_path(home, manifest), manifest)
+    except RecordMissing:
+        return None
+    except SwarmError as error:
+        _log.warning("Exporting without the local record: %s", error)
+        return None
+
+
+def _rounds_by_model(record: Record | None) -> dict[Digest, int]:
+    """Map each merged model to its round. If several rounds merged the same bytes, the contract's choice counts."""
+    if record is None:
+        return {}
+    view = record.history.view
+    rounds = {result.merged: round_ for round_, result in sorted(record.history.results.items())}
+    return rounds | {view.head: view.head_round}
+
+
+def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destination: Path) -> ExportedModel:
+    """Write a home's model as `SwarmPeer.export` does. If the home lacks the newest one, write its predecessor.
+
+    Without `manifest`, the swarm is that of the saved models, and the round is unknown.
+
+    Raises:
+        ContentUnavailable: If the home has no such merged model.
+        ContentCorrupt: If its only copies are damaged.
+    """
+    swarm = manifest or read_saved_swarm(home)
+    if swarm is None:
+        raise _no_model_error(home)
+    previous = None
+    for _ in range(MAX_EXPORT_ATTEMPTS):
+        models = _HomeModels(home, swarm.contract, manifest)
+        current = models.find_current(kind)
+        if current is None or models.round_of(current) == 0:
+            latest = models.find_current("latest")
+            if latest is not None and models.round_of(latest) != 0 and kind == "best":
+                raise ContentUnavailable(
+                    f"As far as {home} knows, the members have not found a merged model that is better than the "
+                    "initial one.",
+                    "Pass --latest to export the latest model.",
+                )
+            raise _no_model_error(home)
+        files = list(models.list_files(kind, current))
+        if files == previous:
+            break
+        previous = files
+        for digest, path in files:
+            if (size := _write_if_intact(path, digest, swarm.rule, destination)) is None:
+                continue
+            round_ = _find_round(home, manifest, models, kind, digest)
+            if digest == current:
+                return ExportedModel(cid_text(digest, size), round_, models.has_stopped)
+            missing = cid_text(current, size), models.round_of(current)
+            return ExportedModel(cid_text(digest, size), round_, models.has_stopped, *missing)
+    hint = "Start the peer while another member is running, or export the model at another member."
+    if any(path.exists() for _, path in files):
+        raise ContentCorrupt(f"The {kind} model in {home} is damaged.", hint)
+    raise ContentUnavailable(f"The swarm's {kind} model is not stored in {home}.", hint)
+
+
+def _no_model_error(home: Path) -> ContentUnavailable:
+    return ContentUnavailable(
+        f"There is no merged model in {home}.",
+        "Run a peer with this home directory until it has received one. `swarmp2p status` shows what the first round "
+        "is waiting for.",
+    )
+
+
+def _write_if_intact(source: Path, digest: Digest, rule: str, destination: Path) -> int | None:
+    """Export a stored model and return its size, or return None if it is missing or damaged.
+
+    It is verified and converted as a private copy, because a running peer may delete or reuse the original.
+    """
+    with (
+        translate_disk_full_errors(destination.parent),
+        tempfile.TemporaryDirectory(prefix=".swarmp2p-export-", dir=destination.parent) as folder,
+    ):
+        copy = Path(folder) / "model.safetensors"
+        try:
+            shutil.copyfile(source, copy)
+        except FileNotFoundError:
+            return None
+        hashed = hash_file(copy)
+        if hashed.digest != digest:
+            _log.warning("Skipping the damaged model %s", source)
+            return None
+        write_exported_model(copy, destination, rule_from_id(rule), partial(_move_durably, copy, destination))
+        return hashed.size
+
+
+def _move_durably(source: Path, destination: Path) -> None:
+    fsync_file(source)
+    os.replace(source, destination)
+    fsync_directory(destination.parent)
+
+
+def _find_round(
+    home: Path, manifest: Manifest | None, models: _HomeModels, kind: ModelKind, model: Digest
+) -> int | None:
+    """Return the round of a model. A running peer saves a model at once, but records its round only seconds later."""
+    record = models.record
+    if record is not None and manifest is not None and kind == "best" and model == record.best:
+        return round_of_best_model(record.history.view, manifest.contracts)
+    round_ = models.round_of(model)
+    if manifest is None or not models.status or models.status["ended"]:
+        return round_
+    records = RecordFollower(home, manifest)
+    deadline = time.monotonic() + RECORD_WAIT_TIMEOUT
+    while round_ is None and time.monotonic() < deadline:
+        time.sleep(_RECORD_POLL_INTERVAL)
+        round_ = _rounds_by_model(records.read()).get(model)
+    return round_

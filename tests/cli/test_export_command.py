@@ -1,0 +1,139 @@
+"""`swarmp2p export`, on the homes of an app whose latest model is from round 4 and whose best one is from round 2."""
+
+# ruff: noqa: F811 (the fixture `run`)
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save_file
+
+from swarmp2p.common.project_dir import save_command_state
+from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
+from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.ml.tied_tensors import TIED_TENSORS_METADATA_KEY
+from swarmp2p.reporting import model_export
+from tests.cli.released_homes import extract, run  # noqa: F401
+
+
+@pytest.fixture
+def home(tmp_path):
+    return extract("apps", tmp_path / "app") / "south/state"
+
+
+@pytest.fixture
+def out(tmp_path):
+    return tmp_path / "elsewhere/model.safetensors"
+
+
+def cid_of(path):
+    hashed = hash_file(path)
+    return cid_text(hashed.digest, hashed.size)
+
+
+def copies(home, kind):
+    """Return the files that hold the current model of a kind."""
+    saved = max((home / "models").glob(f"{kind}-*"))
+    return [saved, home / "content/objects" / saved.name.rpartition("-")[2]]
+
+
+def edit_status(home, **changes):
+    path = home / "status.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"running": False} | changes))
+
+
+@pytest.mark.parametrize(("flags", "kind", "round_"), [((), "best", 2), (("--latest",), "latest", 4)])
+@pytest.mark.parametrize("has_saved_models", [True, False])
+def test_the_model_has_its_round_and_cid_and_is_not_final_before_the_end(
+    home, out, run, flags, kind, round_, has_saved_models
+):
+    expected = cid_of(copies(home, kind)[0])
+    if not has_saved_models:
+        shutil.rmtree(home / "models")
+    done = run("export", "--home", home, "--json", *flags)
+    assert done.json == {
+        "file": out.name,
+        "which": kind,
+        "round": round_,
+        "cid": expected,
+        "final": False,
+        "missing": None,
+    }
+    assert cid_of(out) == expected
+    assert "has not seen the end of training" in done.err
+    assert [path.name for path in out.parent.iterdir()] == [out.name]
+
+
+def test_a_home_that_lacks_the_recorded_model_says_so(home, run):
+    missing = cid_of(copies(home, "latest")[0])
+    for path in copies(home, "latest"):
+        path.unlink()
+    edit_status(home, phase="stopped")
+    done = run("export", "--home", home, "--latest", "--json")
+    assert (done.json["round"], done.json["final"], done.json["missing"]) == (1, False, {"round": 4, "cid": missing})
+    assert f"lacks the swarm's latest model (round 4, CID {missing})" in done.err
+
+
+def test_a_home_that_lacks_the_model_in_its_status_says_so(home, run):
+    missing = cid_text(bytes(32), 1)
+    edit_status(home, round=9, phase="stopped", best=missing)
+    done = run("export", "--home", home, "--json")
+    assert (done.json["round"], done.json["final"], done.json["missing"]) == (2, False, {"round": None, "cid": missing})
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_a_saved_model_may_be_newer_than_the_record(home, out, run, monkeypatch, has_ended):
+    monkeypatch.setattr(model_export, "RECORD_WAIT_TIMEOUT", 0.0)
+    (record,) = (home / "record").iterdir()
+    record.write_text("".join(record.read_text().splitlines(keepends=True)[:2]))
+    expected = cid_of(copies(home, "latest")[0])
+    if not has_ended:  # A running peer writes its status at the start.
+        edit_status(home, running=True, round=1, head=cid_of(home.parents[1] / "north/state/first_model.safetensors"))
+    done = run("export", "--home", home, "--latest", "--json")
+    assert (done.json["round"], done.json["cid"], done.json["missing"], cid_of(out)) == (None, expected, None, expected)
+
+
+def test_a_damaged_model_is_never_written(home, out, run):
+    for path in [*(home / "models").glob("best-*"), *copies(home, "best")]:
+        path.chmod(0o600)
+        path.write_bytes(b"damaged")
+    done = run("export", "--home", home)
+    assert done.code == 1
+    assert "is damaged" in done.err
+    assert not [*out.parent.iterdir()]
+
+
+def test_a_home_without_a_merged_model_is_named(home, run):
+    for name in ("models", "record"):
+        shutil.rmtree(home / name)
+    (home / "status.json").unlink()
+    done = run("export", "--home", home)
+    assert done.code == 1
+    assert f"There is no merged model in {home}" in done.err
+
+
+def test_the_saved_models_of_another_swarm_are_ignored(home, tmp_path, run):
+    other = extract("fleets_with_orders", tmp_path / "fleet") / "press/swarm.toml"
+    assert "There is no merged model" in run("export", other, "--home", home).err
+
+
+def test_saved_models_need_no_manifest_and_get_the_names_of_tied_tensors(tmp_path, out, run):
+    models = tmp_path / "home/models"
+    save_command_state(
+        models / "swarm.json", {"contract": "0x" + "11" * 20, "rule": rule_from_draft("weighted_mean").id}
+    )
+    save_file({"a": np.ones(2, np.float32)}, tmp_path / "tied", {TIED_TENSORS_METADATA_KEY: '{"b": "a"}'})
+    shutil.copy(tmp_path / "tied", models / f"best-{0:012}-{hash_file(tmp_path / 'tied').digest.hex()}")
+    assert run("export", "--home", models.parent, "--json").json["cid"] == cid_of(tmp_path / "tied")
+    assert {name: array.tolist() for name, array in load_file(out).items()} == {"a": [1, 1], "b": [1, 1]}
+
+
+def test_unsafe_output_paths_are_refused(tmp_path, run):
+    project = extract("unfinished_table_projects", tmp_path / "project") / "founder/heart"
+    before = {path: path.read_bytes() for path in project.rglob("*") if path.is_file() and path.name != "status.asked"}
+    names = ("swarm.toml", "me/key", "me/node.json", "me/models/x.safetensors", "program/train.py", "data/patients.csv")
+    for name in (*names, "first_model.safetensors", "me", "missing/model.safetensors"):
+        assert run("export", "--home", project, "--out", project / name).code != 0, name
+    assert before == {path: path.read_bytes() for path in before}
+    assert run("export", "--out", "best_model.safetensors", cwd=project).code == 0
