@@ -37,6 +37,7 @@ from swarmp2p.adapters.training_loop import (
     copy_metric_to_main_metric_name,
     warn_if_maximizing_loss,
 )
+from swarmp2p.common.files import anchor_path
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
@@ -48,6 +49,7 @@ from swarmp2p.ml.merge.constant_digests import (
     select_constants,
 )
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
+from swarmp2p.peer.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
 _active_fit_thread_local = threading.local()
@@ -243,6 +245,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         **options: Unpack[CallbackKeywords],
     ) -> None:
         super().__init__()
+        manifest, options = anchor_path(manifest), anchor_path_arguments(options)
         self._manifest, self._share, self._validation_data, self._metric = manifest, share, validation_data, metric
         self._access = SwarmAccess(manifest, options)
         known = accepted_callback_keyword_names(type(self), TrainingLoop)

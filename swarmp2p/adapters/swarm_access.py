@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.tensor_selection import require_callable
-from swarmp2p.common.files import expand_user, write_atomically
+from swarmp2p.common.files import anchor_path, expand_user, write_atomically
 from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, require_known_keywords
+from swarmp2p.peer.path_arguments import anchor_path_arguments
 from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ class SwarmAccess:
     """
 
     def __init__(self, manifest: str | Path | None, options: Mapping[str, Any]) -> None:
+        manifest, options = anchor_path(manifest), anchor_path_arguments(options)
         self._ticket = options.get("ticket")
         self._approve = options.get("approve")
         self.uses_tickets = has_ticket_or_create(options)

@@ -25,7 +25,9 @@ from swarmp2p.adapters.training_loop import (
     copy_metric_to_main_metric_name,
     warn_if_maximizing_loss,
 )
+from swarmp2p.common.files import anchor_path
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
+from swarmp2p.peer.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
 _active_callback_thread_local = threading.local()
@@ -71,6 +73,7 @@ class BaseTrainerSwarmCallback:
     def __init__(
         self, manifest: str | Path | None, metric: str | None, share: SharedTensorSelector, options: Mapping[str, Any]
     ) -> None:
+        manifest, options = anchor_path(manifest), anchor_path_arguments(options)
         self._access = SwarmAccess(manifest, options)
         self._terms = terms = None if self._access.uses_tickets else self._access.terms()
         if (terms and terms.epsilon is not None) or options.get("privacy") is not None:

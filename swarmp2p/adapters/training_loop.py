@@ -3,6 +3,7 @@
 import atexit
 import logging
 import math
+import os
 import queue
 import tempfile
 import threading
@@ -19,6 +20,7 @@ from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.keywords import PostTrainingParticipationMode as PostTrainingParticipationMode
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable
+from swarmp2p.common.forks import require_same_process
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
@@ -403,6 +405,8 @@ class TrainingLoop:
 
     In that case, `_follow_remaining_rounds` may be called more than once.
     """
+    _owner: int | None = None
+    """The ID of the process in which the peer is open, or None while it is not."""
 
     @simplify_user_facing_errors()
     @accepts_hpe_arguments
@@ -482,6 +486,7 @@ class TrainingLoop:
         self._close_interrupted_loop()
         with self._learner.serving_copy_of_weights() if self._access.uses_tickets else nullcontext():
             self._peer.__enter__()
+        self._owner = os.getpid()
         self._peer_thread = threading.Thread(target=self._run_peer, name="swarmp2p-loop", daemon=True)
         self._peer_thread.start()
         try:
@@ -515,6 +520,8 @@ class TrainingLoop:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if self._is_forked:
+            return
         try:
             if error is None and (self._end_mode is not None or (self.stopped and self.result is not None)):
                 self.on_train_end()
@@ -529,7 +536,9 @@ class TrainingLoop:
         atexit.unregister(self._warn_on_early_exit)
         if getattr(_active_training_loop_thread_local, "open", None) is self:
             _active_training_loop_thread_local.open = None
-        self._close_peer(error)
+        if not self._is_forked:
+            self._close_peer(error)
+            self._owner = None
 
     def _close_peer(self, error: BaseException | None) -> None:
         # Close the peer first, because a running peer would warn about a learner that rejects its calls.
@@ -723,7 +732,13 @@ class TrainingLoop:
     def _is_open(self) -> bool:
         return self._peer_thread is not None
 
+    @property
+    def _is_forked(self) -> bool:
+        return self._owner not in (None, os.getpid())
+
     def _require_open(self) -> None:
+        if (owner := self._owner) is not None:
+            require_same_process(owner)
         if not self._is_open:
             raise SwarmError(
                 "The swarm callback has not been started.",
@@ -731,7 +746,7 @@ class TrainingLoop:
             )
 
     def _warn_on_early_exit(self) -> None:
-        if not self.stopped:
+        if not (self.stopped or self._is_forked):
             _log.warning(
                 "The script is exiting without calling on_train_end(). The other members will keep waiting for "
                 "this member's updates for up to `max_missed` rounds (a swarm setting). Call "

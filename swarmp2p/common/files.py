@@ -20,13 +20,15 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 from swarmp2p.common.locks import lock_descriptor
 from swarmp2p.core.errors import ConfigError, QuotaExceeded, SwarmError
 from swarmp2p.core.file_detection import detect_file_kind, detect_unexpected_file_type
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.core.untrusted_toml import MAX_TOML_LENGTH, TomlLimitError, parse_untrusted_toml
+
+ValueT = TypeVar("ValueT")
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _OVERWRITE_PROTECTED_FILE_KINDS = {"a secret key", "a keystore", "a swarm.toml"}
@@ -51,6 +53,17 @@ def expand_user(path: str | Path) -> Path:
             f"Cannot expand `~` in {path}: the user's home directory is unknown.",
             "Use an absolute path (to set the directory for the peer's key and state, use --home or SWARMP2P_HOME).",
         ) from None
+
+
+def anchor_path(value: ValueT) -> ValueT | Path:
+    """Make a relative path absolute, so that it survives `os.chdir`. Call this where a user passes a path that is kept.
+
+    Any other value, including a path that starts with `~`, is returned unchanged for its user to expand or refuse.
+    """
+    text = value.__fspath__() if isinstance(value, os.PathLike) else value
+    if isinstance(text, str) and text and not text.startswith(("/", "~")):
+        return Path(text).absolute()
+    return value
 
 
 def require_safe_output_path(path: Path) -> Path:
@@ -267,6 +280,20 @@ def rename_no_replace(source: Path, path: Path) -> None:
         os.replace(source, path)
     else:
         source.unlink()
+
+
+def write_new_private_file(path: Path, text: str) -> None:
+    """Create a file atomically and durably, with mode 0600. Raise `FileExistsError` if there is one."""
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        rename_no_replace(temporary, path)
+    finally:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
 
 
 def move_file(source: Path, path: Path, temporary: Path) -> None:

@@ -14,6 +14,8 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from swarmp2p.common.files import expand_user
+from swarmp2p.common.git_ignore import keep_secrets_out_of_git
+from swarmp2p.common.identity import KEY_FILE as KEY_FILE
 from swarmp2p.common.identity import UNWRITABLE_HOME_DIR_HINT, Key, load_key, save_key
 from swarmp2p.common.journal import CrashRecoveryJournal
 from swarmp2p.common.locks import open_locked
@@ -21,8 +23,6 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 
 _log = logging.getLogger(__name__)
 
-KEY_FILE = "key"
-"""The name of the key file in a home directory."""
 CONTENT_STORE_FOLDER = "content"
 SAVED_MODELS_FOLDER = "models"
 """The directory with the latest and the best merged model, which can be read without a peer."""
@@ -148,7 +148,7 @@ class Home:
             HomeLocked: Another process has the directory open.
             ConfigError: The key cannot be read, or the directory cannot be used.
         """
-        path = expand_user(path)
+        path = expand_user(path).absolute()
         key_file = path / KEY_FILE
         if not create and not os.path.exists(key_file):
             load_key(key_file)  # Raise the error for a missing key before any directory is created.
@@ -171,7 +171,9 @@ class Home:
             if create and not key_file.exists():
                 generate_and_save_member_key(path)
                 _log.warning("No key found in %s, so a new key was generated", path)
-            return cls(path, key_of(path), lock)
+            key = key_of(path)
+            keep_secrets_out_of_git(path)
+            return cls(path, key, lock)
         except BaseException:
             os.close(lock)
             raise

@@ -12,7 +12,8 @@ from string import hexdigits
 from coincurve import PrivateKey, PublicKey
 from Crypto.Hash import keccak as _keccak
 
-from swarmp2p.common.files import expand_user, read_text, rename_no_replace, translate_disk_full_errors
+from swarmp2p.common.files import expand_user, read_text, translate_disk_full_errors, write_new_private_file
+from swarmp2p.common.git_ignore import keep_secrets_out_of_git
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 
@@ -25,6 +26,8 @@ peer-ids specification).
 ECDSA_SIGNATURE_BYTES = 65
 """The length of a signature made by a key. A signature by a contract wallet has any other length."""
 ADDRESS_SIZE = 20
+KEY_FILE = "key"
+"""The name of the key file in a home directory."""
 UNWRITABLE_HOME_DIR_HINT = (
     "Choose a writable home directory with --home, `home=` in Python, or the SWARMP2P_HOME environment variable."
 )
@@ -223,6 +226,8 @@ def recover_vote_or_invite_signer(digest: bytes, signature: bytes) -> Address | 
 def save_key(key: Key, path: str | Path, password: str | None = None) -> None:
     """Write a key to a new file with mode 0600. An existing file is never overwritten.
 
+    A home directory, or a directory that this call creates, also gets a `.gitignore`.
+
     Args:
         key: The key to save.
         path: The file to create. Missing parent directories are created too.
@@ -248,7 +253,7 @@ def save_key(key: Key, path: str | Path, password: str | None = None) -> None:
     try:
         with translate_disk_full_errors(path.parent):
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            _write_new_private_file(path, text)
+            write_new_private_file(path, text)
     except BaseException as error:
         with contextlib.suppress(OSError):
             for folder in new_folders:
@@ -258,19 +263,8 @@ def save_key(key: Key, path: str | Path, password: str | None = None) -> None:
                 f"Cannot write the key file {path}: {error.strerror}.", UNWRITABLE_HOME_DIR_HINT
             ) from None
         raise
-
-
-def _write_new_private_file(path: Path, text: str) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        rename_no_replace(temporary, path)
-    finally:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
+    if new_folders or path.name == KEY_FILE:
+        keep_secrets_out_of_git(path.parent, path.name)
 
 
 def load_key(path: str | Path, password: str | None = None) -> Key:

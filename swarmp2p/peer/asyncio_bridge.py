@@ -15,6 +15,8 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import trio
 
+from swarmp2p.common.closing import ClosingDeadline
+from swarmp2p.common.forks import exit_forks_at_end_of_block, refuse_use_in_forks
 from swarmp2p.control.terms.document_store import BallotOrInvitation
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.asyncio_events import AsyncioEventBroadcaster
@@ -54,14 +56,14 @@ class PeerSnapshot:
     multiaddrs: tuple[str, ...]
 
 
-def bridge_for_running_loop(name: str) -> "AsyncioBridge | None":
-    """Return a new bridge in an asyncio task, or None in a trio task. `name` is the class that is being opened.
+def bridge_for_running_loop(name: str) -> "AsyncioBridge | TrioBridge":
+    """Return a new bridge to the calling task's event loop. `name` is the class that is being opened.
 
     Raises:
         ConfigError: If neither event loop is running.
     """
     if trio.lowlevel.in_trio_task():
-        return None
+        return TrioBridge()
     try:
         return AsyncioBridge(asyncio.get_running_loop())
     except RuntimeError:
@@ -87,6 +89,26 @@ def runs_in_peer_thread(
         return await (call() if bridge is None else bridge.call(call))
 
     return dispatch
+
+
+class TrioBridge:
+    """The counterpart of `AsyncioBridge` for a peer that runs in the caller's own trio event loop."""
+
+    @contextlib.asynccontextmanager
+    async def run(self, opening: contextlib.AbstractAsyncContextManager[PeerT]) -> AsyncIterator[PeerT]:
+        """Enter `opening`, and yield its peer. Forked processes cannot use or close it, and it closes within seconds."""
+        deadline = ClosingDeadline()
+        with deadline.activate():
+            async with opening as peer:
+                try:
+                    with refuse_use_in_forks(peer), exit_forks_at_end_of_block():
+                        yield peer
+                finally:
+                    deadline.start()
+
+    def wrap_step_hook(self, hook: StepHook | None) -> StepHook | None:
+        """Return `hook`, which already runs in the caller's event loop."""
+        return hook
 
 
 class AsyncioBridge:
@@ -130,7 +152,7 @@ class AsyncioBridge:
             try:
                 await _wait_for(thread.opened)
                 peer = future_result(thread.opened)
-                with self._cancel_task_if_peer_ends():
+                with self._cancel_task_if_peer_ends(), exit_forks_at_end_of_block():
                     yield peer
                 with contextlib.suppress(Exception):  # An error that ended the peer is raised below.
                     await self.call(peer._prepare_to_close)
@@ -140,6 +162,8 @@ class AsyncioBridge:
                     await _wait_despite_cancellation(thread.ended)
                 finally:
                     self.events.close()
+                    if thread.ended.done():
+                        thread.join()  # The thread has only a few statements left.
         except asyncio.CancelledError:
             if thread.ended.exception() is None:
                 raise
@@ -217,7 +241,7 @@ class AsyncioBridge:
 
     @contextlib.asynccontextmanager
     async def _serve(self, opening: contextlib.AbstractAsyncContextManager[PeerT]) -> AsyncIterator[PeerT]:
-        async with opening as peer, trio.open_nursery() as nursery:
+        async with TrioBridge().run(opening) as peer, trio.open_nursery() as nursery:
             peer._bridge, self._peer = self, peer
             self._refresh_snapshot()
             nursery.start_soon(self._forward_events, peer.events())

@@ -1,11 +1,13 @@
 """A peer's event channels for asyncio programs."""
 
 import asyncio
+import os
 from collections.abc import Iterable
 from typing import Self
 
 import trio
 
+from swarmp2p.common.forks import require_same_process
 from swarmp2p.peer.events import Event, EventBroadcaster
 
 
@@ -52,6 +54,7 @@ class AsyncioEventChannel:
 
     def __init__(self, buffer: trio.MemoryReceiveChannel[Event], source: AsyncioEventBroadcaster) -> None:
         self._buffer, self._source = buffer, source
+        self._owner = os.getpid()
 
     async def receive(self) -> Event:
         """Wait for the next event. A cancelled call consumes none. Raise `trio.EndOfChannel` after the last event."""
@@ -65,6 +68,7 @@ class AsyncioEventChannel:
 
     def receive_nowait(self) -> Event:
         """Return the next event, or raise `trio.WouldBlock` if there is none yet."""
+        require_same_process(self._owner)
         return self._buffer.receive_nowait()
 
     def clone(self) -> "AsyncioEventChannel":

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Literal, NotRequired, Self, TypedDict, TypeVar
 
 from multiformats import CID
 
-from swarmp2p.common.files import expand_user
+from swarmp2p.common.files import anchor_path, expand_user
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.invitation import Invitation
@@ -29,6 +29,7 @@ from swarmp2p.peer.executor_cancellation import raise_if_awaiting_task_cancelled
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, LearnerAndOpenKeywords, OpenKeywords
+from swarmp2p.peer.path_arguments import anchor_path_arguments, anchor_ticket
 from swarmp2p.peer.peer_thread import CallAbandonedError, PeerThread, future_result
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
@@ -73,6 +74,9 @@ class BlockingSwarmPeer:
     Entering the block raises the same errors as `SwarmPeer.open`. If an error stops the peer later, the blocking
     methods raise it.
 
+    An open peer belongs to the process that started it. In a forked process, its methods raise `SwarmError`, and
+    closing it does nothing.
+
     In a function that `asyncio.to_thread` runs, the calls that wait for the swarm raise `asyncio.CancelledError` once
     the awaiting task is cancelled. These calls are entering the block, `run`, `wait_for_round` and the iterators.
 
@@ -94,6 +98,7 @@ class BlockingSwarmPeer:
     def __init__(
         self, manifest: str | Path, *, timeout: float | None = None, **options: Unpack[LearnerAndOpenKeywords]
     ) -> None:
+        manifest, options = anchor_path(manifest), anchor_path_arguments(options)
         self._configure("open", lambda: self._PEER_CLASS.open(manifest, **options), timeout, options)
 
     def _configure(
@@ -126,6 +131,7 @@ class BlockingSwarmPeer:
         Returns:
             A peer that starts in a `with` block, or with `start`.
         """
+        options = anchor_path_arguments(options)
         opening = cls._PEER_CLASS.create(learner=learner, **options)
         return cls.__new__(cls)._configure("create", lambda: opening, timeout, {**options, "learner": learner})
 
@@ -149,7 +155,8 @@ class BlockingSwarmPeer:
         Returns:
             A peer that starts in a `with` block, or with `start`.
         """
-        opening = cls._PEER_CLASS.join(ticket, learner=learner, **options)
+        options = anchor_path_arguments(options)
+        opening = cls._PEER_CLASS.join(anchor_ticket(ticket), learner=learner, **options)
         return cls.__new__(cls)._configure("join", lambda: opening, timeout, {**options, "learner": learner})
 
     @classmethod
@@ -254,11 +261,14 @@ class BlockingSwarmPeer:
 
     @property
     def _peer(self) -> SwarmPeer:
+        self._thread.require_not_forked()
         if not self._thread.opened.done():
             raise SwarmError("This peer is not open yet.", "Open it in a `with` block, or call its start() method.")
         return future_result(self._thread.opened)
 
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
+        if self._thread.is_forked:
+            return
         ended = self._thread.ended
         try:
             if exc_type is None and not ended.done():
@@ -322,7 +332,7 @@ class BlockingSwarmPeer:
         Returns:
             A blocking iterator that yields a description of each model that was written.
         """
-        return self._iterate_blocking(self._peer.watch_best(path))
+        return self._iterate_blocking(self._peer.watch_best(anchor_path(path)))
 
     def _iterate_blocking(self, iterator: AsyncIterator[ResultT]) -> Iterator[ResultT]:
         while True:
@@ -519,9 +529,10 @@ class BlockingSwarmPeer:
             ConfigError: If `which` is invalid.
             ContentUnavailable: If the model is not stored locally and cannot be fetched.
         """
+        peer = self._peer
         if self._thread.ended.done():
-            return self._peer.export_held(path, which)
-        return self._run_in_trio(lambda: self._peer.export(path, which))
+            return peer.export_held(path, which)
+        return self._run_in_trio(lambda: peer.export(path, which))
 
 
 def _wait_for_future(future: Future[ResultT], timeout: float | None = None, *, cancellable: bool) -> ResultT:

@@ -1,6 +1,7 @@
 """A peer's IPFS integration: Bitswap transfers in both directions, and publishing public models to its own node."""
 
 import logging
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
 from functools import partial
@@ -9,12 +10,14 @@ from typing import TypeAlias
 import trio
 from multiformats import CID
 
+from swarmp2p.common.closing import closing_timeout
+from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.errors import ConfigError, StoreUnreachable, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.bitswap import BitswapFetcher, open_bitswap
 from swarmp2p.dataplane.content.bitswap_messages import BITSWAP_PROTOCOL
-from swarmp2p.dataplane.content.interface import ContentStore, OpenStore, Publishes
+from swarmp2p.dataplane.content.interface import ContentStore, OpenStore, Publishes, ReportsPublishingProgress
 from swarmp2p.dataplane.network.interface import HasNeighbours, Host
 
 _log = logging.getLogger(__name__)
@@ -23,6 +26,10 @@ PUBLISH_RETRY_DELAY = 30.0
 """Seconds to wait before publishing again after the IPFS node has failed."""
 REQUEST_RETRY_TIMEOUT = 1.0
 """Seconds for which one request to the IPFS node is retried. This is short, because a closing peer waits for it."""
+MIN_FINAL_UPLOAD_RATE = 1_000_000
+"""The lowest rate in bytes per second at which a closing peer finishes publishing its models."""
+MIN_PIN_RATE = 100_000_000
+"""The rate in bytes per second at which an IPFS node is expected to read a file that it pins. It is silent meanwhile."""
 
 
 FetchFromIpfs: TypeAlias = Callable[[str | CID, str], Awaitable[Digest]]
@@ -127,14 +134,23 @@ async def keep_publishing_files_to_ipfs(
             "IPFS nodes download the models, pass --max-ipfs-peers (not allowed if swarm.toml sets public = false)"
         )
     published: set[Digest] | None = None
+    publish_lock = threading.Lock()
+
+    def wanted_files() -> set[Digest]:
+        return set(filter(store.has, files() if files else ()))
+
+    def publish_in_thread(wanted: set[Digest]) -> None:
+        with publish_lock:  # A cancelled call may still be running.
+            store.publish(wanted)
 
     async def publish() -> bool:
         """Publish the current files, and return whether they differed from those already published."""
         nonlocal published
-        wanted = set(filter(store.has, files() if files else ()))
+        wanted = wanted_files()
         if wanted == published:
             return False
-        await trio.to_thread.run_sync(store.publish, wanted)
+        published = None  # An attempt that fails or is cancelled may have changed some of the files.
+        await trio.to_thread.run_sync(publish_in_thread, wanted, abandon_on_cancel=True)
         published = wanted
         return True
 
@@ -163,9 +179,29 @@ async def keep_publishing_files_to_ipfs(
     finally:
         if completed or has_stopped():
             try:
-                with trio.CancelScope(shield=True):
-                    await publish()  # This also makes up for an attempt that failed or was cancelled above.
+                # This also makes up for an attempt that failed or was cancelled above.
+                await _publish_before_closing(store, publish, sum(map(store.size, wanted_files())))
             except (SwarmError, OSError) as error:
                 _log.warning(
                     "Could not publish the latest models to IPFS. Run the peer again to retry. The error was: %s", error
                 )
+
+
+async def _publish_before_closing(store: ContentStore, publish: Callable[[], Awaitable[object]], size: int) -> None:
+    """Publish up to `size` bytes despite any cancellation. Raise `StoreUnreachable` if the node is silent or too slow."""
+
+    async def cancel_when_stalled(read_progress: Callable[[], int]) -> None:
+        progress = None
+        while (latest := read_progress()) != progress:
+            progress = latest
+            await trio.sleep(closing_timeout() + size / MIN_PIN_RATE)
+        scope.cancel()
+
+    with trio.move_on_after(2 * closing_timeout() + size / MIN_FINAL_UPLOAD_RATE, shield=True) as scope, unwrapped():
+        async with trio.open_nursery() as nursery:
+            if isinstance(store, ReportsPublishingProgress):
+                nursery.start_soon(cancel_when_stalled, store.publishing_progress)
+            await publish()
+            nursery.cancel_scope.cancel()
+            return
+    raise StoreUnreachable("The IPFS node did not respond in time while the peer was closing.")

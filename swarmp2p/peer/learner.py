@@ -7,6 +7,7 @@ import platform
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -34,6 +35,12 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 LearnerResultT = TypeVar("LearnerResultT")
+
+_PEER_MODULE_PREFIXES = (
+    "swarmp2p.peer.", "swarmp2p.ml.", "swarmp2p.dataplane.", "swarmp2p.common.", "trio.", "outcome.", "numpy.",
+    "safetensors.",
+)  # fmt: skip
+"""The packages with which the peer reads and writes its files in the learner's thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,8 +214,17 @@ def wrap_learner_error(error: Exception, source: str = "") -> LearnerFailed:
     description = type(error).__name__ + (summary and f": {summary}")
     return LearnerFailed(
         f"{source} raised {description}." if source else f"The learner raised {description}.",
-        f"{'See the traceback above' if has_traceback else 'Fix the error in your code'}; the swarm is not affected.",
+        "See the traceback above." if has_traceback else "Fix the error in your code.",
     )
+
+
+def _was_raised_by_peer(error: Exception) -> bool:
+    """Return whether an error in the learner's thread came from the peer's own work, with no learner's code involved."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        module = f"{frame.f_globals.get('__name__')}."
+        if not module.startswith(_PEER_MODULE_PREFIXES) and module.partition(".")[0] not in sys.stdlib_module_names:
+            return False
+    return True
 
 
 def has_finished_training(learner: Learner) -> bool:
@@ -329,6 +345,7 @@ class LearnerThread:
 
         Raises:
             LearnerFailed: If the learner raises an exception other than `SwarmError`. That exception is the cause.
+            OSError: If the peer's own part of `method` cannot read or write a file.
         """
 
         def call_locked() -> LearnerResultT:
@@ -340,7 +357,14 @@ class LearnerThread:
         except SwarmError:
             raise
         except Exception as error:
+            if isinstance(error, OSError) and _was_raised_by_peer(error) and not self._is_about_own_weights(error):
+                error.add_note("The peer could not read or write a model file. Check its directory and its disk.")
+                raise
             raise wrap_learner_error(error) from error
+
+    def _is_about_own_weights(self, error: OSError) -> bool:
+        """Return whether an error names the file that the learner's `get_weights` has returned."""
+        return isinstance(self.weights_template, Path) and str(error.filename) == str(self.weights_template)
 
 
 def make_deduplicating_warner() -> Callable[[str], object]:

@@ -2,6 +2,7 @@
 
 import logging
 import math
+import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -9,6 +10,7 @@ from typing import NamedTuple, TypeVar
 import trio
 from multiformats import CID
 
+from swarmp2p.common.forks import require_same_process
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.round_rules import best_model, round_of_best_model
 from swarmp2p.core.types import Digest
@@ -181,8 +183,10 @@ class ModelIterator(AsyncIterator[ItemT]):
         self._kind: ModelKind = kind
         self._load = load
         self._last_yielded: Digest | None = None
+        self._owner = os.getpid()
 
     async def __anext__(self) -> ItemT:
+        require_same_process(self._owner)
         models = self._models
         while True:
             changed = models.next_change_event()

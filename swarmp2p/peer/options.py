@@ -12,7 +12,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, TypedDict
 
-from swarmp2p.common.files import expand_user
+from swarmp2p.common.files import anchor_path, expand_user
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
@@ -209,6 +209,8 @@ class PeerOptions:
     max_storage_mb: int | None = None
 
     def __post_init__(self) -> None:
+        for name in ("home", "invitation", "local_model"):
+            object.__setattr__(self, name, anchor_path(getattr(self, name)))
         if self.learner is not None:
             validate_learner(self.learner, "learner")
             if self.weight is None:
@@ -275,7 +277,7 @@ class PeerOptions:
         settings = resolve_evaluation_disclosure(
             manifest, self.share_results, self.share_local_model, trains=self.learner is not None, has_budget=has_budget
         )
-        local_model_path = None if self.local_model is None else expand_user(self.local_model).absolute()
+        local_model_path = None if self.local_model is None else expand_user(self.local_model)
         if local_model_path is not None and not local_model_path.is_file():
             raise ConfigError(
                 f"The model file {self.local_model} does not exist.",

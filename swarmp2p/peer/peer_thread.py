@@ -1,6 +1,8 @@
 """A thread with its own trio event loop, which runs a peer for blocking code and for asyncio programs."""
 
 import contextlib
+import os
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -9,8 +11,9 @@ from typing import Generic, TypeVar
 
 import trio
 
+from swarmp2p.common.forks import require_same_process
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
-from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.errors import ConfigError, SwarmError
 
 PeerT = TypeVar("PeerT")
 ResultT = TypeVar("ResultT")
@@ -40,9 +43,10 @@ class PeerThread(Generic[PeerT]):
         self.opened: Future[PeerT] = Future()
         self.ended: Future[None] = Future()
         self._open_peer = open_peer
-        self._thread = threading.Thread(
-            target=(context or Context()).run, args=(self._main,), name="swarmp2p", daemon=True
-        )
+        self._context = context or Context()
+        self._thread: threading.Thread | None = None
+        self._owner: int | None = None
+        """The ID of the process in which the thread is running, or None before its start and after its end."""
         self._token: trio.lowlevel.TrioToken | None = None
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
@@ -52,7 +56,17 @@ class PeerThread(Generic[PeerT]):
     @property
     def has_started(self) -> bool:
         """Whether `start` has been called."""
-        return self._thread.ident is not None
+        return self._thread is not None
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether this process was forked while the thread was running, and therefore lacks it."""
+        return self._owner not in (None, os.getpid())
+
+    def require_not_forked(self) -> None:
+        """Raise `SwarmError` if `is_forked` is true."""
+        if (owner := self._owner) is not None:
+            require_same_process(owner)
 
     @property
     def is_current(self) -> bool:
@@ -60,7 +74,10 @@ class PeerThread(Generic[PeerT]):
         return threading.current_thread() is self._thread
 
     def start(self) -> None:
-        """Start opening the peer, and return at once."""
+        """Start opening the peer, and return at once. Raise `ConfigError` if gevent has patched this process."""
+        _require_no_gevent_patches()
+        self._owner = os.getpid()
+        self._thread = threading.Thread(target=self._context.run, args=(self._main,), name="swarmp2p", daemon=True)
         self._thread.start()
 
     def request_close(self) -> None:
@@ -70,7 +87,8 @@ class PeerThread(Generic[PeerT]):
 
     def join(self) -> None:
         """Block until the thread has ended."""
-        self._thread.join()
+        if self._thread is not None:
+            self._thread.join()
 
     def submit(self, function: Callable[[], Awaitable[ResultT]]) -> tuple[Future[ResultT], Callable[[], object]]:
         """Start an async function in the peer's event loop.
@@ -79,6 +97,7 @@ class PeerThread(Generic[PeerT]):
             The function's outcome, and a function that cancels the call. A call that does not finish has the outcome
             `CallAbandonedError`.
         """
+        self.require_not_forked()
         future: Future[ResultT] = Future()
         scope = trio.CancelScope()
 
@@ -129,6 +148,7 @@ class PeerThread(Generic[PeerT]):
             self.ended.set_result(None)
         if not self.opened.done():
             self.opened.set_exception(self.ended.exception() or self.closed_error())
+        self._owner = None
 
     async def _serve(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
@@ -143,6 +163,15 @@ class PeerThread(Generic[PeerT]):
                         await trio.sleep_forever()
                 finally:
                     self._nursery = None  # The nursery is closing and accepts no more calls.
+
+
+def _require_no_gevent_patches() -> None:
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and any(map(monkey.is_module_patched, ("select", "threading"))):
+        raise ConfigError(
+            "A peer cannot run in this process, because gevent has patched the standard library.",
+            "Run the peer in a process without gevent, and read its models here with swarmp2p.load_weights(home).",
+        )
 
 
 def future_result(future: Future[ResultT]) -> ResultT:

@@ -7,6 +7,7 @@ from pathlib import Path
 from multiaddr import Multiaddr
 
 from swarmp2p.common.files import write_atomically
+from swarmp2p.common.git_ignore import keep_secrets_out_of_git
 from swarmp2p.common.identity import Key
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.terms.summary import join_with_and
@@ -103,6 +104,7 @@ class FleetTickets:
         expired = [name for name in unused if tickets[name].has_expired]
         usable = [name for name in unused if name not in expired]
         self._files.mkdir(mode=0o700, exist_ok=True)
+        keep_secrets_out_of_git(self._files)
         for name, issued in tickets.items():
             if name in usable:
                 ticket = format_ticket(issued, swarm_name, founder, multiaddrs)

@@ -61,7 +61,7 @@ def test_key_file_keeps_the_key_private_and_is_never_overwritten(tmp_path: Path)
     with pytest.raises(ConfigError, match="already exists"):
         save_key(Key.generate(), path)
     assert load_key(path).secret == key.secret
-    assert [p.name for p in path.parent.iterdir()] == ["key"]
+    assert {p.name for p in path.parent.iterdir()} == {"key", ".gitignore"}
 
 
 def test_key_is_saved_on_a_file_system_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,7 +75,7 @@ def test_key_is_saved_on_a_file_system_without_hard_links(tmp_path: Path, monkey
     with pytest.raises(ConfigError, match="already exists"):
         save_key(Key.from_seed("bob"), path)
     assert load_key(path).address == key.address
-    assert [file.name for file in tmp_path.iterdir()] == ["key"]
+    assert {file.name for file in tmp_path.iterdir()} == {"key", ".gitignore"}
 
 
 def test_saving_a_key_on_a_full_disk_leaves_no_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

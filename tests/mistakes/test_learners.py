@@ -72,7 +72,7 @@ pytestmark = [
         ("mistaken:Listed", "The model weights must be a mapping, not list. Return a dict of tensors"),
         (
             "mistaken:Forgetful",
-            "takes 1 positional argument but 2 were given. Fix the error in your code; the swarm is not affected.",
+            "takes 1 positional argument but 2 were given. Fix the error in your code.",
         ),
         (
             "mistaken:Right --weight 101",
@@ -180,7 +180,7 @@ def callback_not_open(place: Place) -> None:
         (
             partial(blocking, learner=learners.Clumsy()),
             LearnerFailed,
-            "a batch of 0. See the traceback above; the swarm",
+            "a batch of 0. See the traceback above.",
         ),
         (
             partial(blocking, learner=learners.Wider()),

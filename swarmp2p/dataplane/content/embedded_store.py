@@ -341,6 +341,7 @@ class StoredFileIndex:
                 fsync_file(path)
                 fsync_file(metadata_path_for(path))
                 fsync_directory(self._objects_dir)
+                _unflushed_marker_for(path).unlink(missing_ok=True)
         except FileNotFoundError as error:
             raise ContentUnavailable(
                 f"The file {digest.hex()} was removed from the local store before it could be flushed to disk.",
@@ -440,6 +441,7 @@ class StoredFileIndex:
         self._drop_unflushed_part(file.file_span.name)
         self._deletions.move_aside(file.path)
         self._deletions.move_aside(metadata_path_for(file.path))
+        self._deletions.move_aside(_unflushed_marker_for(file.path))
         self._add_usage(-file.record.size, False)
 
     def _pop_orphaned_parts(self) -> list[OnDiskPartialFile]:
@@ -499,7 +501,7 @@ class EmbeddedStore(StoredFileIndex):
     """
 
     def __init__(self, folder: str | PathLike[str], *, quota: int | None = None) -> None:
-        super().__init__(Path(folder), quota)
+        super().__init__(Path(folder).absolute(), quota)
         self._creation_lock = threading.Lock()
         """A lock that ensures each file or part is created only once. Acquire it before a part's lock and the index
         lock.
@@ -528,7 +530,7 @@ class EmbeddedStore(StoredFileIndex):
                 else:
                     self._recover_unflushed(unflushed, path)
             elif path.suffix != ".leaves" or not path.with_suffix("").exists():
-                path.unlink(missing_ok=True)  # This also removes the record of a damaged file.
+                path.unlink(missing_ok=True)  # This also removes markers, and the record of a damaged file.
 
     def _recover_unflushed(self, part: OnDiskPartialFile, path: Path) -> None:
         """Recover a file that was completed but never flushed, by completing its partial file again if no chunk was
@@ -556,6 +558,12 @@ class EmbeddedStore(StoredFileIndex):
         self._add_file(file)
         if path.stat().st_size != record.size:
             self._demote(file)
+        elif _unflushed_marker_for(path).exists():  # Its users read it by `path`, which verifies nothing.
+            if hash_file(path).digest == digest:
+                fsync_file(path)  # `_load` removes the marker next.
+            else:
+                _log.warning("The file %s was not written completely. It will be downloaded again.", path)
+                self._demote(file)
 
     # Complete files
 
@@ -635,6 +643,9 @@ class EmbeddedStore(StoredFileIndex):
             record = StoredFileMetadata(hashed.size, (HashedChunkRange(hashed.digest, 0, hashed.leaf_list),))
             record_path = metadata_path_for(final_path)
             try:
+                if not flush:
+                    with translate_disk_full_errors(self._folder):
+                        _unflushed_marker_for(final_path).touch(0o600)
                 write_atomically(record_path, record.encode(), flush=flush)
                 move_file(path, final_path, self.scratch())
                 if flush:
@@ -642,6 +653,7 @@ class EmbeddedStore(StoredFileIndex):
             except BaseException:
                 self._add_usage(-hashed.size, False)
                 record_path.unlink(missing_ok=True)
+                _unflushed_marker_for(final_path).unlink(missing_ok=True)
                 raise
             self._add_file(CompleteFile(final_path, record, hashed=True))
         self._supersede_partial(record, final_path)
@@ -837,6 +849,11 @@ class EmbeddedStore(StoredFileIndex):
         warn_deprecated("EmbeddedStore.drop", "Call `collect` with the digests to keep.")
         self._drop_files([digest])
         self._deletions.delete_pending()
+
+
+def _unflushed_marker_for(path: Path) -> Path:
+    """Return the empty file that exists while a stored file may not be on disk, so that the next start verifies it."""
+    return path.with_name(path.name + ".unflushed")
 
 
 def _inode_key(path: Path) -> tuple[int, int]:

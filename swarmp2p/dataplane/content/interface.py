@@ -375,7 +375,7 @@ class PutsUnflushed(Protocol):
 class Publishes(Protocol):
     """An optional store capability: making files available to the public, including non-members.
 
-    Each of the two methods is called by one thread at a time.
+    Each of the two methods is called by one thread at a time. A call may still be running when the store is closed.
     """
 
     def publish(self, files: Collection[Digest]) -> None:
@@ -397,6 +397,14 @@ class Publishes(Protocol):
         Raises:
             StoreUnreachable: The copy cannot be removed at present.
         """
+
+
+@runtime_checkable
+class ReportsPublishingProgress(Protocol):
+    """An optional capability of a store that publishes, with which a closing peer detects a frozen service early."""
+
+    def publishing_progress(self) -> int:
+        """Return a number that grows while `publish` makes progress. This must not block."""
 
 
 @runtime_checkable

@@ -27,6 +27,7 @@ from ipfshttpclient.http_common import multiaddr_to_url_data
 
 from swarmp2p import timeouts
 from swarmp2p.common.files import write_atomically
+from swarmp2p.common.http_abort import RequestAborter
 from swarmp2p.common.http_client import configure_requests_session, describe_network_error
 from swarmp2p.common.http_proxies import ProxyConfigError, find_proxy_error_hint_template
 from swarmp2p.common.http_responses import ResponseTooLargeError, ResponseTooSlowError
@@ -125,10 +126,13 @@ class KuboApi:
         self._retry_timeout = retry_timeout
         self._closed = threading.Event()
         self._client = self._new_client()
+        self._aborter = RequestAborter(self._client._client._session)
+        self.completed_requests = 0
 
     def check_version(self, retry_timeout: float | None = None) -> str:
         """Return the node's version. Raise `StoreUnreachable` if the node is too old or does not respond."""
-        version = str(self._call("version", lambda client: client.version()["Version"], retry_timeout))
+        timeout = timeouts.adapt(timeouts.IPFS_CONNECT)  # Only a frozen node is slow here, and a start waits for it.
+        version = str(self._call("version", lambda client: client.version(timeout=timeout)["Version"], retry_timeout))
         numbers = re.findall(r"\d+", version)[:2]
         if len(numbers) < 2 or tuple(map(int, numbers)) < MIN_KUBO_VERSION:
             raise StoreUnreachable(
@@ -200,8 +204,9 @@ class KuboApi:
             self._call("block/rm", partial(_remove_unpinned_blocks, cids=cids[start : start + CIDS_PER_REQUEST]))
 
     def close(self) -> None:
-        """Close the connections and stop any calls from retrying. Idempotent."""
+        """Close the connections, and make running calls fail. Idempotent."""
         self._closed.set()
+        self._aborter.abort()
         self._client.close()
 
     def _new_client(self) -> ipfshttpclient.Client:
@@ -224,8 +229,10 @@ class KuboApi:
         deadline = time.monotonic() + (self._retry_timeout if retry_timeout is None else retry_timeout)
         backoff = Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
+            if self._closed.is_set():
+                raise StoreUnreachable(f"The connection to the IPFS node at {self._api} has been closed.")
             try:
-                return work(self._client)
+                result = work(self._client)
             except ProxyConfigError as error:
                 hint = find_proxy_error_hint_template(str(error))
                 raise StoreUnreachable(f"The IPFS node at {self._api} cannot be reached: {error}.", hint) from None
@@ -242,6 +249,9 @@ class KuboApi:
                 ):
                     raise self._refusal_error(command, error) from error
                 last_error = error
+            else:
+                self.completed_requests += 1
+                return result
             delay = backoff.next_delay()
             if self._closed.is_set() or time.monotonic() + delay > deadline:
                 raise StoreUnreachable(
@@ -366,7 +376,7 @@ class KuboStore(EmbeddedStore):
         patience: float = 30.0,
         lazy: bool = False,
     ) -> None:
-        self._records_dir = Path(folder) / UPLOADED_FILE_METADATA_DIR
+        self._records_dir = Path(folder).absolute() / UPLOADED_FILE_METADATA_DIR
         self._node_lock = threading.Lock()
         """A lock that is held until uploaded blocks are pinned, and while blocks are removed, because files can share
         blocks.
@@ -420,6 +430,10 @@ class KuboStore(EmbeddedStore):
             part.finish(file_span.name)
 
     # Publishing and withdrawing
+
+    def publishing_progress(self) -> int:
+        """Return the number of requests that the node has completed."""
+        return self._api.completed_requests
 
     def publish(self, files: Collection[Digest]) -> None:
         """Upload `files` to the IPFS node and pin them, and mark all other published files for removal by `withdraw`.
@@ -488,7 +502,7 @@ class KuboStore(EmbeddedStore):
                 return
 
     def close(self) -> None:
-        """Close the connections to the node and the store's open files."""
+        """Close the connections to the node, which ends a running `publish`, and the store's open files."""
         self._api.close()
         super().close()
 

@@ -427,13 +427,16 @@ class Libp2pHost:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run gossip and dialing for the duration of an `async with` block."""
-        async with (
-            run_service_isolating_task_errors(self._gossip.pubsub),
-            run_service_isolating_task_errors(self._gossip.router),
-        ):
-            await self._gossip.pubsub.wait_until_ready()
-            await self._nursery.start(self.bootstrap.run)
-            yield
+        try:
+            async with (
+                run_service_isolating_task_errors(self._gossip.pubsub),
+                run_service_isolating_task_errors(self._gossip.router),
+            ):
+                await self._gossip.pubsub.wait_until_ready()
+                await self._nursery.start(self.bootstrap.run)
+                yield
+        finally:
+            self._gossip.pubsub.seen_messages.stop()  # py-libp2p never ends this cache's thread.
 
 
 class _ConnectionEventListener(INotifee):

@@ -31,6 +31,7 @@ from libp2p.tools.anyio_service import Service, TrioManager
 from libp2p.transport.exceptions import SecurityUpgradeFailure
 
 from swarmp2p import timeouts
+from swarmp2p.common.closing import shield_until_closing
 from swarmp2p.common.connection_limits import MAX_NEW_CONNECTION_BURST, MAX_NEW_CONNECTIONS_PER_SECOND, RateLimiter
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.activity import Activity
@@ -249,7 +250,7 @@ def make_yamux_cancel_and_deadlock_safe() -> None:
             queued_replies.clear()
             if not frames:
                 return
-            with trio.move_on_after(timeouts.adapt(FRAME_WRITE_TIMEOUT), shield=True) as scope:
+            with shield_until_closing(timeouts.adapt(FRAME_WRITE_TIMEOUT)) as scope:
                 await self.secured_conn.write(frames)
             if scope.cancelled_caught:
                 await self.secured_conn.close()  # Part of a frame was sent, so nothing after it could be parsed.

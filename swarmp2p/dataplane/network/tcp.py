@@ -18,6 +18,7 @@ from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
 from swarmp2p import timeouts
+from swarmp2p.common.locks import exclude_descriptor_from_forks
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.dataplane.network.addresses import DNS_PROTOCOLS, host_and_port, is_direct_multiaddr
 
@@ -103,6 +104,8 @@ def share_libp2p_port_with_tls(upgrader: Any, transport: TcpTransport) -> None:
 
     async def upgrade_or_hand_off(raw_conn: Any, is_initiator: bool, peer_id: ID | None = None) -> ISecureConn:
         stream = raw_conn.stream.stream
+        if isinstance(stream, trio.SocketStream):  # Otherwise, a killed peer would seem connected while a fork lives.
+            exclude_descriptor_from_forks(stream.socket.fileno())
         is_inbound_tcp = not is_initiator and isinstance(stream, trio.SocketStream)
         if (
             is_inbound_tcp

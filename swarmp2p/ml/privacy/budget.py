@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from swarmp2p.common.files import anchor_path
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.errors import ConfigError
 
@@ -51,6 +52,7 @@ class PrivacyBudget:
     folder: str | Path | None = None
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "folder", anchor_path(self.folder))
         if self.data is not None and not (isinstance(self.data, str) and re.fullmatch(r"\w[\w. -]*", self.data)):
             raise ConfigError(
                 f"Invalid dataset name for the privacy budget: data={self.data!r}.",

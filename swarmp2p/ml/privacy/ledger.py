@@ -63,7 +63,7 @@ class Ledger:
         if folder is None:
             folder = Path(os.environ.get("XDG_DATA_HOME") or DEFAULT_XDG_DATA_HOME) / "swarmp2p" / "ledgers"
         try:
-            directory = expand_user(folder)
+            directory = expand_user(folder).absolute()
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         except (ConfigError, OSError) as error:
             raise ConfigError(

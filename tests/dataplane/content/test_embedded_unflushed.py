@@ -189,3 +189,18 @@ def test_a_finished_file_that_is_collected_before_it_is_flushed_leaves_nothing(t
         store.flush(FILE.digest)
     part.flush()
     assert nothing_without_a_name(tmp_path)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_an_unflushed_file_is_verified_before_its_path_is_used_again(tmp_path: Path, is_damaged: bool) -> None:
+    """A merged model can equal the member's own update, and the peer maps it without `read`."""
+    store, path = EmbeddedStore(tmp_path / "store"), tmp_path / "update"
+    path.write_bytes(DATA)
+    store.put_unflushed(path)
+    if is_damaged:
+        store.path(FILE.digest).write_bytes(bytes(len(DATA)))
+    store.close()
+    store = EmbeddedStore(tmp_path / "store")
+    assert store.has(FILE.digest) != is_damaged
+    assert not list((tmp_path / "store").rglob("*.unflushed")), "it is verified only once"
+    store.close()

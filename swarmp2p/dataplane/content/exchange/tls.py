@@ -25,6 +25,7 @@ from OpenSSL import SSL, crypto
 
 from swarmp2p import timeouts
 from swarmp2p.common.connection_limits import get_remote_ip_for_rate_limiting
+from swarmp2p.common.locks import exclude_descriptor_from_forks
 from swarmp2p.core.types import CHUNK_SIZE, Address
 
 try:
@@ -432,6 +433,7 @@ def tune_socket(sock: socket.socket) -> None:
     Cubic fills low-latency links. High-latency links use BBR, because Cubic treats every lost packet as congestion and
     needs many round trips to recover.
     """
+    exclude_descriptor_from_forks(sock.fileno())
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # These options exist only on Linux, and only if the kernel supports them.
     with contextlib.suppress(AttributeError, OSError):

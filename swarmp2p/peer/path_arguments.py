@@ -1,0 +1,38 @@
+"""The conversion of the paths among a peer's arguments, so that a later `os.chdir` does not change their meaning."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+from swarmp2p.common.files import anchor_path
+
+ArgumentsT = TypeVar("ArgumentsT", bound=Mapping[str, Any])
+
+_PATH_ARGUMENTS = ("home", "manifest", "invitation", "local_model", "initial_model", "draft")
+
+
+def is_ticket_file(ticket: object) -> bool:
+    """Return whether the argument `ticket` is the path of a file, as opposed to a ticket's text."""
+    if isinstance(ticket, str):
+        return ticket.endswith((".ticket", ".txt")) or os.path.isfile(ticket)
+    return isinstance(ticket, os.PathLike)
+
+
+def anchor_ticket(ticket: str | Path | None) -> str | Path | None:
+    """Apply `anchor_path` to the path of a ticket's file, and return a ticket's text unchanged."""
+    return anchor_path(ticket) if is_ticket_file(ticket) else ticket
+
+
+def anchor_path_arguments(arguments: ArgumentsT) -> ArgumentsT:
+    """Return a copy of the keyword arguments of a peer or a callback, with `anchor_path` applied to each path."""
+    anchored = {name: anchor_path(value) if name in _PATH_ARGUMENTS else value for name, value in arguments.items()}
+    if "ticket" in anchored:
+        anchored["ticket"] = anchor_ticket(anchored["ticket"])
+    if isinstance(create := anchored.get("create"), Mapping):
+        anchored["create"] = anchor_path_arguments(create)
+    if isinstance(draft := anchored.get("draft"), Mapping):
+        model = draft.get("model")
+        if isinstance(model, Mapping) and isinstance(file := model.get("file"), str):
+            anchored["draft"] = {**draft, "model": {**model, "file": str(anchor_path(file))}}
+    return cast(ArgumentsT, anchored)
