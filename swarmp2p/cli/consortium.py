@@ -169,6 +169,7 @@ def open_command(
                 **open_options, share_results=share_results, share_local_model=share_local_model
             ),
             echo,
+            stack,
         )
         execute_run_command(Path(MANIFEST_FILE), home, runner, log=log)
 

@@ -1,18 +1,24 @@
 """The `swarmp2p observe` command, and the temporary peer that delivers per-case predictions."""
 
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import trio
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
-from swarmp2p.cli.run import exit_for_restart_on_error
+from swarmp2p.cli.run import exit_for_restart_on_error, run_member
 from swarmp2p.common.home import key_of
+from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import HomeLocked
 from swarmp2p.core.types import Address
+
+if TYPE_CHECKING:
+    from swarmp2p.peer import SwarmPeer
+    from swarmp2p.peer.hosting.home_description import HomeDescription
 
 
 @click.command("observe")
@@ -33,17 +39,17 @@ def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
     requests and their responses with other members.
     """
     from swarmp2p.peer import SwarmPeer
-    from swarmp2p.peer.hosting.local_chain import run_embedded_chain
-    from swarmp2p.peer.hosting.node_settings import load_peer_network_options
+    from swarmp2p.peer.hosting.home_description import describe_home
 
     key_of(home)
-    peer_options = load_peer_network_options(home) | {name: value for name, value in overrides.items() if value}
+    description = describe_home(home, manifest)
 
-    async def observe() -> None:
+    async def observe(peer_options: Mapping[str, Any]) -> None:
         async with (
-            SwarmPeer.open(manifest, learner=None, home=home, **peer_options) as peer,
+            SwarmPeer.open(manifest, learner=None, home=home, on_message=echo, **peer_options) as peer,
             trio.open_nursery() as nursery,
         ):
+            _serve_partners(peer, description, nursery)
             echo(f"Observing the swarm as {peer.address}.")
             nursery.start_soon(_print_result_sharing_events, peer.events())
             async for round_ in peer.rounds():
@@ -53,8 +59,21 @@ def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
                 "Press Ctrl-C to exit."
             )
 
-    with unwrapped(), run_embedded_chain(home):
-        trio.run(observe)
+    given = {name: value for name, value in overrides.items() if value}
+    with unwrapped():
+        run_member(description, observe, given, echo)
+
+
+def _serve_partners(peer: "SwarmPeer", home: "HomeDescription", nursery: trio.Nursery) -> None:
+    """Answer a project's tickets and pass on changes of its script, as `swarmp2p run` does."""
+    from swarmp2p.peer.hosting.home_description import Role
+
+    if home.role is Role.PARTNER and (folder := ProjectDir.detect(home.manifest.parent)):
+        from swarmp2p.project.member_background_tasks import MemberNodeServices
+        from swarmp2p.sandbox.dry_run import TrainingScriptRunner
+
+        runner = TrainingScriptRunner(folder, home.path.resolve())
+        MemberNodeServices(runner, peer.context.manifest, echo, None).attach(peer, nursery)
 
 
 async def _print_result_sharing_events(events: trio.MemoryReceiveChannel[Any]) -> None:
@@ -70,13 +89,13 @@ def deliver_prediction_response(manifest: Path, home: Path, answer_cid: str, rea
     """
     from swarmp2p.peer.chain_watcher import ChainWatcher
     from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
-    from swarmp2p.peer.hosting.node_settings import load_peer_network_options
+    from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
     from swarmp2p.peer.options import PeerOptions
-    from swarmp2p.peer.startup import open_peer_context
 
     async def deliver() -> None:
-        opened = open_peer_context(manifest, PeerOptions(learner=None, home=home, **load_peer_network_options(home)))
-        async with opened as ctx, trio.open_nursery() as nursery:
+        setup = MemberSetup(PeerOptions(learner=None, home=home), manifest, is_errand=True)
+        async with open_member(setup) as member, trio.open_nursery() as nursery:
+            ctx = member.context
             echo("Encrypted your predictions. Waiting until all recipients have downloaded them.")
             statement_sync = EvaluationResultsExchange(ctx)
             nursery.start_soon(ChainWatcher(ctx).run)

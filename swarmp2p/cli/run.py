@@ -4,7 +4,7 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict
 from functools import partial
@@ -51,6 +51,7 @@ from swarmp2p.project.diagnostics.event_log import record_command, record_peer_e
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BestModel, SwarmPeer
+    from swarmp2p.peer.hosting.home_description import HomeDescription
     from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
     from swarmp2p.peer.nested import Outer
     from swarmp2p.project.fleet import FleetNodeServices
@@ -175,7 +176,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     "--ticket",
     type=options.INPUT_FILE_TYPE,
     help="File with a device's ticket from `swarmp2p fleet`. The first run creates a key, downloads MANIFEST, and "
-    "joins the swarm without a review. Later runs resume.",
+    "joins the swarm without a review. Later runs resume, with or without this option.",
 )
 @click.option(
     "--weight",
@@ -365,10 +366,10 @@ def execute_run_command(
         key_of(home)  # Require an existing key, because a new one could not belong to a member.
 
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.peer.hosting.joining import read_unused_ticket
+    from swarmp2p.peer.hosting.joining import read_unused_ticket, require_trainer
 
     with (
-        _keep_validating_after_failure(manifest, expand_user(home), ticket, peer_options),
+        _keep_validating_after_failure(manifest, home, peer_options),
         create_run_output(log, as_json=as_json, manifest=manifest) as output,
         unwrapped(),
         ExitStack() as stack,
@@ -391,6 +392,8 @@ def execute_run_command(
             if unused_ticket is not None:  # The options below need the manifest before the peer opens.
                 _redeem_ticket(unused_ticket, manifest, open_kwargs)
                 terms = load_manifest(manifest)
+            if ticket is not None:
+                require_trainer(expand_user(home))
         elif trainer is not None:
             from swarmp2p.project.member_background_tasks import MemberNodeServices
 
@@ -412,40 +415,43 @@ def execute_run_command(
             output.emit("dashboard", url=stack.enter_context(run_dashboard_process(manifest, home)))
 
         from swarmp2p.common.open_file_limit import raise_open_file_limit
-        from swarmp2p.peer import SwarmPeer
-        from swarmp2p.peer.hosting.node_settings import INVITATION_FILE
+        from swarmp2p.peer.hosting.home_description import describe_home
 
         raise_open_file_limit()
         train = partial(
             open_peer_and_train_until_stopped, output, manifest, export=export, keep_best=keep_best, node=node
         )
-        if node is not None and node.runs_validator:
-            from swarmp2p.cli.run_validator import train_behind_service
+        run_member(describe_home(home, manifest), train, open_kwargs, output.print_message)
 
-            trio.run(train_behind_service, manifest.parent, train, open_kwargs, output.print_message)
-        elif ticket is None:
-            trio.run(train, open_kwargs)
-        elif "outer" in open_kwargs:
-            trio.run(train, open_kwargs | {"invitation": expand_user(home) / INVITATION_FILE})
-        else:
-            join = partial(SwarmPeer.join, ticket, manifest=manifest, on_message=output.print_message)
-            trio.run(partial(train, open_peer=join), open_kwargs)
+
+def run_member(
+    home: "HomeDescription",
+    run_peer: Callable[[Mapping[str, Any]], Awaitable[None]],
+    peer_options: Mapping[str, Any],
+    report: Callable[[str], None],
+) -> None:
+    """Call `run_peer` with the peer's options, behind the site's service if that runs the member's validator."""
+    if home.holds_consortium_seat:
+        from swarmp2p.cli.run_validator import train_behind_service
+
+        trio.run(train_behind_service, home.manifest.parent, run_peer, peer_options, report)
+    else:
+        trio.run(run_peer, peer_options)
 
 
 @contextmanager
-def _keep_validating_after_failure(
-    manifest: Path, home: Path, ticket: Path | None, peer_options: Mapping[str, Any]
-) -> Iterator[None]:
+def _keep_validating_after_failure(manifest: Path, home: Path, peer_options: Mapping[str, Any]) -> Iterator[None]:
     try:
         yield
     except (LearnerFailed, SchemaMismatch) as error:
-        from swarmp2p.peer.hosting.node_settings import NodeSettings
+        from swarmp2p.peer.hosting.home_description import describe_home
 
-        if NodeSettings.load(home).validator_port:
+        description = describe_home(home, manifest)
+        if description.settings.validator_port:
             from swarmp2p.cli.run_validator import validate_without_training
 
             with unwrapped():
-                trio.run(validate_without_training, manifest, home, ticket, peer_options, error)
+                trio.run(validate_without_training, description, peer_options, error)
         raise
 
 
@@ -476,7 +482,7 @@ async def open_peer_and_train_until_stopped(
         export: The file to which the best model is written at the end, if any.
         keep_best: The file that is kept up to date with the best model so far, if any.
         node: The services of a member with a project folder or of a fleet's founder, if there are any.
-        open_peer: The function that takes `open_kwargs` in place of `open`, such as `SwarmPeer.join`.
+        open_peer: The function that takes `open_kwargs` in place of `open`, such as `SwarmPeer.create`.
     """
     from swarmp2p.peer import SwarmPeer
     from swarmp2p.peer.nested import NestedPeer
@@ -486,8 +492,12 @@ async def open_peer_and_train_until_stopped(
         # The peers of a study announce `.invalid` names, which only the proxy of the site's service can reach.
         trio.socket.set_custom_hostname_resolver(InvalidHostnameResolver())
         refuse_remote_connections()  # A member that announces a real address must not get around that service.
-    peer_class = NestedPeer if "outer" in open_kwargs else SwarmPeer
-    opening = open_peer(**open_kwargs) if open_peer else peer_class.open(manifest, **open_kwargs)
+    if open_peer is not None:
+        opening = open_peer(**open_kwargs)
+    elif "outer" in open_kwargs:
+        opening = NestedPeer.open(manifest, **open_kwargs)
+    else:
+        opening = SwarmPeer.open(manifest, on_message=output.print_message, **open_kwargs)
     async with opening as peer, trio.open_nursery() as nursery:
         if node is not None:
             node.attach(peer, nursery)

@@ -2,16 +2,18 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
 from swarmp2p.cli.console import echo
-from swarmp2p.common.home import SEATS_FILE, key_of
+from swarmp2p.common.home import key_of
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.ports import free_ports
+from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.validator.departure import has_membership_ended, wait_for_handover
 from swarmp2p.control.validator.health import read_chain_health
@@ -29,7 +31,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.dataplane.relay.loopback import LOOPBACK
 from swarmp2p.peer import SwarmPeer
-from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.home_description import HomeDescription, describe_home, find_manifest
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.studies.chain.choice import chain_of, require_unused_chain
 from swarmp2p.studies.chain.departure import announce_departure, chain_to_run, give_up_seat
@@ -43,6 +45,7 @@ from swarmp2p.studies.store import DocumentStore
 
 LASTING_ERRORS = (LearnerFailed, SchemaMismatch, NotAMember, InvitationRefused)
 _HANDOVER_NOTICE = "This site's membership has ended. Its validator runs until it has handed over its seat."
+_report = partial(echo, err=True)
 
 
 async def train_behind_service(
@@ -67,6 +70,7 @@ async def train_behind_service(
 
     async with trio.open_nursery() as nursery:
         ctx = await nursery.start(partial(serve, site, ports, report, first_swarm=False))
+        nursery.start_soon(_raise_when_validator_fails, ctx)
         try:
             with unwrapped():
                 has_finished = await run_while_chain_lasts(ctx, train_on_loopback)
@@ -77,6 +81,10 @@ async def train_behind_service(
         if not has_finished:  # The other sites may need this one for the chain that replaces the swarm's.
             await ctx.wait_for(lambda: not chain_to_run(ctx.store))
         nursery.cancel_scope.cancel()
+
+
+async def _raise_when_validator_fails(ctx: ServiceContext) -> None:
+    raise await ctx.wait_for(lambda: ctx.first_chain_error)
 
 
 def _choose_ports(site: Site, peer_options: Mapping[str, Any]) -> PortSettings:
@@ -105,52 +113,98 @@ def _describe_failure(error: SwarmError) -> str:
     )
 
 
-async def validate_without_training(
-    manifest: Path, home: Path, ticket: Path | None, peer_options: Mapping[str, Any], error: SwarmError
-) -> None:
-    """Run only a member's validator after its training code has failed. Return once this process is not needed for that."""
-    report = partial(echo, err=True)
-    if ticket is not None:
-        report(_describe_failure(error))
+class _Seat(Protocol):
+    """What the commands need to know about a member's seat, whoever has granted it."""
+
+    def should_run(self) -> bool:
+        """Return whether the member is meant to run a validator now."""
+
+    async def keep_without_training(self, peer_options: Mapping[str, Any], error: SwarmError) -> None:
+        """Run the validator after the training code has failed, for as long as this process is needed for that."""
+
+    async def give_up(self) -> str:
+        """Hand over the seat of a member that has left the swarm, and describe the outcome."""
+
+
+@dataclass(frozen=True, slots=True)
+class _ListedSeat:
+    """A seat from the founder's list, whose validator runs inside the member's peer."""
+
+    home: HomeDescription
+
+    def should_run(self) -> bool:
+        return self.home.holds_listed_seat
+
+    async def keep_without_training(self, peer_options: Mapping[str, Any], error: SwarmError) -> None:
+        _report(_describe_failure(error))
         addresses = {name: value for name in ("listen", "announce") if (value := peer_options.get(name))}
-        async with SwarmPeer.join(
-            ticket, manifest=manifest, home=home, learner=None, on_message=report, **addresses
+        async with SwarmPeer.open(
+            self.home.manifest, home=self.home.path, learner=None, on_message=_report, **addresses
         ) as peer:
             await peer.run()
-    elif not (home / SEATS_FILE).exists() and running_since((site := Site.open(manifest.parent)).state_dir) is None:
-        async with trio.open_nursery() as nursery:
-            ctx = await nursery.start(
-                partial(serve, site, _choose_ports(site, peer_options), report, first_swarm=False)
+
+    async def give_up(self) -> str:
+        if not await wait_for_handover(self.home.path):
+            raise ChainUnreachable(
+                "The other validators have not confirmed the handover.", "Ask them to run `swarmp2p check`."
             )
+        return "Its validator has given up its seat."
+
+
+@dataclass(frozen=True, slots=True)
+class _ConsortiumSeat:
+    """A seat from the consortium's roster, whose validator runs inside the site's service."""
+
+    home: HomeDescription
+
+    def _open_site(self) -> Site:
+        return Site.open(self.home.manifest.parent)
+
+    def should_run(self) -> bool:
+        store = DocumentStore(self._open_site())
+        if store.site.id in store.by_author(ChainChoice):
+            return bool(chain_to_run(store))
+        return self.home.holds_consortium_seat
+
+    async def keep_without_training(self, peer_options: Mapping[str, Any], error: SwarmError) -> None:
+        site = self._open_site()
+        if running_since(site.state_dir) is not None:
+            return
+        ports = _choose_ports(site, peer_options)
+        async with trio.open_nursery() as nursery:
+            ctx = await nursery.start(partial(serve, site, ports, _report, first_swarm=False))
+            nursery.start_soon(_raise_when_validator_fails, ctx)
             await ctx.wait_for(lambda: ctx.me in ctx.store.by_author(ChainChoice))
             await _outlast_training(ctx, error)
             nursery.cancel_scope.cancel()
 
+    async def give_up(self) -> str:
+        store = DocumentStore(self._open_site())
+        try:
+            require_unused_chain(store)
+        except ConfigError:
+            return "Its validator keeps running for this site's studies. After them, run `swarmp2p study validators leave`."
+        await give_up_seat(store)
+        return (
+            "Its validator has given up its seat. The site stays in the consortium's roster until the others remove it "
+            "with `swarmp2p study remove-site`."
+        )
+
+
+def _seat_of(home: HomeDescription) -> _Seat:
+    return _ListedSeat(home) if home.follows_orders else _ConsortiumSeat(home)
+
+
+async def validate_without_training(home: HomeDescription, peer_options: Mapping[str, Any], error: SwarmError) -> None:
+    """Run only a member's validator after its training code has failed. Return once this process is not needed for that."""
+    await _seat_of(home).keep_without_training(peer_options, error)
+
 
 async def hand_over_after_leaving(home: Path, contract: Address, report: Callable[[str], object]) -> None:
     """Give up the seat of the validator that runs in `home`, if its member has left a swarm on that validator's chain."""
-    if not ((health := read_chain_health(home)) and await has_membership_ended(health.url, contract, key_of(home))):
-        return
-    if (home / SEATS_FILE).exists():
-        if not await wait_for_handover(home):
-            raise ChainUnreachable(
-                "The other validators have not confirmed the handover.", "Ask them to run `swarmp2p check`."
-            )
-        report("Its validator has given up its seat.")
-        return
-    store = DocumentStore(Site.open(home.absolute().parent))
-    try:
-        require_unused_chain(store)
-    except ConfigError:
-        report(
-            "Its validator keeps running for this site's studies. After them, run `swarmp2p study validators leave`."
-        )
-        return
-    await give_up_seat(store)
-    report(
-        "Its validator has given up its seat. The site stays in the consortium's roster until the others remove it with "
-        "`swarmp2p study remove-site`."
-    )
+    if (health := read_chain_health(home)) and await has_membership_ended(health.url, contract, key_of(home)):
+        manifest = find_manifest(home) or home.absolute().parent / MANIFEST_FILE
+        report(await _seat_of(describe_home(home, manifest)).give_up())
 
 
 def check_validator(folder: Path, home: Path) -> CheckResult | None:
@@ -159,11 +213,7 @@ def check_validator(folder: Path, home: Path) -> CheckResult | None:
         problems = health.problems or ([] if health.summary else ["Check again in a moment."])
         return CheckResult("validator", health.summary or "is starting", (*problems,))
     try:
-        should_run = bool(NodeSettings.load(home).validator_port)
-        if not (home / SEATS_FILE).exists():
-            store = DocumentStore(Site.open(folder))
-            should_run = bool(chain_to_run(store)) if store.site.id in store.by_author(ChainChoice) else should_run
-        if not should_run:
+        if not _seat_of(describe_home(home, folder / MANIFEST_FILE)).should_run():
             return None
         require_program()
     except ConfigError as error:

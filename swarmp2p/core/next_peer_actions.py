@@ -858,6 +858,17 @@ def _transaction_stagger_delay(
     return settings.slack + _turn_of(me, order, _skipped_members(view, store)) * settings.stagger
 
 
+def _holders_of_final_model(view: View, store: LocalState) -> Bitmap:
+    confirmed_head, holders = store.final_head_holders or (view.head, 0)
+    return view.reported | (holders if confirmed_head == view.head else 0)
+
+
+def members_without_final_model(view: View, store: LocalState, now: float) -> list[Member]:
+    """Return the members of a stopped swarm that have neither reported on its final model nor said that they have it."""
+    holders = _holders_of_final_model(view, store)
+    return [m for m in view.members if m.is_authorized(now + store.unix_offset) and not holders >> m.index & 1]
+
+
 def _decide_after_swarm_stopped(
     view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float
 ) -> list[Action]:
@@ -875,9 +886,8 @@ def _decide_after_swarm_stopped(
     since = store.stop_seen_at if store.stop_seen_at is not None else now
     ends = since + settings.linger
     report = store.report
-    confirmed_head, holders = store.final_head_holders or (view.head, 0)
-    have_head = view.reported | (holders if confirmed_head == view.head else 0)
-    missing = [m for m in view.members if m.is_authorized(now + store.unix_offset) and not have_head >> m.index & 1]
+    have_head = _holders_of_final_model(view, store)
+    missing = members_without_final_model(view, store, now)
     # Block times are whole seconds, so a stop within the last second before startup does not count as earlier.
     started_after_stop = 0 < view.quiet_since < store.started_at + store.unix_offset - 1
     wanted: list[Action] = []

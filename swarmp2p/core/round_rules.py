@@ -108,3 +108,10 @@ def next_sync_interval_exponent(exponent: int, improved: bool) -> int:
 def scale_sync_interval(interval: int, exponent: int) -> int:
     """Return `interval * 2 ** exponent`, rounded up, which lies between a quarter and four times the interval."""
     return -(-(interval << exponent + MAX_SYNC_INTERVAL_DOUBLINGS) >> MAX_SYNC_INTERVAL_DOUBLINGS)
+
+
+def count_awaited_members(view: View, config: Config) -> int:
+    """Return how many more members must join before the first round can end."""
+    if view.round != 1 or view.phase is not Phase.COLLECTING:
+        return 0
+    return max(0, config.initial_members - view.active.bit_count())

@@ -206,6 +206,8 @@ class Context:
     """The owners of the accounts whose invitation signatures have been verified so far, by account."""
     revoked: frozenset[Address] = frozenset()
     """The owners with whom this peer does not connect, because the founder has asked for their expulsion."""
+    unused_tickets: Callable[[], list[str]] = list
+    """Returns the names on this member's unused tickets, while the first round waits for members to join."""
     departing_validators: Callable[[frozenset[Address]], frozenset[Address]] | None = None
     """Takes the members, and returns the former ones that stay connected while they hand over a validator's seat."""
     activity: Activity = field(default_factory=Activity)

@@ -108,6 +108,11 @@ class Result(_CidReprMixin, _JsonMixin):
     """The CID of the best merged model by the members' reports."""
     rounds: int
     """The number of merged rounds."""
+    without_final_model: tuple[str, ...] = field(default=(), compare=False)
+    """The names or addresses of the other members that have not confirmed that they have the final model.
+
+    They can fetch it while this peer, or another one that has it, runs and the chain is up.
+    """
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -146,6 +151,10 @@ class Status(_CidReprMixin, _JsonMixin):
     relayed: int = 0
     """Bytes that this peer has relayed between members that cannot dial each other."""
     unreached: tuple[str, ...] = ()
+    awaited_members: int = 0
+    """The number of members that must still join before the first round can end."""
+    unused_tickets: tuple[str, ...] = ()
+    """At the founder, the names on the tickets that nobody has joined with, while `awaited_members` is not 0."""
 
     @property
     def actions(self) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from multiformats import CID
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim
 from swarmp2p.core.pacing import ready_members
-from swarmp2p.core.round_rules import best_model
+from swarmp2p.core.round_rules import best_model, count_awaited_members
 from swarmp2p.core.types import Address, Phase, iter_bits
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.context import Context
@@ -73,6 +73,8 @@ def build_status(ctx: Context, reconciler: ActionTaskReconciler | None, isolatio
         sent=ctx.live.bytes_sent,
         relayed=0 if ctx.tls is None else ctx.tls.relay.splicer.total_bytes_copied(),
         unreached=() if network.connected else isolation_reasons,
+        awaited_members=count_awaited_members(view, ctx.config),
+        unused_tickets=tuple(ctx.unused_tickets()),
     )
 
 

@@ -63,6 +63,14 @@ def read_status(home: Path, contract: Address) -> dict[str, Any] | None:
         return None
 
 
+def read_last_phase(home: Path) -> str | None:
+    """Return the phase that a home's peer last wrote, without asking for an update."""
+    try:
+        return str(json.loads((home / STATUS_FILE).read_bytes())["phase"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
 def wait_for_fresh_status(home: Path, contract: Address) -> dict[str, Any] | None:
     """Return the status like `read_status`, but give a running peer a moment to bring it up to date."""
     document = read_status(home, contract)

@@ -1,13 +1,14 @@
 """Text that describes what a peer is doing and whom it is waiting for, so that waiting does not look like a hang."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
 from swarmp2p import timeouts
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
+from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import Address, Bitmap, Phase, iter_bits
 
 ACTION_DESCRIPTIONS: Mapping[str, str] = {
@@ -61,7 +62,25 @@ MAX_MEMBERS_LISTED_IN_MESSAGE = 5
 """The number of members that a message lists. Further ones are only counted."""
 
 
-def describe_awaited_members(view: View, config: Config, me: Address, connected: frozenset[Address]) -> str:
+def describe_missing_members(view: View, config: Config, tickets: Sequence[str]) -> str:
+    """Say how many members must join before the first round can end, and name the unused `tickets`, or return ""."""
+    if not (absent := count_awaited_members(view, config)):
+        return ""
+    text = f"{absent} of {config.initial_members} members to join"
+    if not tickets:
+        return text
+    return f"{text} (unused {'ticket' if len(tickets) == 1 else 'tickets'}: {list_first_names(tickets)})"
+
+
+def list_first_names(names: Sequence[str]) -> str:
+    """List the first few names, and count the others."""
+    more = len(names) - MAX_MEMBERS_LISTED_IN_MESSAGE
+    return ", ".join(names[:MAX_MEMBERS_LISTED_IN_MESSAGE]) + (f" and {more} more" if more > 0 else "")
+
+
+def describe_awaited_members(
+    view: View, config: Config, me: Address, connected: frozenset[Address], tickets: Sequence[str] = ()
+) -> str:
     """Describe the members for which the round is waiting, or return "" if it is not or if `me` can still submit."""
     own_member = view.member(me)
     if view.phase is not Phase.COLLECTING or own_member is None:
@@ -72,9 +91,8 @@ def describe_awaited_members(view: View, config: Config, me: Address, connected:
     if missing:
         count, total = missing.bit_count(), view.wait_for.bit_count()
         return f"{count} of {total} members: {format_members(view, missing, connected)}"
-    absent = config.initial_members - view.active.bit_count()
-    if view.round == 1 and absent > 0:
-        return f"{absent} of {config.initial_members} members to join"
+    if absent := describe_missing_members(view, config, tickets):
+        return absent
     shortfall = view.threshold - view.count
     if shortfall > 0 and (suspended := view.out & ~view.submitted):
         return (
@@ -89,12 +107,12 @@ def describe_awaited_members(view: View, config: Config, me: Address, connected:
 def format_members(view: View, members: Bitmap, connected: frozenset[Address] | None = None) -> str:
     """List the addresses of the first few `members`, and mark those that are not in `connected`."""
     addresses = [member.address for index in iter_bits(members) if (member := view.member_at(index)) is not None]
-    names = [
-        f"0x{address.hex()}" + ("" if connected is None or address in connected else " (not connected)")
-        for address in addresses[:MAX_MEMBERS_LISTED_IN_MESSAGE]
-    ]
-    more = len(addresses) - len(names)
-    return ", ".join(names) + (f" and {more} more" if more else "")
+    return list_first_names(
+        [
+            f"0x{address.hex()}" + ("" if connected is None or address in connected else " (not connected)")
+            for address in addresses
+        ]
+    )
 
 
 class LogReminderSchedule:

@@ -1,12 +1,13 @@
 """`SwarmPeer`, the class that an application embeds to take part in a swarm."""
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, Unpack, cast
 
 import trio
 from multiformats import CID
@@ -26,6 +27,7 @@ from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
+from swarmp2p.core.next_peer_actions import members_without_final_model
 from swarmp2p.core.pacing import ready_members, training_start_time
 from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
@@ -44,9 +46,9 @@ from swarmp2p.peer.connectivity import IsolationMonitor
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.service import EvaluationService
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
-from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup
+from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
-from swarmp2p.peer.hosting.orders import Orders, OrderService
+from swarmp2p.peer.hosting.orders import Orders
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.main_loop import PeerMainLoop
 from swarmp2p.peer.merged_models import MergedModels, ModelIterator
@@ -60,14 +62,16 @@ from swarmp2p.peer.options import (
 )
 from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
 from swarmp2p.peer.saved_models import parse_model_kind, require_array_framework
-from swarmp2p.peer.startup import open_peer_context
 from swarmp2p.peer.status import build_status, maintain_status_file
-from swarmp2p.peer.status_text import describe_awaited_members, log_long_waits
+from swarmp2p.peer.status_text import describe_awaited_members, list_first_names, log_long_waits
 
 if TYPE_CHECKING:
     from swarmp2p.peer.hosting.admission import MemberTicketServer
 
+_log = logging.getLogger(__name__)
+
 ItemT = TypeVar("ItemT")
+StartMember: TypeAlias = Callable[[MemberSetup], AbstractAsyncContextManager[HostedMember]]
 
 
 class SwarmPeer:
@@ -129,12 +133,16 @@ class SwarmPeer:
         local_model: str | Path | None = None,
         ipfs: str | None = None,
         max_storage_mb: int | None = None,
+        on_message: Callable[[str], object] | None = None,
     ) -> AsyncIterator["SwarmPeer"]:
         """Take part in a swarm for the duration of an `async with` block.
 
         Leaving the block, whether normally, by an error or by cancellation, stops the peer but never leaves the swarm.
         The next `open` with the same `home` directory resumes, and loses at most the batches since the last update. If
         the chain does not respond, the peer logs a warning and waits.
+
+        The home decides what runs alongside the peer. One from `create` or `join` has the same duties here: its chain,
+        validator, tickets and orders. Its stored addresses and invitation apply unless others are passed.
 
         An error that ends the peer cancels the block and is then raised from it. Under asyncio, the peer works in its
         own thread, so it does not block the event loop.
@@ -176,6 +184,7 @@ class SwarmPeer:
                 "http://127.0.0.1:5001" or "/ip4/127.0.0.1/tcp/5001". Training continues while that node is down.
             max_storage_mb: The size in megabytes that the home should not exceed. The local record of the swarm's
                 history ends when it has used up its share, and training continues. By default, there is no limit.
+            on_message: A function that receives progress messages about tickets and validators. By default, they are logged.
 
         Yields:
             The running peer.
@@ -189,7 +198,6 @@ class SwarmPeer:
             InvitationRefused: If the invitation is not valid.
             SchemaMismatch: If the learner's tensors do not match the swarm's model.
         """
-        bridge = bridge_for_running_loop("SwarmPeer")
         options = PeerOptions(
             learner=learner, weight=weight, home=home, listen=listen, invitation=invitation, sync_interval=sync_interval,
             settings=settings, on_step=on_step, content=content, network=network, max_ipfs_peers=max_ipfs_peers,
@@ -197,17 +205,7 @@ class SwarmPeer:
             share_results=share_results, share_local_model=share_local_model, local_model=local_model, ipfs=ipfs,
             max_storage_mb=max_storage_mb,
         )  # fmt: skip
-        if bridge is not None:
-            options = replace(options, on_step=bridge.wrap_step_hook(on_step))
-        opening = cls._open_in_trio(manifest, options)
-        with simplify_user_facing_errors():
-            async with opening if bridge is None else bridge.run(opening) as peer:
-                yield peer
-
-    @classmethod
-    @asynccontextmanager
-    async def _open_in_trio(cls, manifest: str | Path, options: PeerOptions) -> AsyncIterator["SwarmPeer"]:
-        async with open_peer_context(manifest, options) as context, cls.running(context) as peer, peer._saving_models():
+        async with cls._start(MemberSetup.of(options, manifest, on_message), open_member) as peer:
             yield peer
 
     @classmethod
@@ -287,31 +285,29 @@ class SwarmPeer:
     @classmethod
     @asynccontextmanager
     async def _host(
-        cls,
-        learner: Learner | None,
-        arguments: CreateKeywords | JoinKeywords,
-        open_member: Callable[[MemberSetup], AbstractAsyncContextManager[HostedMember]],
+        cls, learner: Learner | None, arguments: CreateKeywords | JoinKeywords, start: StartMember
     ) -> AsyncIterator["SwarmPeer"]:
-        bridge = bridge_for_running_loop("SwarmPeer")
         shared: dict[str, Any] = {
             name: value for name, value in arguments.items() if name in MemberKeywords.__annotations__
         }
         options = PeerOptions(learner=learner, **shared)
+        setup = MemberSetup.of(options, arguments.get("manifest"), arguments.get("on_message"))
+        async with cls._start(setup, start) as peer:
+            yield peer
+
+    @classmethod
+    @asynccontextmanager
+    async def _start(cls, setup: MemberSetup, start: StartMember) -> AsyncIterator["SwarmPeer"]:
+        """Start a member and run its peer, under trio or in a thread for asyncio."""
+        bridge = bridge_for_running_loop("SwarmPeer")
         if bridge is not None:
-            options = replace(options, on_step=bridge.wrap_step_hook(options.on_step))
+            options = replace(setup.options, on_step=bridge.wrap_step_hook(setup.options.on_step))
+            setup = replace(setup, options=options)
 
         @asynccontextmanager
         async def open_in_trio() -> AsyncIterator[SwarmPeer]:
-            async with (
-                open_member(MemberSetup.of(options, arguments)) as member,
-                cls.running(member.context) as peer,
-                peer._saving_models(),
-                trio.open_nursery() as nursery,
-            ):
-                peer._hosted = member
-                nursery.start_soon(
-                    OrderService(member.context, lambda kind, target: peer.propose(kind, target=target)).run
-                )
+            async with start(setup) as member, cls._run_member(member) as peer, trio.open_nursery() as nursery:
+                nursery.start_soon(peer._models.keep_saving)
                 yield peer
                 nursery.cancel_scope.cancel()
 
@@ -319,12 +315,14 @@ class SwarmPeer:
             async with open_in_trio() if bridge is None else bridge.run(open_in_trio()) as peer:
                 yield peer
 
+    @classmethod
     @asynccontextmanager
-    async def _saving_models(self) -> AsyncIterator[None]:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._models.keep_saving)
-            yield
-            nursery.cancel_scope.cancel()
+    async def _run_member(cls, member: HostedMember) -> AsyncIterator["SwarmPeer"]:
+        async with cls.running(member.context) as peer:
+            peer._hosted = member
+            if member.orders is not None:
+                member.orders.vote_with(lambda kind, target: peer.propose(kind, target=target))
+            yield peer
 
     @classmethod
     @asynccontextmanager
@@ -373,10 +371,27 @@ class SwarmPeer:
                 await self._driver.recorder.complete()
                 if not self._driver.finished.is_set():  # The swarm was reopened in the meantime.
                     continue
+                self._warn_of_members_without_final_model()
                 self._rounds.end()
                 self._ctx.notify_change()
                 while self._driver.finished.is_set():
                     await self._ctx.wait_for_change()
+
+    def _name_members_without_final_model(self) -> tuple[str, ...]:
+        ctx = self._ctx
+        members = members_without_final_model(ctx.view, ctx.store, ctx.clock())
+        names = self._hosted.read_member_names() if members and self._hosted else {}
+        others = (member for member in members if member.address != ctx.store.me)
+        return tuple(sorted(names.get(member.owner, f"0x{member.address.hex()}") for member in others))
+
+    def _warn_of_members_without_final_model(self) -> None:
+        is_needed = self._hosted is not None and (self._hosted.description.hosts_chain or self._hosted.tickets)
+        if is_needed and (names := self._name_members_without_final_model()):
+            _log.warning(
+                "The swarm has stopped, but these members have not confirmed that they have the final model: %s. They "
+                "can fetch it while this peer runs, so start it again when they are back.",
+                list_first_names(names),
+            )
 
     def _is_over(self) -> bool:
         """Return whether the swarm has stopped and no member needs this peer any more."""
@@ -391,7 +406,8 @@ class SwarmPeer:
             return ctx.view.round, ""  # Members that are off or have no new data are normal in such a swarm.
         ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
         view = replace(ctx.view, submitted=ready, count=ready.bit_count())
-        return view.round, describe_awaited_members(view, ctx.config, ctx.store.me, ctx.host.connected())
+        connected = ctx.host.connected()
+        return view.round, describe_awaited_members(view, ctx.config, ctx.store.me, connected, ctx.unused_tickets())
 
     def _on_applied(self, number: int, merged: Digest, metric: float | None) -> None:
         self._evaluation.on_head_applied(number, merged)
@@ -435,7 +451,7 @@ class SwarmPeer:
             One line of text with the founder's key and addresses.
 
         Raises:
-            ConfigError: If this peer is not from `create`, or an argument is invalid or contradicts the earlier ticket.
+            ConfigError: If this peer is not the founder's, or an argument is invalid or contradicts the earlier ticket.
         """
         return self._require_founder("ticket").issue(name, self.multiaddrs, **options)
 
@@ -464,7 +480,9 @@ class SwarmPeer:
 
     def _require_founder(self, method: str) -> "MemberTicketServer":
         if self._hosted is None or self._hosted.tickets is None:
-            raise ConfigError(f"Only a swarm's founder can call {method}().", "Call it on the peer from create().")
+            raise ConfigError(
+                f"Only a swarm's founder can call {method}().", "Call it on the peer whose home create() has prepared."
+            )
         return self._hosted.tickets
 
     async def run(self, on_round: Callable[[Round], object] | None = None) -> Result:
@@ -567,7 +585,8 @@ class SwarmPeer:
             raise SwarmError(
                 "The swarm has not stopped yet.", "Read `result` only after the loop over rounds() has finished."
             )
-        return Result(view.stop_reason.name.lower(), self.head, self.best, view.merged_rounds)
+        missing = self._name_members_without_final_model()
+        return Result(view.stop_reason.name.lower(), self.head, self.best, view.merged_rounds, missing)
 
     def status(self) -> Status:
         """Report what this peer is doing and which members the round is waiting for.

@@ -1,7 +1,6 @@
 """The services that run alongside the peer of a member with a project directory.
 
-They are the training script and its changes, the ticket server, the notices for the dashboard, and the embedded chain
-if this member hosts it.
+They are the training script and its changes, the ticket server that offers it, and the notices for the dashboard.
 """
 
 import itertools
@@ -39,8 +38,8 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.local_chain import run_embedded_chain
-from swarmp2p.peer.hosting.node_settings import NodeSettings, load_peer_network_options
+from swarmp2p.peer.hosting.home_description import describe_home
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
@@ -107,8 +106,7 @@ class MemberNodeServices:
         self._reported_notices: set[StatusMessageWithHints] = set()
         self._final_notices: list[StatusMessageWithHints] = []
         self._invitees: set[Address] = set()
-        self._hosts_chain = False
-        self.runs_validator = bool(NodeSettings.load(runner.home).genesis)
+        self._description = describe_home(runner.home, runner.folder / MANIFEST_FILE)
         self.study_run = StudyRunSettings.load(runner.folder.path)
         """The settings of the run if the project directory belongs to a study, whose sites and script are fixed."""
 
@@ -129,7 +127,6 @@ class MemberNodeServices:
                     store=self._home / CONTENT_STORE_FOLDER,
                 )
                 stack.callback(self._learner.close)
-            self._hosts_chain = stack.enter_context(run_embedded_chain(self._home))
             self._stack = stack.pop_all()
         return self
 
@@ -173,9 +170,7 @@ class MemberNodeServices:
             if value
         }
         other_overrides = {
-            name: value
-            for name, value in overrides.items()
-            if name not in ("listen", "announce", "share_results", "share_local_model")
+            name: value for name, value in overrides.items() if name not in ("share_results", "share_local_model")
         }
         addresses = overrides.get("listen", ()), overrides.get("announce", ())
         if learner is not None:
@@ -186,13 +181,7 @@ class MemberNodeServices:
                 warn_of_unapproved_ports_and_paths(
                     self._runner, self._programs.load_active(self._folder, self._manifest), network
                 )
-        return {
-            **load_peer_network_options(self._home, *addresses),
-            **script_options,
-            **other_overrides,
-            "home": self._home,
-            "learner": learner,
-        }
+        return {**script_options, **other_overrides, "home": self._home, "learner": learner}
 
     def _update_sharing(self, share_results: str | None, share_local_model: bool | None) -> NodeSettings:
         """Store and report what this site shares with other members, and return the node's settings."""
@@ -270,12 +259,13 @@ class MemberNodeServices:
             await trio.to_thread.run_sync(self._learner.stop_script)
         note = kind_in(self._folder.path).describe_saved_model(metric_summary)
         self._report(f"Saved the best model to {model_path}.{note}")
-        if not (self._hosts_chain or self.runs_validator):
+        if self._description.hosts_chain:
+            hosted = "the swarm's blockchain"
+        elif self._description.holds_consortium_seat:
+            hosted = "a node of the swarm's blockchain"
+        else:
             return False
-        self._report(
-            f"This machine hosts {'a node of ' * self.runs_validator}the swarm's blockchain, which stays available to "
-            f"the other members until you press Ctrl-C."
-        )
+        self._report(f"This machine hosts {hosted}, which stays available to the other members until you press Ctrl-C.")
         ctx = peer.context
         while ctx.view.phase is Phase.STOPPED:
             await ctx.wait_for_new_view()

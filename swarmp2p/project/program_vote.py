@@ -30,8 +30,8 @@ from swarmp2p.control.terms.script_source_display import reject_deceptive_source
 from swarmp2p.core.errors import ConfigError, ContentUnavailable, HomeLocked
 from swarmp2p.core.messages import ProgramChange
 from swarmp2p.peer.chain_watcher import ChainWatcher
+from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
 from swarmp2p.peer.options import PeerOptions
-from swarmp2p.peer.startup import open_peer_context
 from swarmp2p.project.diagnostics.program_checks import can_check_before_approval, require_runnable_script
 from swarmp2p.project.member_background_tasks import (
     SCRIPT_CHANGE_POLL_INTERVAL,
@@ -109,8 +109,9 @@ class ScriptChangeVoteCommand:
     async def _run_with_temporary_peer(
         self, node: MemberNodeServices, work: Callable[[bool], Awaitable[TrainingScriptChangeProposal | None]]
     ) -> None:
-        opened = open_peer_context(self.runner.folder / MANIFEST_FILE, PeerOptions(**node.peer_options({})))
-        async with opened as ctx, trio.open_nursery() as nursery:
+        setup = MemberSetup(PeerOptions(**node.peer_options({})), self.runner.folder / MANIFEST_FILE, is_errand=True)
+        async with open_member(setup) as member, trio.open_nursery() as nursery:
+            ctx = member.context
             nursery.start_soon(ChainWatcher(ctx).run)
             node.start_services(ctx, nursery)
             change = await work(False)

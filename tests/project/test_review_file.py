@@ -14,7 +14,7 @@ from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, T
 from swarmp2p.control.terms.summary import describe_privacy_budget
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
-from swarmp2p.peer.hosting.node_settings import NodeSettings, load_peer_network_options
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.project.diagnostics.event_log import describe_recent_events
@@ -113,15 +113,15 @@ def test_ports_encryption_and_the_ledger_follow_the_settings(review, chain_url, 
     assert f"| `{chain_url.removeprefix('http://').rstrip('/')}` | A blockchain node | **None** (HTTP) |" in text
     assert "The sandbox is turned off at this site." in text
     assert "Ethereum-compatible blockchain" in text
-    assert load_peer_network_options(tmp_path / "sued/me")["listen"] == ["127.0.0.1:4005"]
+    assert NodeSettings.load(tmp_path / "sued/me").listen_addresses("") == ["127.0.0.1:4005"]
 
 
 @pytest.mark.integration
 def test_the_node_listens_on_the_port_that_the_review_states(review, tmp_path):
     text, home = review(), tmp_path / "sued/me"
-    (address,) = load_peer_network_options(home)["listen"]
+    (address,) = NodeSettings.load(home).listen_addresses("")
     assert f"| `{address}` | All network interfaces |" in text
-    assert load_peer_network_options(home, announce=["node.example:443"]) == {"announce": ["node.example:443"]}
+    assert NodeSettings.load(home).with_addresses((), ["node.example:443"]).listen_addresses("") == ["0.0.0.0:443"]
 
 
 @pytest.mark.integration

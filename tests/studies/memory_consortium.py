@@ -141,7 +141,7 @@ class MemoryConsortium:
             (scheduler, "create_first_model", lambda run: staged_first_model(run).write_bytes(MODEL)),
             (founding, "_exchange_invitations", skip),
             (participation, "wait_until_unlocked", skip),
-            (participation, "run_chain", never_ready),
+            (participation, "open_chain_process", never_ready),
             (participation, "serve_on_loopback", self._serve_on_loopback),
             (participation, "run_command", self._run_node),
             (collection, "evaluate_model", lambda *_: self.on_evaluation() or 0.5),

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import trio
 from pydantic import ValidationError
 
+from swarmp2p.common.child_process import keep_running
 from swarmp2p.common.identity import Key
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.restore_detection import mark_as_original, was_restored
@@ -25,7 +26,6 @@ from swarmp2p.core.errors import ChainUnreachable, SwarmError
 _log = logging.getLogger(__name__)
 
 POLL_INTERVAL, GREETING_INTERVAL = 1.0, 10.0
-MAX_RESTART_DELAY = 15.0
 _STARTUP_POLL_INTERVAL = 0.25
 _MIN_GREETING_INTERVAL = 2.0
 _IDLE_TIME_PER_GREETING = 10
@@ -157,15 +157,11 @@ class ValidatorNode:
         return dict(await self._rpc.call("swarm_greeting", key))
 
     async def run(self) -> None:
-        """Run the program, and restart it whenever it ends, until cancelled."""
-        delay = 0.0
-        while True:
-            await trio.sleep(delay)
-            try:
-                await self.run_once()
-            except (SwarmError, OSError) as error:
-                delay = min(2 * delay, MAX_RESTART_DELAY) if self.failure and delay else POLL_INTERVAL
-                self.failure = str(error)
+        """Run the program, and restart it whenever it ends. Raise `ChainUnreachable` if it fails repeatedly."""
+        await keep_running("This site's validator", self.run_once, self._note_failure)
+
+    def _note_failure(self, error: Exception) -> None:
+        self.failure = str(error)
 
     async def run_once(self) -> None:
         """Run the program until it asks for a restart. Raise `SwarmError` if it fails."""

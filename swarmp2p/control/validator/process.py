@@ -7,10 +7,12 @@ import subprocess
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import trio
 
 from swarmp2p.common.child_environment import environment_without_node_secrets
+from swarmp2p.common.child_process import describe_exit_code, open_child_process
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ChainUnreachable, QuotaExceeded
@@ -18,7 +20,6 @@ from swarmp2p.core.errors import ChainUnreachable, QuotaExceeded
 LOG_FILE = "validator.log"
 MIN_FREE_BYTES = 50 * 10**6
 _MAX_LOG_BYTES = 10 * 10**6
-_SHUTDOWN_TIMEOUT = 5.0
 _ERROR_LINE = re.compile(rb"^(?:Error: |panic: )(.{1,300})", re.MULTILINE)
 
 
@@ -44,31 +45,21 @@ async def run_program(command: Sequence[str], directory: Path) -> AsyncIterator[
         problem = await _copy_to_log(process, directory / LOG_FILE)
         if (code := await process.wait()) != os.EX_TEMPFAIL:
             require_disk_space(directory)
-            problem = problem or (f"signal {-code}" if code < 0 else f"code {code}")
+            problem = problem or describe_exit_code(code)
             raise ChainUnreachable(f"The program has exited: {problem}.", f"See {directory / LOG_FILE}.")
         nursery.cancel_scope.cancel()
 
     require_disk_space(directory)
-    # In its own session, the program does not get the terminal's Ctrl-C. It exits when its standard input closes.
-    process = await trio.lowlevel.open_process(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
-        env=environment_without_node_secrets(),
-    )  # fmt: skip
-    try:
-        with unwrapped():
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(watch)
-                yield process
-                nursery.cancel_scope.cancel()
-    finally:
-        with trio.CancelScope(shield=True):
-            process.terminate()
-            with trio.move_on_after(_SHUTDOWN_TIMEOUT):
-                await process.wait()
-            process.kill()
-            await process.wait()
-            assert process.stdio is not None
-            await process.stdio.aclose()
+    options: dict[str, Any] = {
+        "stdout": subprocess.PIPE,
+        "stderr": subprocess.STDOUT,
+        "env": environment_without_node_secrets(),
+    }
+    with unwrapped():
+        async with open_child_process(command, **options) as process, trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            yield process
+            nursery.cancel_scope.cancel()
 
 
 async def _copy_to_log(process: trio.Process, log: Path) -> str:

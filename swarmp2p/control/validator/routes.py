@@ -33,6 +33,10 @@ class TunnelRoutes(Network):
         self.dials: dict[Account, dict[Account, bool]] = {me: {}}
 
     @abstractmethod
+    async def serve(self, node: ValidatorNode) -> None:
+        """Let the other sites reach this site's node. This may run until it is cancelled."""
+
+    @abstractmethod
     async def _request_greeting(self, site: Account, key: str) -> dict[str, Any]:
         """Return the result of `_answer_greeting` at another site."""
 

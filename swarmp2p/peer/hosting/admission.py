@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from numbers import Integral, Real
 from pathlib import Path
@@ -14,6 +15,7 @@ from multiaddr import Multiaddr
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.peer.context import Context
@@ -31,7 +33,12 @@ from swarmp2p.peer.hosting.ticket_messages import (
     StepRequest,
 )
 from swarmp2p.peer.hosting.ticket_server import TicketRefusal, TicketServer
-from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
+from swarmp2p.peer.hosting.ticket_store import (
+    IssuedInvitationTicket,
+    TicketStore,
+    require_valid_member_name,
+    unused_ticket_names,
+)
 from swarmp2p.peer.options import require_known_keywords
 
 _log = logging.getLogger(__name__)
@@ -165,6 +172,14 @@ class MemberTicketServer(TicketServer):
 
     def extend_memberships(self, days: float) -> None:
         order_extension(self._home, days)
+
+    def awaited_names(self) -> list[str]:
+        """Return the names on the unused tickets, for as long as the first round waits for members to join."""
+        ctx = self._ctx
+        with suppress(SwarmError, OSError):  # A status must not fail over a damaged file.
+            if count_awaited_members(ctx.view, ctx.config):
+                return unused_ticket_names(self._home, ctx.view)
+        return []
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Answer ticket holders on the peer's port, and record which of them have joined, until cancelled."""

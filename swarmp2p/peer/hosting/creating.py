@@ -6,7 +6,7 @@ arguments may still change.
 
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -30,10 +30,9 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
-from swarmp2p.peer.hosting.admission import MemberTicketServer
-from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_hosted_member, require_learner_fits
+from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords
-from swarmp2p.peer.hosting.local_chain import begin_validator_chain, run_embedded_chain
+from swarmp2p.peer.hosting.local_chain import begin_validator_chain
 from swarmp2p.peer.hosting.node_settings import (
     DEFAULT_LISTEN_ADDRESSES,
     INVITATION_FILE,
@@ -51,7 +50,7 @@ from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
 
 @asynccontextmanager
 async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIterator[HostedMember]:
-    """Found a swarm unless the home already has it, and open its founder's peer, chain and ticket server."""
+    """Prepare a founder's home unless it already has the swarm, and start the founder."""
     stated = SwarmDraft(arguments)
     with open_or_create_home(setup.options.home) as home:
         stored = load_own_swarm(setup.manifest, home.path, home.key.address)
@@ -77,16 +76,8 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
             draft = replace(draft, rpc=draft.rpc or (f"http://{settings.local_chain_address}",))
         settings.save(home.path)
         found = partial(_found_and_invite_founder, home, setup, None if stored else draft)
-        async with (
-            _embedded_chain(home.path),
-            open_hosted_member(home, setup, found) as member,
-            trio.open_nursery() as nursery,
-        ):
-            member.context.models.first_model_file = home.path / INITIAL_MODEL_FILE
-            member.tickets = MemberTicketServer(member.context, setup.manifest, member.seats, setup.report)
-            await nursery.start(member.tickets.run)
+        async with start_member(home, setup, found) as member:
             yield member
-            nursery.cancel_scope.cancel()
 
 
 def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | None:
@@ -173,17 +164,6 @@ def _choose_chain(home: Home, settings: NodeSettings, draft: Manifest, validator
         return replace(settings.with_genesis(""), chain_port=0)
     require_chain_extra()
     return replace(settings.with_genesis(""), chain_port=settings.chain_port or free_ports(1)[0])
-
-
-@asynccontextmanager
-async def _embedded_chain(home: Path) -> AsyncIterator[None]:
-    stack = ExitStack()
-    try:
-        await trio.to_thread.run_sync(stack.enter_context, run_embedded_chain(home))
-        yield
-    finally:
-        with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(stack.close)
 
 
 async def _found_and_invite_founder(home: Home, setup: MemberSetup, draft: Manifest | None) -> None:

@@ -1,8 +1,8 @@
-"""A member's peer together with what it hosts for the swarm: a ticket server, a chain or a validator."""
+"""`start_member`, the one way to start a member. Its home decides what runs, whichever call or command starts it."""
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,24 +12,30 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import Home
-from swarmp2p.common.project_dir import MANIFEST_FILE, write_file_readable_by_others
+from swarmp2p.common.liveness import running_since
+from swarmp2p.common.member_names import names_file, read_names
+from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, STUDIES_DIR, write_file_readable_by_others
 from swarmp2p.control.chain.contract import SwarmContract
-from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.validator.departure import require_replaceable
 from swarmp2p.control.validator.program import Genesis, require_program
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
-from swarmp2p.core.types import Phase
+from swarmp2p.core.types import Address, Phase
 from swarmp2p.ml.merge.tensors import require_weights_match_schema
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords
-from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
+from swarmp2p.peer.hosting.home_description import HomeDescription, Role, describe_home, remember_manifest
+from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
+from swarmp2p.peer.hosting.orders import OrderService
 from swarmp2p.peer.hosting.seats import Seats
+from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.learner import Learner, LearnerThread
-from swarmp2p.peer.options import PeerOptions
+from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, PeerOptions
 from swarmp2p.peer.startup import PeerNetwork, enroll, open_context_from_resources, open_network, open_resources
+from swarmp2p.peer.status_file import read_last_phase
+from swarmp2p.peer.status_text import list_first_names
 
 if TYPE_CHECKING:
     from swarmp2p.peer.hosting.admission import MemberTicketServer
@@ -40,41 +46,55 @@ _log = logging.getLogger(__name__)
 CHAIN_LINGER_SECONDS = 5.0
 """The longest time for which the host of a stopped swarm's chain waits for the other members to read the last block."""
 _DISCONNECT_POLL_INTERVAL = 0.1
+_TICKET_SERVER_DELAY = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class MemberSetup:
-    """The arguments that creating and joining have in common.
+    """The caller's part in starting a member.
 
     Attributes:
+        options: The peer's options. Its addresses and invitation default to those in the home.
         manifest: The path of this member's `swarm.toml`, which may not exist yet.
         report: Receives progress messages.
+        is_errand: Whether a command starts the member only to pass on a document, without taking part in rounds.
     """
 
     options: PeerOptions
     manifest: Path
-    report: Callable[[str], object]
+    report: Callable[[str], object] = _log.info
+    is_errand: bool = False
 
     @classmethod
-    def of(cls, options: PeerOptions, arguments: CreateKeywords | JoinKeywords) -> "MemberSetup":
-        manifest = expand_user(arguments.get("manifest") or expand_user(options.home) / MANIFEST_FILE)
-        return cls(options, manifest, arguments.get("on_message") or _log.info)
+    def of(
+        cls, options: PeerOptions, manifest: str | Path | None, report: Callable[[str], object] | None = None
+    ) -> "MemberSetup":
+        """Apply the defaults, which include a manifest inside the home."""
+        path = expand_user(manifest or expand_user(options.home) / MANIFEST_FILE)
+        return cls(options, path.absolute(), report or _log.info)
 
 
 @dataclass(slots=True)
 class HostedMember:
-    """The context of a peer that `create` or `join` has opened, and the services that run alongside it."""
+    """The context of a started member, and the services that run alongside its peer."""
 
     context: Context
-    hosts_embedded_chain: bool
-    seats: Seats | None
-    validator: "MemberValidator | None"
+    description: HomeDescription
+    validator: "MemberValidator | None" = None
     tickets: "MemberTicketServer | None" = None
+    orders: OrderService | None = None
+
+    def read_member_names(self) -> dict[Address, str]:
+        """Return the known names by owner. They are only for display, so a damaged file has none."""
+        with suppress(ConfigError, OSError):
+            return read_names(names_file(self.description.manifest))
+        return {}
 
     async def require_chain_survives_leaving(self) -> None:
         """Raise `ConfigError` if the other members would lose their chain with this one."""
-        await require_replaceable(self.context.home.path)
-        if self.hosts_embedded_chain:
+        if self.description.settings.validator_port:
+            await require_replaceable(self.context.home.path)
+        if self.description.hosts_chain:
             raise ConfigError(
                 "This member cannot leave, because the swarm's blockchain would stop without it.",
                 "Keep it running with learner=None, or let the members vote to stop the swarm.",
@@ -85,7 +105,7 @@ class HostedMember:
         ctx = self.context
         if self.validator is not None:  # Outside trio, a cancellation closes the peer, which leaves no time for this.
             await self.validator.retire_if_removed(ctx.manifest.contract)
-        if ctx.view.phase is Phase.STOPPED and (self.hosts_embedded_chain or self.validator):
+        if ctx.view.phase is Phase.STOPPED and (self.description.hosts_chain or self.validator):
             with trio.move_on_after(timeouts.adapt(CHAIN_LINGER_SECONDS)):
                 while ctx.host.connected():
                     await trio.sleep(_DISCONNECT_POLL_INTERVAL)
@@ -97,61 +117,162 @@ async def require_learner_fits(learner: Learner | None, schema: ModelFileSchema)
         await LearnerThread(learner).call(lambda own: require_weights_match_schema(schema, own.get_weights()))
 
 
+def _require_seat_is_served(description: HomeDescription) -> None:
+    """Raise `ConfigError` if a partner's peer would run without the validator on which the other sites count."""
+    if description.holds_consortium_seat and running_since(description.path / STUDIES_DIR) is None:
+        raise ConfigError(
+            f"The site in {description.manifest.parent} runs one of the swarm's validators, which only the command line "
+            "starts.",
+            "Use `swarmp2p run` or `swarmp2p observe`, or keep `swarmp2p serve` running with `first_swarm = false` in "
+            "site.toml.",
+        )
+
+
 @asynccontextmanager
-async def open_hosted_member(
+async def open_member(setup: MemberSetup) -> AsyncIterator[HostedMember]:
+    """Lock the home of a founded swarm's member, and start that member. A missing key is created."""
+    load_manifest(setup.manifest)  # A mistake in the manifest must not leave a new home behind.
+    invitation = await trio.to_thread.run_sync(setup.options.read_invitation)
+    setup = replace(setup, options=replace(setup.options, invitation=invitation))
+    with Home.open(setup.options.home, create=invitation is None) as home:  # A new key cannot have been invited.
+        async with start_member(home, setup) as member:
+            yield member
+
+
+@asynccontextmanager
+async def start_member(
     home: Home, setup: MemberSetup, on_chain_ready: Callable[[], Awaitable[None]] | None = None
 ) -> AsyncIterator[HostedMember]:
-    """Start the validator that a home's settings call for, if any, and then open the member's peer.
+    """Start the chain, the validator, the network, the tickets and the orders that a home calls for.
 
-    The manifest and the invitation must exist once `on_chain_ready` has returned.
+    Args:
+        home: The locked home.
+        setup: The caller's choices.
+        on_chain_ready: Founds the swarm. The manifest must exist once it has returned.
     """
-    settings = NodeSettings.load(home.path)
-    seats = Seats(home.path, Genesis.parse(settings.genesis)) if settings.genesis else None
+    description = describe_home(home.path, setup.manifest)
+    if not setup.is_errand:
+        _require_seat_is_served(description)
+    settings = description.settings
+    options = _with_stored_options(setup.options, description, home)
+    seats = None
+    if settings.genesis and description.follows_orders:
+        seats = Seats(home.path, Genesis.parse(settings.genesis))
     network = validator = None
+    _warn_if_swarm_had_stopped(description)
     async with AsyncExitStack() as stack:
-        if seats is not None and settings.validator_port:  # A list of seats alone never starts a validator.
-            network, validator = await stack.enter_async_context(_take_seat(home, setup, seats, settings))
+        await stack.enter_async_context(supervise_embedded_chain(description.path, settings.chain_port))
+        if seats is not None and description.holds_listed_seat:
+            seat = _take_seat(home, replace(setup, options=options), seats, settings.validator_port)
+            network, validator = await stack.enter_async_context(seat)
         if on_chain_ready is not None:
             await on_chain_ready()
+            description = describe_home(home.path, setup.manifest)
+            options = replace(options, invitation=description.invitation)
         terms = load_manifest(setup.manifest)
         if validator is not None:
             stack.push_async_callback(validator.retire_if_removed, terms.contract)
-        if validator is not None and terms.rpc != (validator.node.url,):
-            terms = replace(terms, rpc=(validator.node.url,))
-            write_file_readable_by_others(setup.manifest, render(terms))  # Commands must outlast the founder too.
-        options = replace(setup.options, invitation=Invitation.load(home.path / INVITATION_FILE))
+            terms = _point_manifest_at(validator.node.url, terms, setup.manifest)
 
         def fallbacks() -> list[str]:
             return seats.routes(terms.bootstrap) if seats is not None and validator is None else []
 
         resources = await stack.enter_async_context(open_resources(home, terms, options, network, fallbacks()))
         context = await stack.enter_async_context(open_context_from_resources(resources, options))
+        await trio.to_thread.run_sync(remember_manifest, description.path, setup.manifest)
+        member = HostedMember(context, description, validator)
         async with trio.open_nursery() as nursery:
             if seats is not None and isinstance(contract := context.contract, SwarmContract):
                 nursery.start_soon(seats.keep_current, context, lambda: contract.rpc.fall_back_to(fallbacks()))
             if validator is not None:
                 nursery.start_soon(validator.follow_departures, context)
-            yield HostedMember(context, bool(settings.chain_port), seats, validator)
+            if description.follows_orders:
+                member.orders = OrderService(context)
+                await nursery.start(member.orders.run)
+            if description.role is Role.FOUNDER:
+                context.models.first_model_file = description.path / INITIAL_MODEL_FILE
+                member.tickets = await _answer_tickets(context, setup, seats, nursery)
+            elif description.role is Role.PARTNER:
+                nursery.start_soon(_warn_of_unanswered_tickets, context)
+            yield member
             nursery.cancel_scope.cancel()
+
+
+def _with_stored_options(options: PeerOptions, description: HomeDescription, home: Home) -> PeerOptions:
+    """Fill in the addresses and the invitation that the caller has left to the home."""
+    listen = () if options.listen is DEFAULT_LISTEN_ADDRESSES else options.listen
+    settings = description.settings.with_addresses(listen, options.announce)
+    if settings.default_port:  # Tickets and reviews name this port.
+        listen = tuple(settings.listen_addresses(str(home.key.peer_id)))
+    return replace(
+        options,
+        listen=listen or settings.listen or options.listen,
+        announce=settings.announce,
+        invitation=options.invitation or description.invitation,
+    )
+
+
+def _warn_if_swarm_had_stopped(description: HomeDescription) -> None:
+    if description.role is Role.TICKET_HOLDER and read_last_phase(description.path) == "stopped":
+        _log.warning(
+            "This swarm has already finished, and load_weights(%r) reads its model. The peer waits for the "
+            "blockchain, usually at the founder, in case the members have reopened the swarm",
+            str(description.path),
+        )
+
+
+def _point_manifest_at(url: str, terms: Manifest, manifest: Path) -> Manifest:
+    """Make a member's own validator its node, also for commands, which must outlast the founder too."""
+    if terms.rpc != (url,):
+        terms = replace(terms, rpc=(url,))
+        write_file_readable_by_others(manifest, render(terms))
+    return terms
+
+
+async def _answer_tickets(
+    context: Context, setup: MemberSetup, seats: Seats | None, nursery: trio.Nursery
+) -> "MemberTicketServer | None":
+    from swarmp2p.peer.hosting.admission import MemberTicketServer  # Small devices do without it.
+
+    if context.tls is None:
+        _log.warning("This founder cannot answer tickets, because they need the default network")
+        return None
+    server = MemberTicketServer(context, setup.manifest, seats, setup.report)
+    context.unused_tickets = server.awaited_names
+    await nursery.start(server.run)
+    return server
+
+
+async def _warn_of_unanswered_tickets(context: Context) -> None:
+    """Warn unless a command has attached the project's ticket server, which offers the script and so lies above the peer."""
+    await trio.sleep(_TICKET_SERVER_DELAY)
+    if context.tls is None or context.tls.relay.desk is None:
+        with suppress(SwarmError, OSError):
+            if names := unused_ticket_names(context.home.path, context.view):
+                _log.warning(
+                    "The tickets of %s are answered only while `swarmp2p run` or `swarmp2p observe` runs this peer",
+                    list_first_names(names),
+                )
 
 
 @asynccontextmanager
 async def _take_seat(
-    home: Home, setup: MemberSetup, seats: Seats, settings: NodeSettings
+    home: Home, setup: MemberSetup, seats: Seats, port: int
 ) -> AsyncIterator[tuple[PeerNetwork, "MemberValidator"]]:
     """Open the network before the chain, which the validator gets from the other seats."""
     from swarmp2p.peer.hosting.member_validator import run_member_validator  # Small devices do without pydantic.
 
+    options = setup.options
+    if options.network is not None:
+        raise ConfigError(f"The member in {home.path} runs a validator, which needs libp2p.", "Omit `network`.")
     await trio.to_thread.run_sync(require_program)
     terms = load_manifest(setup.manifest) if setup.manifest.exists() else None
-    async with open_network(home, terms, setup.options, seats.occupied.get(home.key.address, ())) as network:
+    async with open_network(home, terms, options, seats.occupied.get(home.key.address, ())) as network:
         if terms is not None and home.key.address not in seats.occupied:  # The others connect only to members.
-            options = replace(setup.options, invitation=Invitation.load(home.path / INVITATION_FILE))
             async with open_resources(home, terms, options, network) as resources:
                 view = await enroll(resources, options)
                 await retry_until_chain_reachable(lambda: seats.refresh(resources.contract, view))
         _, tls = network
         assert tls is not None
-        port = settings.validator_port
         async with run_member_validator(home, tls.host, seats, port, setup.manifest, setup.report) as validator:
             yield network, validator

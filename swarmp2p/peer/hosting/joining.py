@@ -6,7 +6,6 @@ the memory of a small device, so it must import little.
 
 import hashlib
 import inspect
-import json
 import logging
 import os
 import re
@@ -35,7 +34,7 @@ from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_hosted_member, require_learner_fits
+from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.keywords import Terms
@@ -54,7 +53,6 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
 )
 from swarmp2p.peer.startup import require_options_fit_terms
-from swarmp2p.peer.status_file import STATUS_FILE
 
 _log = logging.getLogger(__name__)
 ResultT = TypeVar("ResultT")
@@ -67,30 +65,25 @@ INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 10.0
 async def join_swarm(
     ticket: str | Path | None, setup: MemberSetup, approve: Callable[[Terms], bool] | None
 ) -> AsyncIterator[HostedMember]:
-    """Redeem a ticket unless an earlier call has done so, and open the member's peer."""
+    """Redeem a ticket unless an earlier call has done so, and start the member."""
     if approve is not None and (not callable(approve) or inspect.iscoroutinefunction(approve)):
         raise ConfigError("`approve` must be a function that returns True or False.", "Define it with `def`.")
     if unused := read_unused_ticket(ticket, setup.manifest, expand_user(setup.options.home)):
         await redeem_ticket(unused, setup, approve)
     with Home.open(setup.options.home, create=False) as home:
-        if setup.options.learner is not None and not Invitation.load(home.path / INVITATION_FILE).invite.max_weight:
-            raise ConfigError(
-                f"The member in {home.path} joined with learner=None, so it cannot train.",
-                "Ask the founder for a new ticket, and use it with a new home directory.",
-            )
-        _warn_if_swarm_had_stopped(home.path)
-        async with open_hosted_member(home, setup) as member:
+        if setup.options.learner is not None:
+            require_trainer(home.path)
+        async with start_member(home, setup) as member:
             yield member
 
 
-def _warn_if_swarm_had_stopped(home: Path) -> None:
-    with suppress(OSError, ValueError):
-        if json.loads((home / STATUS_FILE).read_bytes()).get("phase") == "stopped":
-            _log.warning(
-                "This swarm has already finished, and load_weights(%r) reads its model. The peer waits for the "
-                "blockchain, usually at the founder, in case the members have reopened the swarm",
-                str(home),
-            )
+def require_trainer(home: Path) -> None:
+    """Raise `ConfigError` if the member in `home` has used its ticket to join as an observer."""
+    if not Invitation.load(home / INVITATION_FILE).invite.max_weight:
+        raise ConfigError(
+            f"The member in {home} joined with learner=None, so it cannot train.",
+            "Ask the founder for a new ticket, and use it with a new home directory.",
+        )
 
 
 def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) -> InvitationTicket | None:

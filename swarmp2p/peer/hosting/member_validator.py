@@ -23,9 +23,9 @@ from swarmp2p.control.validator.departure import (
 )
 from swarmp2p.control.validator.diagnosis import assess_chain
 from swarmp2p.control.validator.messages import Account
-from swarmp2p.control.validator.monitor import monitor_node
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.routes import TunnelRoutes
+from swarmp2p.control.validator.seat import SeatConnection, hold_seat
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
@@ -91,8 +91,7 @@ class MemberRoutes(TunnelRoutes):
         key = public_keys_by_address(self._seats.occupied).get(holder)
         return key is not None and await find_host_using_same_key(key, self._seats.occupied[holder]) is not None
 
-    def serve(self, node: ValidatorNode) -> None:
-        """Let the other holders of a seat reach this member's node."""
+    async def serve(self, node: ValidatorNode) -> None:
         self._host.handle(GREETING_PROTOCOL_ID, partial(self._answer, node))
         self._host.handle(TUNNEL_PROTOCOL_ID, partial(self._accept, node))
 
@@ -179,11 +178,9 @@ async def run_member_validator(
             host.know([multiaddr])
     async with trio.open_nursery() as nursery:
         routes = MemberRoutes(host, seats, nursery)
-        node = ValidatorNode(home.path, home.key, seats.genesis, routes, port)
-        routes.serve(node)
-        nursery.start_soon(node.run)
-        nursery.start_soon(monitor_node, node, routes, current_names, report, warn)
-        while node.status is None or not node.can_read or node.status.is_ahead_of_clock:
-            await trio.sleep(POLL_INTERVAL / 4)
-        yield MemberValidator(home, node, routes)
+        connection = SeatConnection(routes, current_names, report, warn)
+        async with hold_seat(home.path, home.key, seats.genesis, port, connection) as node:
+            while node.status is None or not node.can_read or node.status.is_ahead_of_clock:
+                await trio.sleep(POLL_INTERVAL / 4)
+            yield MemberValidator(home, node, routes)
         nursery.cancel_scope.cancel()

@@ -4,7 +4,6 @@ import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key
@@ -123,15 +122,6 @@ class NodeSettings:
         default = announced[0] if announced else self.default_port
         endpoints = (host_and_port(parse_listen_address(text)) for text in self.listen or ["0.0.0.0:0"])
         return [format_host_port(host, port or default) for host, port in endpoints]
-
-
-def load_peer_network_options(home: Path, listen: Sequence[str] = (), announce: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the stored settings as arguments of `SwarmPeer.open`. `listen` and `announce` take precedence if given."""
-    settings, invitation = NodeSettings.load(home).with_addresses(listen, announce), home / INVITATION_FILE
-    # Without a default port, or with an announced address, the peer itself chooses the port.
-    addresses = settings.listen_addresses("") if settings.default_port and not settings.announce else settings.listen
-    options = {"listen": addresses, "announce": settings.announce, "invitation": invitation.exists() and invitation}
-    return {name: value for name, value in options.items() if value}
 
 
 def open_or_create_home(path: str | Path) -> Home:

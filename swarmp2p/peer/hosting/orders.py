@@ -7,9 +7,10 @@ sole founder no new power, since it could admit a majority of its own accounts.
 import json
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeAlias
 
 import trio
 
@@ -35,6 +36,9 @@ RETRY_DELAY = 30.0
 BALLOT_RENEWAL_INTERVAL = 86_400.0
 """Seconds after which a vote that has not passed is signed again, well before its ballot expires."""
 _MAX_MESSAGE_BYTES = 1 << 16
+
+SignBallot: TypeAlias = Callable[[VoteKind, Address], Awaitable[object]]
+"""A function that signs the ballot for a decision and its target."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,25 +75,32 @@ class OrderService:
 
     Args:
         ctx: The state of a peer whose swarm has one founder.
-        vote: Signs the ballot for a decision and its target.
     """
 
-    def __init__(self, ctx: Context, vote: Callable[[VoteKind, Address], Awaitable[object]]) -> None:
+    def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._vote = vote
+        self._vote: SignBallot | None = None
         self._orders = Orders()
         self._renewal: Invitation | None = None
         self._voted_at: dict[tuple[int, VoteKind, Address], float] = {}
 
-    async def run(self) -> None:
-        """Run until cancelled."""
+    def vote_with(self, sign_ballot: SignBallot) -> None:
+        """Start to vote as ordered. Until then, a revoked member is only kept from connecting."""
+        self._vote = sign_ballot
+        self._ctx.notify_change()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run until cancelled. Once it has started, the founder's stored orders apply."""
         ctx = self._ctx
         async with trio.open_nursery() as nursery:
             if ctx.manifest.founders == (ctx.key.address,):
+                with suppress(SwarmError, OSError):  # `_keep_reading` reports this.
+                    self._adopt(Orders.load(ctx.home.path))
                 nursery.start_soon(self._keep_reading)
                 nursery.start_soon(keep_members_informed, ctx.host, ORDERS_PROTOCOL_ID, self._message_for)
             else:
                 ctx.host.handle(ORDERS_PROTOCOL_ID, self._receive)
+            task_status.started()
             while True:
                 changed = ctx.next_change_event()
                 try:
@@ -177,8 +188,9 @@ class OrderService:
         if self._orders.stop and view.phase is Phase.STOPPED:
             self._orders = replace(self._orders, stop=False)
         decisions = [(VoteKind.EXPEL, owner) for owner in sorted(self._awaiting_expulsion())]
-        decisions += [(VoteKind.STOP, NO_ADDRESS)] * self._orders.stop
-        if decisions and (me := view.member(self._ctx.store.me)) and view.voters >> me.index & 1:
+        if self._orders.stop:
+            decisions.append((VoteKind.STOP, NO_ADDRESS))
+        if self._vote and decisions and (me := view.member(self._ctx.store.me)) and view.voters >> me.index & 1:
             ballot = (view.ballot, *decisions[0])
             if ballot not in self._voted_at or trio.current_time() > self._voted_at[ballot] + BALLOT_RENEWAL_INTERVAL:
                 await self._vote(*decisions[0])

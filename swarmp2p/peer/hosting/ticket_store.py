@@ -4,6 +4,7 @@ from dataclasses import KW_ONLY, asdict, dataclass
 from pathlib import Path
 
 from swarmp2p.common.locks import locked
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.issued_tickets import (
@@ -83,3 +84,10 @@ class TicketStore:
         if self._folder.is_dir():
             with locked(self._folder):
                 (self._folder / f"{name}.json").unlink(missing_ok=True)
+
+
+def unused_ticket_names(home: Path, view: View) -> list[str]:
+    """Return the names on the tickets in `home` whose holders have not joined the swarm that `view` shows."""
+    owners = {member.owner for member in view.members}
+    tickets = TicketStore(home).all().values()
+    return sorted(issued.name for issued in tickets if not issued.used and issued.address not in owners)

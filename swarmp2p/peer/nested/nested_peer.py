@@ -23,6 +23,7 @@ from swarmp2p.peer.blocking import BlockingSwarmPeer
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
 from swarmp2p.peer.merged_models import MergedModels, ModelVersion
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient
 from swarmp2p.peer.nested.inner_member import NestedSwarmCoordinator
@@ -32,7 +33,6 @@ from swarmp2p.peer.nested.speaker_state import OuterSwarmModelInfo
 from swarmp2p.peer.options import LearnerAndOpenKeywords, PeerOptions
 from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
 from swarmp2p.peer.saved_models import ModelKind
-from swarmp2p.peer.startup import open_peer_context
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 
@@ -118,11 +118,12 @@ class NestedPeer(SwarmPeer):
         require_nestable_swarms(inner, outer_manifest, 1)  # Check compatibility before this member joins anything.
         reject_speculative_training_options(options.settings or inner.settings)
         invitation = _load_outer_invitation(outer_manifest, expand_user(outer.invitation))
-        async with open_peer_context(manifest, options) as context:
+        async with open_member(MemberSetup.of(options, manifest)) as member:
+            context = member.context
             inner_member = await retry_until_chain_reachable(
                 lambda: _create_nested_swarm_coordinator(context, outer_manifest, invitation, outer.patience)
             )
-            async with cls.running(context) as running, trio.open_nursery() as nursery:
+            async with cls._run_member(member) as running, trio.open_nursery() as nursery:
                 peer = cast("NestedPeer", running)
                 peer._inner_member = inner_member
                 peer._models = _OuterModels(inner_member)

@@ -14,7 +14,6 @@ from typing import Any
 
 import trio
 
-from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, key_of
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.tracebacks import unwrapped
@@ -29,11 +28,11 @@ from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.tensors import copy_tensors
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
 from swarmp2p.peer.nested.inner_member import ActionRunner, NestedSwarmCoordinator
 from swarmp2p.peer.nested.outer_swarm import Outer
 from swarmp2p.peer.nested.speaker_state import awaits_outer_model, total_aggregation_weight
 from swarmp2p.peer.options import PeerOptions
-from swarmp2p.peer.startup import open_peer_context
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 OUTER_PEER_DATA_SUBDIR = "outer"
@@ -169,7 +168,8 @@ class OuterSwarmRepresentative:
             settings=replace(inner_member.outer.settings, speculative=False, overlap=False),
         )  # fmt: skip
         _mark_logs_as_outer_swarm()
-        async with open_peer_context(expand_user(settings.manifest), options) as context:
+        async with open_member(MemberSetup.of(options, settings.manifest)) as member:
+            context = member.context
             context.action_wrapper, context.learner.weights_template = partial(self._wrap_action, context), Path()
             async with SwarmPeer.running(context) as peer, trio.open_nursery() as nursery:
                 nursery.start_soon(inner_member.forward_changes, context)

@@ -1,21 +1,15 @@
-"""The founder's side of `swarmp2p open --validators`, until the partners run their own nodes."""
+"""The founder's choice in `swarmp2p open --validators` of a chain that the partners run together."""
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-
-import trio
+from collections.abc import Callable
 
 from swarmp2p.common.home import Home
 from swarmp2p.common.project_dir import (
     DRAFT_MANIFEST_FILE,
     PEER_HOME_DIR,
 )
-from swarmp2p.common.restore_detection import was_restored
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.validator.diagnosis import find_problems
-from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
-from swarmp2p.control.validator.program import MIN_VALIDATORS, VALIDATOR_DIR, Genesis, require_program
-from swarmp2p.core.errors import ChainUnreachable, ConfigError
+from swarmp2p.control.validator.program import MIN_VALIDATORS, VALIDATOR_DIR, require_program
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.local_chain import begin_validator_chain
 from swarmp2p.peer.hosting.node_settings import (
     NODE_SETTINGS_FILE,
@@ -52,23 +46,3 @@ def choose_validators(
             f"accept connections from the others, for example with `swarmp2p accept --listen 0.0.0.0:4001`."
         )
     return begin_validator_chain(home, settings)
-
-
-@asynccontextmanager
-async def run_first_validator(home: Home, settings: NodeSettings) -> AsyncIterator[None]:
-    """Run the founder's node, if the members run the chain together. Their nodes join when they start to train."""
-    async with trio.open_nursery() as nursery:
-        if settings.genesis:
-            node = ValidatorNode(home.path, home.key, Genesis.parse(settings.genesis), None, settings.validator_port)
-            if was_restored(node.directory):
-                raise ConfigError(
-                    "This folder is a copy from the middle of the swarm's creation, so its validator could sign twice.",
-                    "Use the original folder or a later backup, or create a new project.",
-                )
-            nursery.start_soon(node.run)
-            while not node.is_ready:
-                if problem := node.failure or find_problems(node, {}).get("key"):
-                    raise ChainUnreachable(f"This site's validator did not start. {problem}")
-                await trio.sleep(POLL_INTERVAL / 4)
-        yield
-        nursery.cancel_scope.cancel()

@@ -44,7 +44,7 @@ from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
-from swarmp2p.peer.hosting.local_chain import run_embedded_chain
+from swarmp2p.peer.hosting.local_chain import run_chain_for_founding, run_embedded_chain
 from swarmp2p.peer.hosting.node_settings import (
     DEFAULT_LISTEN_ADDRESSES,
     DEFAULT_TEST_RESULT_SHARING_LEVEL,
@@ -55,7 +55,7 @@ from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketSto
 from swarmp2p.peer.relay_access import enable_rpc_proxy
 from swarmp2p.peer.transfers import open_tls_connection_manager
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
-from swarmp2p.project.founding.first_validator import choose_validators, run_first_validator
+from swarmp2p.project.founding.first_validator import choose_validators
 from swarmp2p.project.founding.partner_ticket_server import (
     MAX_SWARM_PURPOSE_FILE_BYTES,
     SWARM_PURPOSE_FILE_STEM,
@@ -107,7 +107,10 @@ class SwarmFoundingCommandOptions:
 
 
 def found_swarm_and_invite_partners(
-    runner: TrainingScriptRunner, options: SwarmFoundingCommandOptions, report: Callable[[str], None]
+    runner: TrainingScriptRunner,
+    options: SwarmFoundingCommandOptions,
+    report: Callable[[str], None],
+    keep_chain: ExitStack | None = None,
 ) -> None:
     """Found a new swarm by issuing invitation tickets to the partner sites and answering their requests.
 
@@ -117,6 +120,7 @@ def found_swarm_and_invite_partners(
         runner: The project directory and the settings for running its training script.
         options: The options from the command line.
         report: Prints a message for the user.
+        keep_chain: Keeps the embedded chain running after this call, so that the peer need not start it again.
 
     Raises:
         SwarmError: If the options, the draft of `swarm.toml` or the training script are invalid, or the founding fails.
@@ -144,7 +148,8 @@ def found_swarm_and_invite_partners(
         with_names(names_file(folder / MANIFEST_FILE), {f"0x{home.key.address.hex()}": settings.name})
         notices = DashboardStatusMessageWriter(home.path, "open", terms.name, terms.purpose)
         stack.callback(notices.end, command_terminated_message("open"))
-        stack.enter_context(run_embedded_chain(home.path))
+        if keep_chain is not None:
+            keep_chain.enter_context(run_embedded_chain(home.path))
         trio.run(_SwarmFoundingSession(runner, home, settings, terms, notices, report).run)
 
 
@@ -341,7 +346,7 @@ class _SwarmFoundingSession:
         secret, settings = self._home.key.secret, self._settings
         listen = settings.listen_addresses(str(self._home.key.peer_id))
         async with (
-            run_first_validator(self._home, settings),
+            run_chain_for_founding(self._home, settings),
             open_host(secret, listen, settings.announce) as host,
             open_tls_connection_manager(host, secret) as tls,
         ):

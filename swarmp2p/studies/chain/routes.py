@@ -62,7 +62,6 @@ class ChainRoutes(TunnelRoutes):
         return await self._ctx.network.can_dial(site)
 
     async def serve(self, node: ValidatorNode) -> None:
-        """Let the sites in the roster reach this site's node, until cancelled."""
         self._ctx.network.handlers[GREETING_REQUEST] = partial(self._answer, node)
         async with self._ctx.tunnels.expose_port(self._name, None, node.p2p_port):
             await trio.sleep_forever()

@@ -1,10 +1,11 @@
 """The service's part in the chain that the sites run together: running this site's node and reporting its state."""
 
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, suppress
 
 import trio
 
+from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest import Manifest
@@ -12,10 +13,10 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.departure import wait_for_commands
 from swarmp2p.control.validator.diagnosis import NOTICE_DELAY
 from swarmp2p.control.validator.health import ChainHealth
-from swarmp2p.control.validator.monitor import monitor_node
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.program import MIN_VALIDATORS, Genesis
-from swarmp2p.core.errors import ChainUnreachable
+from swarmp2p.control.validator.seat import SeatConnection, hold_seat
+from swarmp2p.core.errors import ChainUnreachable, SwarmError
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.reviews.validators import offer_validators
 from swarmp2p.studies.chain.choice import chain_of, departed_chain, offered_chain
@@ -52,21 +53,45 @@ async def run_chosen_chain(ctx: ServiceContext) -> None:
         ctx.notify_change()
     while True:
         genesis = await ctx.wait_for(chosen)
-        async with trio.open_nursery() as nursery:
-            routes, port = (
-                ChainRoutes(ctx, genesis, nursery),
-                settings.validator_port * (str(genesis) == settings.genesis),
-            )
-            ctx.validator = ValidatorNode(ctx.site.home, ctx.site.key, genesis, routes, port)
-            nursery.start_soon(ctx.validator.run)
-            nursery.start_soon(routes.serve, ctx.validator)
-            nursery.start_soon(_report_state, ctx, ctx.validator, routes)
-            nursery.start_soon(_retire_after_departure, ctx, ctx.validator)
+        try:
+            with unwrapped():
+                async with _hold_sites_seat(ctx, genesis, settings):
+                    while chosen() == genesis:
+                        await ctx.changed.wait()
+        except SwarmError as error:
             if str(genesis) == settings.genesis:
-                nursery.start_soon(follow_first_swarms_members, ctx, ctx.validator, routes)
-            while chosen() == genesis:
-                await ctx.changed.wait()
-            nursery.cancel_scope.cancel()
+                ctx.first_chain_error = error
+                ctx.notify_change()
+            raise
+
+
+@asynccontextmanager
+async def _hold_sites_seat(ctx: ServiceContext, genesis: Genesis, settings: NodeSettings) -> AsyncIterator[None]:
+    is_first_chain = str(genesis) == settings.genesis
+    port = settings.validator_port if is_first_chain else 0
+    shown: set[str] = set()
+
+    def show(health: ChainHealth, problems: dict[str, str]) -> None:
+        shown.update(problems)
+        for subject in shown:
+            ctx.set_notice(f"validator {subject}", problems.get(subject))
+        ctx.validator_status = ValidatorStatus(url=health.url, summary=health.summary, problems=[*problems.values()])
+
+    try:
+        async with trio.open_nursery() as nursery:
+            routes = ChainRoutes(ctx, genesis, nursery)
+            connection = SeatConnection(routes, ctx.store.names, ctx.report, show)
+            async with hold_seat(ctx.site.home, ctx.site.key, genesis, port, connection) as node:
+                ctx.validator = node
+                nursery.start_soon(_retire_after_departure, ctx, node)
+                if is_first_chain:
+                    nursery.start_soon(follow_first_swarms_members, ctx, node, routes)
+                yield
+                nursery.cancel_scope.cancel()
+    finally:
+        ctx.validator = ctx.validator_status = None
+        for subject in shown:
+            ctx.set_notice(f"validator {subject}", None)
 
 
 async def _retire_after_departure(ctx: ServiceContext, node: ValidatorNode) -> None:
@@ -78,23 +103,6 @@ async def _retire_after_departure(ctx: ServiceContext, node: ValidatorNode) -> N
             ctx.report("This site has given up its seat, so its validator stops.")
         await trio.sleep(POLL_INTERVAL)
     ctx.notify_change()
-
-
-async def _report_state(ctx: ServiceContext, node: ValidatorNode, routes: ChainRoutes) -> None:
-    shown: set[str] = set()
-
-    def show(health: ChainHealth, problems: dict[str, str]) -> None:
-        shown.update(problems)
-        for subject in shown:
-            ctx.set_notice(f"validator {subject}", problems.get(subject))
-        ctx.validator_status = ValidatorStatus(url=node.url, summary=health.summary, problems=[*problems.values()])
-
-    try:
-        await monitor_node(node, routes, ctx.store.names, ctx.report, show)
-    finally:
-        ctx.validator = ctx.validator_status = None
-        for subject in shown:
-            ctx.set_notice(f"validator {subject}", None)
 
 
 async def wait_for_nodes(ctx: ServiceContext, subject: str, sites: Collection[SiteId]) -> str:

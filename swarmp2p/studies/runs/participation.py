@@ -14,6 +14,7 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.common.study_run import RoundLog
 from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.control.devchain.embedded.process import open_chain_process
 from swarmp2p.core.errors import (
     ChainUnreachable,
     ContentUnavailable,
@@ -31,7 +32,6 @@ from swarmp2p.studies.gate import objection_to_training
 from swarmp2p.studies.processes import (
     environment_with_proxy,
     last_error_line,
-    run_chain,
     run_command,
     wait_until_unlocked,
 )
@@ -109,17 +109,12 @@ async def _open_chain(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> 
             yield f"http://{LOOPBACK}:{port}"
         return
 
-    async def restart_on_exit() -> None:
-        raise ChainUnreachable(f"The run's embedded blockchain exited with code {await process.wait()}.")
-
+    folder = RunFolder(attempt).home / BUILTIN_BLOCKCHAIN_DIR
     async with (
-        run_chain(RunFolder(attempt).home / BUILTIN_BLOCKCHAIN_DIR, log) as (url, process),
+        open_chain_process(folder, 0, lambda line: log.write(f"{line}\n".encode())) as url,
         ctx.tunnels.expose_chain(name, attempt.start.sites, url, gate),
-        trio.open_nursery() as nursery,
     ):
-        nursery.start_soon(restart_on_exit)
         yield url
-        nursery.cancel_scope.cancel()
 
 
 async def _train(ctx: ServiceContext, attempt: Attempt, log: IO[bytes]) -> None:

@@ -1,0 +1,72 @@
+"""What the homes of release 0.3.0 say about their members, and how a home finds its manifest."""
+
+import shutil
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.peer.hosting.home_description import Role, describe_home, find_manifest, remember_manifest
+
+RELEASED = Path(__file__).parents[3] / "interop/released"
+ARCHIVES = {"app": "apps", "fleet": "fleets_with_orders", "project": "unfinished_table_projects"}
+
+
+@pytest.fixture
+def disks(tmp_path, monkeypatch):
+    for name, kind in ARCHIVES.items():
+        with tarfile.open(RELEASED / kind / "a5528a94.tar.xz") as archive:
+            archive.extraction_filter = getattr(tarfile, "tar_filter", None)
+            archive.extractall(tmp_path / name, [item for item in archive if "/content/" not in item.name])
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def test_each_home_names_its_swarm_and_its_duties(disks):
+    for home, manifest, role, hosts_chain in [
+        ("app/north/state", "app/north/state", Role.FOUNDER, True),
+        ("app/south/state", "app/south/state", Role.TICKET_HOLDER, False),
+        ("fleet/founder/.swarmp2p", "fleet/founder", Role.FOUNDER, True),
+        ("fleet/press/home", "fleet/press", Role.TICKET_HOLDER, False),
+        ("project/founder/heart/me", "project/founder/heart", Role.PARTNER, True),
+        ("project/partner/heart/me", "project/partner/heart", Role.PARTNER, False),
+    ]:
+        assert find_manifest(home) == disks / manifest / "swarm.toml"
+        description = describe_home(home, find_manifest(home))
+        assert (description.role, description.hosts_chain) == (role, hosts_chain)
+        assert description.follows_orders == (role is not Role.PARTNER)
+        assert description.invitation is not None
+
+
+def test_a_key_that_is_used_in_another_swarm_has_no_duties_there(disks):
+    for home in ("app/north/state", "app/south/state", "missing"):
+        description = describe_home(home, "fleet/founder/swarm.toml")
+        assert (description.role, description.hosts_chain, description.invitation) == (Role.MANUAL, False, None)
+
+
+def test_a_damaged_invitation_does_not_silently_end_the_duties(disks):
+    home = disks / "app/south/state"
+    (home / "invitation.json").write_text("{")
+    with pytest.raises(SwarmError, match=r"invitation\.json"):
+        describe_home(home, home / "swarm.toml")
+    (home / "device.json").unlink()
+    assert describe_home(home, home / "swarm.toml").role is Role.MANUAL
+
+
+def test_a_remembered_manifest_is_found_after_a_move(disks):
+    (disks / "site/config").mkdir(parents=True)
+    home = (disks / "fleet/press/home").rename(disks / "site/home")
+    manifest = (disks / "fleet/press/swarm.toml").rename(disks / "site/config/press.toml")
+    shutil.copy(disks / "app/south/state/swarm.toml", disks)  # Another swarm's, in the current directory.
+    assert find_manifest(home) is None
+    remember_manifest(home, manifest)
+    assert find_manifest(shutil.copytree(disks / "site", disks / "copy") / "home") == disks / "copy/config/press.toml"
+    assert find_manifest(home.rename(disks / "app/moved")) == manifest
+
+
+def test_the_archived_location_of_a_manifest_opens(disks):
+    home = (disks / "fleet/press/home").rename(disks / "home")
+    shutil.copy(RELEASED / "manifest_locations/1.json", home / "manifest.json")
+    (disks / "fleet/press").rename(disks / "press")
+    assert find_manifest(home) == disks / "press/swarm.toml"
