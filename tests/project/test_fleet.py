@@ -49,7 +49,7 @@ def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path,
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as node:
         try:
             assert any("Training starts when 2 of the devices" in line for line in node.stdout)
-            first, second, _ = sorted((folder / "tickets").iterdir())
+            first, second, _ = sorted((folder / "tickets").glob("*.ticket"))
             assert [stat.S_IMODE(path.stat().st_mode) for path in (first.parent, first)] == [0o700, 0o600]
 
             device = tmp_path / "one"

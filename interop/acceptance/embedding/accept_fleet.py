@@ -21,7 +21,7 @@ def test_eight_nodes_join_with_one_command_at_the_founder_and_one_each(tmp_path)
     with ExitStack() as stack:
         founder = prepare_founder(stack, tmp_path / "founder", rounds=2, initial=8)
         founder.start("fleet", "--devices", 8, "--listen", "127.0.0.1:0").until("are in tickets/")
-        tickets = sorted((founder.folder / "tickets").iterdir())
+        tickets = sorted((founder.folder / "tickets").glob("*.ticket"))
         secrets = [ticket.read_text().strip() for ticket in tickets]
         folders = [prepare_device(tmp_path / ticket.stem, number, ticket) for number, ticket in enumerate(tickets)]
         devices = [start_device(stack, folder) for folder in folders]
@@ -82,7 +82,7 @@ def test_a_fleet_survives_reboots_and_takes_late_and_new_devices(tmp_path):
         node.until("2 of 3 devices have joined")
         assert rebooted.until(r"started address (\S+)")[1] == address
         rebooted.until(r"(?s)(round number \d+ merged \S+ included 2 .*){3}")
-        assert [path.name for path in tickets.iterdir()] == ["never.ticket"]
+        assert [path.name for path in tickets.glob("*.ticket")] == ["never.ticket"]
 
         assert "The tickets of added and never are in tickets/" in founder("fleet", "added")
         added = start_device(stack, prepare_device(tmp_path / "added", 2, tickets / "added.ticket"))

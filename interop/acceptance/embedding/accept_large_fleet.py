@@ -20,7 +20,7 @@ def test_the_fleet_keeps_merging_and_a_revoked_device_gets_no_later_model(tmp_pa
         edit(founder.folder / "draft.toml", "grace = 10", "grace = 10\nevery = 10")
         node = founder.start("fleet", "--devices", DEVICES, "--listen", "127.0.0.1:0")
         node.until("are in tickets/")
-        tickets = sorted((founder.folder / "tickets").iterdir())
+        tickets = sorted((founder.folder / "tickets").glob("*.ticket"))
         folders = {path.stem: prepare_device(tmp_path / path.stem, number, path) for number, path in enumerate(tickets)}
         stolen, *others = folders
         off = rng.sample(others, OFF)

@@ -21,7 +21,7 @@ def test_a_home_stays_within_its_limit_and_the_founder_audits_every_round(tmp_pa
         founder = prepare_founder(stack, tmp_path / "founder", rounds=ROUNDS)
         node = founder.start("fleet", "--devices", 2, "--listen", "127.0.0.1:0")
         node.until("are in tickets/")
-        tickets = sorted((founder.folder / "tickets").iterdir())
+        tickets = sorted((founder.folder / "tickets").glob("*.ticket"))
         small, large = (prepare_device(tmp_path / path.stem, number, path) for number, path in enumerate(tickets))
         edit(small / "node.conf", "MAX_STORAGE_MB=100", f"MAX_STORAGE_MB={LIMIT_MB}")
         edit(large / "node.conf", "MAX_STORAGE_MB=100", "MAX_STORAGE_MB=")
