@@ -283,7 +283,7 @@ async def _read_enrollments(ctx: Context, members: Collection[Address]) -> Seque
             if {*members} <= enrolled | {record.key for record in records if isinstance(record, KeyNamed)}:
                 return records
         contract.scanner.forget(ENROLLMENT_LOGS)
-    return await contract.enrolments(ctx.manifest.transaction)
+    return tuple(await contract.enrolments(ctx.manifest.transaction))
 
 
 async def verified_member_owners(context: Context, members: Collection[Address]) -> Mapping[Address, Address]:

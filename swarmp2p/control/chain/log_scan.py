@@ -9,7 +9,7 @@ import logging
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
 from urllib.parse import urlsplit
@@ -27,10 +27,12 @@ from swarmp2p.core.types import Address
 
 RESCANNED_BLOCKS = 64
 """The number of latest blocks that never count as scanned, because a lagging node may have omitted their logs."""
-FIRST_WINDOW_BLOCKS, REQUESTS_PER_WINDOW = 500, 10
+FIRST_WINDOW_BLOCKS, REQUESTS_PER_WINDOW = 250, 10
 """The number of blocks in the first window of a long scan, and the number of log requests to which windows grow."""
-LOGS_PER_WINDOW = 500
+LOGS_PER_WINDOW = 250
 """The number of logs to which windows adapt, so that a long scan needs little memory."""
+_MAX_RESTARTS = 3
+"""The number of changed block hashes after which a scan continues without checkpoints, so that it ends."""
 
 _log = logging.getLogger(__name__)
 
@@ -50,6 +52,15 @@ class LogQuery:
     """A function that returns the summary after further logs, and leaves its arguments unchanged."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Checkpoint:
+    """The summary of all logs up to and including a block. Only one with a `hash` can be verified and saved."""
+
+    block: int
+    hash: str | None
+    summary: Json
+
+
 class LogScanner:
     """A reader of summaries of one swarm contract's history.
 
@@ -63,25 +74,37 @@ class LogScanner:
         self.folder: Path | None = None
 
     async def summarize(self, query: LogQuery, transaction: bytes) -> Json:
-        """Return the summary up to the latest block. `transaction` is the hash of the contract's deployment."""
+        """Return the summary up to the latest block. `transaction` is the hash of the contract's deployment.
+
+        The checkpoint advances with each window, so that an interrupted scan is not lost.
+        """
         rpc, fallback_answers = self._rpc, self._rpc.fallback_answers
+        topics, window = get_swarm_event_topics(query.events), FIRST_WINDOW_BLOCKS
         latest = await rpc.block_number()
         settled = latest - RESCANNED_BLOCKS
-        # This hash is read first, so that a reorganization during the scan invalidates the new checkpoint.
-        settled_hash = await read_block_hash(rpc, settled) if self.folder is not None and settled > 0 else None
-        saved = await trio.to_thread.run_sync(self._load, query)
-        if saved and saved["block"] <= latest and await read_block_hash(rpc, saved["block"]) == saved["hash"]:
-            first, summary = saved["block"] + 1, saved["summary"]
-        else:
-            first, summary = await find_deployment_block(rpc, self._contract, latest, transaction), query.initial
-        if settled_hash is not None and first <= settled:
-            summary = await self._extend(query, summary, first, settled)
-            first = settled + 1
+        done = await trio.to_thread.run_sync(self._load, query)
+        restarts = 0
+        while True:
+            if done is None or done.block > latest:
+                deployment = await find_deployment_block(rpc, self._contract, latest, transaction)
+                done = _Checkpoint(deployment - 1, None, query.initial)
+            span = min(window, REQUESTS_PER_WINDOW * rpc.blocks_at_once)
+            is_saved = self.folder is not None and done.block < settled and restarts < _MAX_RESTARTS
+            last = min(done.block + span, settled if is_saved else latest)
+            # This hash is read first, so that a reorganization from now on invalidates the next checkpoint.
+            last_hash = await read_block_hash(rpc, last) if is_saved else None
+            if done.hash is not None and await read_block_hash(rpc, done.block) != done.hash:
+                done = None
+                restarts += 1
+                continue
+            logs = await read_logs(rpc, self._contract, topics, done.block + 1, last)
+            window = adapt_window(span, last - done.block, len(logs))
+            done = _Checkpoint(last, last_hash, query.extend(done.summary, logs))
             # A member that stands in for the configured nodes must not decide what later starts believe.
-            if rpc.fallback_answers == fallback_answers:
-                checkpoint = {"block": settled, "hash": settled_hash, "summary": summary}
-                await trio.to_thread.run_sync(self._save, query, checkpoint)
-        return await self._extend(query, summary, first, latest)
+            if last_hash is not None and rpc.fallback_answers == fallback_answers:
+                await trio.to_thread.run_sync(self._save, query, done)
+            if last == latest:
+                return done.summary
 
     def has_checkpoint(self, query: LogQuery) -> bool:
         """Return whether a query has a checkpoint file, which may not be valid."""
@@ -93,16 +116,6 @@ class LogScanner:
             with suppress(OSError):
                 self._path(self.folder, query).unlink()
 
-    async def _extend(self, query: LogQuery, summary: Json, first: int, last: int) -> Json:
-        topics, window = get_swarm_event_topics(query.events), FIRST_WINDOW_BLOCKS
-        while first <= last:
-            span = min(window, REQUESTS_PER_WINDOW * self._rpc.blocks_at_once, last + 1 - first)
-            logs = await read_logs(self._rpc, self._contract, topics, first, first + span - 1)
-            summary = query.extend(summary, logs)
-            first += span
-            window = adapt_window(span, span, len(logs))
-        return summary
-
     def _path(self, folder: Path, query: LogQuery) -> Path:
         return folder / f"{self._contract.hex()}-{query.name}.json"
 
@@ -111,17 +124,18 @@ class LogScanner:
         nodes = sorted(urlsplit(url).hostname or url for url in self._rpc.urls)
         return to_hex(keccak256(json.dumps([to_hex(self._contract), query.name, nodes, checkpoint]).encode()))
 
-    def _load(self, query: LogQuery) -> Json:
+    def _load(self, query: LogQuery) -> _Checkpoint | None:
         if self.folder is not None:
             with suppress(SwarmError, OSError):
                 file = read_saved_command_state(self._path(self.folder, query))
                 if file.get("checksum") == self._checksum(query, file.get("checkpoint")):
-                    return file["checkpoint"]
+                    return _Checkpoint(**file["checkpoint"])
         return None
 
-    def _save(self, query: LogQuery, checkpoint: Json) -> None:
+    def _save(self, query: LogQuery, checkpoint: _Checkpoint) -> None:
         assert self.folder is not None
-        file = {"checkpoint": checkpoint, "checksum": self._checksum(query, checkpoint)}
+        fields = asdict(checkpoint)
+        file = {"checkpoint": fields, "checksum": self._checksum(query, fields)}
         try:
             save_command_state(self._path(self.folder, query), file, flush=False)
         except (SwarmError, OSError) as error:

@@ -1,5 +1,6 @@
 """A stand-in for `RpcClient` whose chain is a list of made-up logs."""
 
+from collections.abc import Callable
 from typing import Any
 
 from eth_abi.abi import encode
@@ -38,6 +39,8 @@ class LogNode:
         self.is_fallback = False
         self.scanned_blocks = 0
         self.largest_answer = 0
+        self.before_logs: list[Callable[[], None]] = []
+        """Functions of which each of the next log requests calls one."""
 
     async def block_number(self) -> int:
         return self.height
@@ -47,6 +50,8 @@ class LogNode:
         if method == "eth_getBlockByNumber":
             number = int(query, 16)
             return None if number > self.height else {"hash": f"{'main' if number < self.fork_at else 'fork'}-{number}"}
+        if self.before_logs:
+            self.before_logs.pop(0)()
         blocks = range(int(query["fromBlock"], 16), int(query["toBlock"], 16) + 1)
         logs = [
             log for log in self.logs if int(log["blockNumber"], 16) in blocks and log["topics"][0] in query["topics"][0]

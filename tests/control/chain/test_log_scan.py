@@ -13,6 +13,7 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS
 from swarmp2p.control.chain.log_scan import RESCANNED_BLOCKS
 from swarmp2p.control.chain.rpc import RpcClient
+from swarmp2p.core.errors import ChainUnreachable
 from tests.control.chain.log_node import CONTRACT, LogNode, make_log
 
 ME, OTHER = b"\x01" * 20, b"\x02" * 20
@@ -63,6 +64,43 @@ async def test_a_first_scan_reads_few_logs_at_a_time(node: LogNode, monkeypatch:
     monkeypatch.setattr(log_scan, "LOGS_PER_WINDOW", 20)
     assert await count(node, None) == ROUNDS
     assert node.largest_answer <= 20
+
+
+async def test_an_interrupted_scan_continues(node: LogNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> None:
+        raise ChainUnreachable("The node is down.")
+
+    monkeypatch.setattr(log_scan, "FIRST_WINDOW_BLOCKS", 50)
+    node.before_logs = [lambda: None, fail]
+    with pytest.raises(ChainUnreachable):
+        await count(node, tmp_path)
+    assert await count(node, tmp_path) == ROUNDS
+    assert node.scanned_blocks == ROUNDS + 1 - 50
+
+
+async def test_a_reorganization_during_a_scan_is_noticed(
+    node: LogNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reorganize() -> None:
+        node.fork_at = 10
+        node.logs.remove(update(10))
+
+    monkeypatch.setattr(log_scan, "FIRST_WINDOW_BLOCKS", 50)
+    node.before_logs = [lambda: None, reorganize]
+    assert await count(node, tmp_path) == ROUNDS - 1
+    assert await count(node, tmp_path) == ROUNDS - 1
+
+
+async def test_a_scan_ends_even_if_block_hashes_keep_changing(
+    node: LogNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hashes = iter(range(20))
+
+    async def read_other_hash(*_: object) -> str:
+        return str(next(hashes))
+
+    monkeypatch.setattr(log_scan, "read_block_hash", read_other_hash)
+    assert await count(node, tmp_path) == ROUNDS
 
 
 @pytest.mark.parametrize("masked", [False, True])
