@@ -26,6 +26,9 @@ bench-first-merge: $(VENV) ## Time three processes from their start to their fir
 bench-startup: $(VENV) ## Compare the CPU time of commands and of a first merge with 0.3.0
 	$(BIN)/python -m benchmarks.speed.startup $(ARGS)
 
+bench-age: $(VENV) ## Compare the start of peers after 1,000 and 10,000 rounds, in about 15 minutes at first (has bounds)
+	$(BIN)/python -m benchmarks.speed.age $(ARGS)
+
 bench-demo: $(VENV) $(NODE) ## Measure the demo's accuracy, duration and latency on five seeds (has bounds)
 	$(BIN)/python -m interop.acceptance.endurance --goals $(or $(ARGS),accuracy anvil)
 

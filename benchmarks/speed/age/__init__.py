@@ -1,0 +1,1 @@
+"""The benchmark of a start after many rounds."""
