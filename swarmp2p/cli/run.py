@@ -492,13 +492,10 @@ async def open_peer_and_train_until_stopped(
         # The peers of a study announce `.invalid` names, which only the proxy of the site's service can reach.
         trio.socket.set_custom_hostname_resolver(InvalidHostnameResolver())
         refuse_remote_connections()  # A member that announces a real address must not get around that service.
-    if open_peer is not None:
-        opening = open_peer(**open_kwargs)
-    elif "outer" in open_kwargs:
-        opening = NestedPeer.open(manifest, **open_kwargs)
-    else:
-        opening = SwarmPeer.open(manifest, on_message=output.print_message, **open_kwargs)
-    async with opening as peer, trio.open_nursery() as nursery:
+    if open_peer is None:
+        peer_class: Any = NestedPeer if "outer" in open_kwargs else SwarmPeer
+        open_peer = partial(peer_class.open, manifest, on_message=output.print_message)
+    async with open_peer(**open_kwargs) as peer, trio.open_nursery() as nursery:
         if node is not None:
             node.attach(peer, nursery)
             nursery.start_soon(record_peer_events, peer.context.home.path, peer.events())

@@ -863,10 +863,10 @@ def _holders_of_final_model(view: View, store: LocalState) -> Bitmap:
     return view.reported | (holders if confirmed_head == view.head else 0)
 
 
-def members_without_final_model(view: View, store: LocalState, now: float) -> list[Member]:
+def members_without_final_model(view: View, store: LocalState, unix_time: float) -> list[Member]:
     """Return the members of a stopped swarm that have neither reported on its final model nor said that they have it."""
     holders = _holders_of_final_model(view, store)
-    return [m for m in view.members if m.is_authorized(now + store.unix_offset) and not holders >> m.index & 1]
+    return [m for m in view.members if m.is_authorized(unix_time) and not holders >> m.index & 1]
 
 
 def _decide_after_swarm_stopped(
@@ -887,7 +887,7 @@ def _decide_after_swarm_stopped(
     ends = since + settings.linger
     report = store.report
     have_head = _holders_of_final_model(view, store)
-    missing = members_without_final_model(view, store, now)
+    missing = members_without_final_model(view, store, now + store.unix_offset)
     # Block times are whole seconds, so a stop within the last second before startup does not count as earlier.
     started_after_stop = 0 < view.quiet_since < store.started_at + store.unix_offset - 1
     wanted: list[Action] = []

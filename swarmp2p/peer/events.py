@@ -34,6 +34,12 @@ class _CidReprMixin:
         return f"{type(self).__name__}({', '.join(parts)})"
 
 
+def _restore_with_defaults(record: Any, state: list[Any]) -> None:
+    """Unpickle a record, which may come from a release that lacked its last fields."""
+    for index, data_field in enumerate(fields(record)):
+        object.__setattr__(record, data_field.name, state[index] if index < len(state) else data_field.default)
+
+
 @dataclass(frozen=True, slots=True, repr=False)
 class Round(_CidReprMixin, _JsonMixin):
     """The summary of a completed training round whose merged model this peer has loaded."""
@@ -114,6 +120,8 @@ class Result(_CidReprMixin, _JsonMixin):
     They can fetch it while this peer, or another one that has it, runs and the chain is up.
     """
 
+    __setstate__ = _restore_with_defaults
+
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Status(_CidReprMixin, _JsonMixin):
@@ -155,6 +163,8 @@ class Status(_CidReprMixin, _JsonMixin):
     """The number of members that must still join before the first round can end."""
     unused_tickets: tuple[str, ...] = ()
     """At the founder, the names on the tickets that nobody has joined with, while `awaited_members` is not 0."""
+
+    __setstate__ = _restore_with_defaults
 
     @property
     def actions(self) -> tuple[str, ...]:

@@ -162,6 +162,7 @@ class OpenKeywords(MemberKeywords, total=False):
 
     invitation: str | Path | None
     network: OpenHost | None
+    on_message: Callable[[str], object] | None
 
 
 class LearnerAndOpenKeywords(OpenKeywords):

@@ -60,6 +60,7 @@ from swarmp2p.peer.options import (
     PeerOptions,
     require_known_keywords,
 )
+from swarmp2p.peer.path_arguments import anchor_path_arguments, anchor_ticket
 from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
 from swarmp2p.peer.saved_models import parse_model_kind, require_array_framework
 from swarmp2p.peer.status import build_status, maintain_status_file
@@ -244,6 +245,7 @@ class SwarmPeer:
         from swarmp2p.peer.hosting.creating import create_swarm
 
         require_known_keywords("create", options, CreateKeywords)
+        options = anchor_path_arguments(options)
         return cls._host(learner, options, lambda setup: create_swarm(setup, options))
 
     @classmethod
@@ -280,6 +282,8 @@ class SwarmPeer:
         from swarmp2p.peer.hosting.joining import join_swarm
 
         require_known_keywords("join", options, JoinKeywords)
+        options = anchor_path_arguments(options)
+        ticket = anchor_ticket(ticket)
         return cls._host(learner, options, lambda setup: join_swarm(ticket, setup, options.get("approve")))
 
     @classmethod
@@ -300,9 +304,7 @@ class SwarmPeer:
     async def _start(cls, setup: MemberSetup, start: StartMember) -> AsyncIterator["SwarmPeer"]:
         """Start a member and run its peer, under trio or in a thread for asyncio."""
         bridge = bridge_for_running_loop("SwarmPeer")
-        if bridge is not None:
-            options = replace(setup.options, on_step=bridge.wrap_step_hook(setup.options.on_step))
-            setup = replace(setup, options=options)
+        setup = replace(setup, options=replace(setup.options, on_step=bridge.wrap_step_hook(setup.options.on_step)))
 
         @asynccontextmanager
         async def open_in_trio() -> AsyncIterator[SwarmPeer]:
@@ -312,7 +314,7 @@ class SwarmPeer:
                 nursery.cancel_scope.cancel()
 
         with simplify_user_facing_errors():
-            async with open_in_trio() if bridge is None else bridge.run(open_in_trio()) as peer:
+            async with bridge.run(open_in_trio()) as peer:
                 yield peer
 
     @classmethod
@@ -379,7 +381,7 @@ class SwarmPeer:
 
     def _name_members_without_final_model(self) -> tuple[str, ...]:
         ctx = self._ctx
-        members = members_without_final_model(ctx.view, ctx.store, ctx.clock())
+        members = members_without_final_model(ctx.view, ctx.store, ctx.view.block_timestamp)
         names = self._hosted.read_member_names() if members and self._hosted else {}
         others = (member for member in members if member.address != ctx.store.me)
         return tuple(sorted(names.get(member.owner, f"0x{member.address.hex()}") for member in others))

@@ -51,7 +51,7 @@ def _default_values(kind: type) -> Mapping[str, object]:
 def _encode_value(value: object) -> Any:
     if is_dataclass(value) or hasattr(value, "_fields"):
         return encode_message(value)
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return [*map(_encode_value, value)]
     return str(value) if isinstance(value, CID) else value
 

@@ -42,10 +42,23 @@ def test_records_are_pickled_and_copied_with_their_cids(records):
         assert str(restored[0].head) == str(records[0].head)
 
 
+def test_records_of_0_3_0_are_unpickled_with_the_later_fields(records):
+    for record, added in zip(records, (1, 2), strict=False):
+        restored = object.__new__(type(record))
+        restored.__setstate__(record.__getstate__()[:-added])
+        assert repr(restored) == repr(record)
+
+
 def test_to_dict_gives_cids_and_paths_as_strings(records):
     result, _, best, *_ = records
     head = str(result.head)
-    assert result.to_dict() == {"reason": "max_rounds", "head": head, "best": head, "rounds": 1}
+    assert result.to_dict() == {
+        "reason": "max_rounds",
+        "head": head,
+        "best": head,
+        "rounds": 1,
+        "without_final_model": [],
+    }
     assert best.to_dict() == {"cid": head, "round": 1, "path": str(best.path)}
 
 

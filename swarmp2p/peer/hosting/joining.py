@@ -52,6 +52,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MODEL_HEADER_FILE,
     MembershipOffer,
 )
+from swarmp2p.peer.path_arguments import is_ticket_file
 from swarmp2p.peer.startup import require_options_fit_terms
 
 _log = logging.getLogger(__name__)
@@ -92,7 +93,7 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
     Raises:
         ConfigError: If the ticket is missing, damaged, or for another swarm than that in `manifest`.
     """
-    if isinstance(ticket, str) and (ticket.endswith((".ticket", ".txt")) or os.path.isfile(ticket)):
+    if isinstance(ticket, str) and is_ticket_file(ticket):
         ticket = Path(ticket)
     used = read_saved_command_state(home / DEVICE_STATE_FILE).get("ticket")
     has_joined = used is not None and manifest.exists() and (home / INVITATION_FILE).exists()

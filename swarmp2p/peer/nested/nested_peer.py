@@ -91,7 +91,9 @@ class NestedPeer(SwarmPeer):
                 f"Invalid value for `outer`: {outer!r:.60}.",
                 'Pass an `Outer` object, for example: Outer("outer/swarm.toml", "invitation.json").',
             )
-        peer_options = PeerOptions(**options)
+        arguments: dict[str, Any] = {**options}
+        report = arguments.pop("on_message", None)
+        peer_options = PeerOptions(**arguments)
         if (
             peer_options.share_results in ("numbers", "table")
             or peer_options.share_local_model
@@ -101,24 +103,22 @@ class NestedPeer(SwarmPeer):
                 "Nested swarms do not support per-site evaluation results.",
                 "Omit the options `share_results`, `share_local_model` and `local_model`.",
             )
-        if bridge is not None:
-            peer_options = replace(peer_options, on_step=bridge.wrap_step_hook(peer_options.on_step))
-            outer = replace(outer, on_step=bridge.wrap_step_hook(outer.on_step))
-        opening = cls._open_nested_in_trio(manifest, outer, peer_options)
+        peer_options = replace(peer_options, on_step=bridge.wrap_step_hook(peer_options.on_step))
+        outer = replace(outer, on_step=bridge.wrap_step_hook(outer.on_step))
+        opening = cls._open_nested_in_trio(MemberSetup.of(peer_options, manifest, report), outer)
         with simplify_user_facing_errors():
-            async with opening if bridge is None else bridge.run(opening) as peer:
+            async with bridge.run(opening) as peer:
                 yield peer
 
     @classmethod
     @asynccontextmanager
-    async def _open_nested_in_trio(
-        cls, manifest: str | Path, outer: Outer, options: PeerOptions
-    ) -> AsyncIterator["NestedPeer"]:
-        inner, outer_manifest = load_manifest(expand_user(manifest)), load_manifest(expand_user(outer.manifest))
+    async def _open_nested_in_trio(cls, setup: MemberSetup, outer: Outer) -> AsyncIterator["NestedPeer"]:
+        inner = load_manifest(setup.manifest)
+        outer_manifest = load_manifest(expand_user(outer.manifest))
         require_nestable_swarms(inner, outer_manifest, 1)  # Check compatibility before this member joins anything.
-        reject_speculative_training_options(options.settings or inner.settings)
+        reject_speculative_training_options(setup.options.settings or inner.settings)
         invitation = _load_outer_invitation(outer_manifest, expand_user(outer.invitation))
-        async with open_member(MemberSetup.of(options, manifest)) as member:
+        async with open_member(setup) as member:
             context = member.context
             inner_member = await retry_until_chain_reachable(
                 lambda: _create_nested_swarm_coordinator(context, outer_manifest, invitation, outer.patience)

@@ -6,6 +6,7 @@ from dataclasses import KW_ONLY, dataclass
 from numbers import Real
 from pathlib import Path
 
+from swarmp2p.common.files import anchor_path
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
@@ -64,6 +65,7 @@ class Outer:
                 raise ConfigError(
                     f"Invalid value for the outer swarm's `{name}`: {getattr(self, name)!r:.60}.", "Pass a file path."
                 )
+            object.__setattr__(self, name, anchor_path(getattr(self, name)))
         if not isinstance(self.patience, Real) or not 0 < self.patience < math.inf:
             raise ConfigError(
                 f"Invalid value for `patience`: {self.patience!r:.60}.", "Pass a positive number of seconds."
