@@ -50,13 +50,19 @@ class HistorySource:
     A running blockchain always comes first. One that is stored in the home is started for the command, unless the record
     has everything.
 
+    Args:
+        manifest: The path of the manifest.
+        home: The member's home directory, which need not exist.
+        offline: Whether to read the history from the record without trying the blockchain.
+        is_patient: Whether a slow member gets its full time to answer, even though there is a record.
+
     Attributes:
         manifest: The loaded manifest.
         outage: The reason why the blockchain did not answer at first, if so.
         uses_record: Whether the command has read the record instead of the blockchain.
     """
 
-    def __init__(self, manifest: Path, home: Path, *, offline: bool = False) -> None:
+    def __init__(self, manifest: Path, home: Path, *, offline: bool = False, is_patient: bool = False) -> None:
         from swarmp2p.control.audit.record import record_path
         from swarmp2p.control.terms.manifest_file import load_manifest
 
@@ -66,6 +72,7 @@ class HistorySource:
         self._manifest_path = manifest
         self._home = home
         self._offline = offline
+        self._is_patient = is_patient
         self._path = record_path(home, self.manifest)
         self._record: Record | None = None
         self._confirmed: ConfirmedHistory | None = None
@@ -104,7 +111,7 @@ class HistorySource:
             self._reason = "swarm.toml names no blockchain node"
             return None
         try:
-            if os.path.exists(self._path):
+            if os.path.exists(self._path) and not self._is_patient:
                 trio.run(probe_members, self.manifest)
             return trio.run(read)
         except ChainUnreachable as error:

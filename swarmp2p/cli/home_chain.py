@@ -1,26 +1,28 @@
 """Access to a swarm's blockchain from a home whose peer may not be running."""
 
+import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from swarmp2p.cli.options import CommandT
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
-from swarmp2p.core.errors import ChainUnreachable
+from swarmp2p.core.errors import ChainUnreachable, SwarmError
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
 
-CHAIN_PROBE_TIMEOUT = 3.0
+CHAIN_PROBE_TIMEOUT = 4.0
 """Seconds to wait for each member that provides the blockchain, if the local record can answer instead."""
 _WRONG_URL_HINT_TEXT = "its URL is correct"
 
 
 def stores_chain(home: Path, manifest: Path) -> bool:
     """Return whether a command can start the swarm's blockchain from a home. A copy of the home may lack the blocks."""
-    if not (home / BUILTIN_BLOCKCHAIN_DIR).is_dir():
+    if not os.path.isdir(home / BUILTIN_BLOCKCHAIN_DIR):
         return False
     from swarmp2p.peer.hosting.home_description import describe_home
 
@@ -55,8 +57,9 @@ def needs_chain(command: CommandT, /) -> CommandT:
 
 def add_home_hint(error: ChainUnreachable, home: Path, manifest: Path) -> ChainUnreachable:
     """Replace the advice to check a URL that the user never chose by what has to run, and return the error."""
-    if _WRONG_URL_HINT_TEXT in error.hint and (hint := _describe_chain_host(home, manifest)):
-        error.hint = hint
+    with suppress(SwarmError, OSError):  # A damaged home must not hide the error.
+        if _WRONG_URL_HINT_TEXT in error.hint and (hint := _describe_chain_host(home, manifest)):
+            error.hint = hint
     return error
 
 
@@ -70,15 +73,15 @@ def _describe_chain_host(home: Path, manifest: Path) -> str | None:
     if description.role is Role.MANUAL or not all(node == own_node or node.startswith("/") for node in nodes):
         return None
     if description.hosts_chain:
-        return f"The blockchain is stored in {home}, and runs with its peer. Start your program, or `swarmp2p run`."
+        return f"Start your program or `swarmp2p run`, which runs the blockchain that is stored in {home}."
     if description.settings.genesis:
         return (
-            "The members run this blockchain together while their peers run. Start your program or `swarmp2p run`, and "
-            "ask the other members to do the same."
+            "The members' peers run this blockchain together, so start your program or `swarmp2p run`, and ask the "
+            "others to do the same."
         )
     return (
-        "The founder provides the blockchain while its peer runs. Ask the founder to start its program, or "
-        "`swarmp2p observe` if training has ended."
+        "Ask the founder to start its program or `swarmp2p observe`, because the blockchain is available only while "
+        "the founder's peer runs."
     )
 
 
@@ -91,7 +94,11 @@ async def probe_members(manifest: "Manifest", *, probes_nodes: bool = False) -> 
     from swarmp2p import timeouts
     from swarmp2p.control.chain.rpc import RpcClient
 
+    has_members = any(url.startswith("/") for url in manifest.rpc)
+    if not (has_members or probes_nodes):
+        return
+    if has_members:
+        import_module("swarmp2p.dataplane.network.peer_ids")  # It takes seconds on a small device.
     timeout = timeouts.scale_for_latency(CHAIN_PROBE_TIMEOUT, manifest.settings.round_trip)
     async with RpcClient.of(manifest, timeout=timeouts.scale_for_load(timeout)) as rpc:
-        if probes_nodes or any(url.startswith("/") for url in rpc.urls):
-            await rpc.block_number()
+        await rpc.block_number()

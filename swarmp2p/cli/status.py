@@ -70,10 +70,11 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     from swarmp2p.peer.status_file import wait_for_fresh_status
     from swarmp2p.reporting.missing_members import MissingMembers
 
-    source = HistorySource(manifest, require_existing_home_if_given(home))
+    condition = _WaitCondition(**wait_options)
+    source = HistorySource(manifest, require_existing_home_if_given(home), is_patient=condition.is_set)
     terms = source.manifest
     try:
-        view, config = source.use_contract(partial(_WaitCondition(**wait_options).wait, source))
+        view, config = source.use_contract(partial(condition.wait, source))
     except ChainUnreachable:  # A node starts its chain only after its first job has left the queue.
         if job := read_job_status(home):
             echo(job, err=True)
@@ -131,7 +132,7 @@ class _WaitCondition:
     def __init__(
         self, wait_merged: tuple[int, bool] | None, wait_members: int | None, wait_stopped: bool, timeout: float
     ) -> None:
-        self._is_set = wait_merged is not None or wait_members is not None or wait_stopped
+        self.is_set = wait_merged is not None or wait_members is not None or wait_stopped
         self._rounds, self._is_relative = wait_merged or (0, False)
         self._members = wait_members
         self._stopped = wait_stopped
@@ -153,7 +154,7 @@ class _WaitCondition:
             self._rounds += view.merged_rounds if self._is_relative else 0
         if isinstance(contract, RecordedContract):
             # A record of a running swarm may be outdated.
-            if self._is_set and not (view.phase is Phase.STOPPED and self._is_met(view)):
+            if self.is_set and not (view.phase is Phase.STOPPED and self._is_met(view)):
                 raise source.outage or ChainUnreachable(
                     "The --wait-* options need the blockchain, but swarm.toml names no node.",
                     "Set `rpc` under [chain].",
@@ -178,7 +179,7 @@ class _WaitCondition:
             raise SwarmWaiting(
                 "The swarm stopped before it completed the number of rounds requested with --wait-merged: "
                 f"{_describe_progress(view)}.",
-                f"Wait for fewer rounds. To train on, most members must run `swarmp2p vote reopen +{missing_rounds}` "
+                f"Wait for fewer rounds, or have most members run `swarmp2p vote reopen +{missing_rounds}` "
                 "and restart their peers.",
             )
         has_members = self._members in (None, view.active.bit_count())

@@ -26,7 +26,7 @@ _OPTIONS_FOR_ANY_KEY = {"run": ("ticket", "invitation", "alone"), "observe": ("i
 """The options with which the same holds for other commands."""
 _HOME_ENTRIES = (KEY_FILE, RECORD_FOLDER, SAVED_MODELS_FOLDER, DASHBOARD_STATUS_MESSAGES_FILE, MANIFEST_FILE)
 """A home has at least one of these, also if it is a copy without the key."""
-_PASS_HOME_HINT = "Pass --home with the home directory of a peer, or with a project folder."
+_PASS_HOME_HINT = "Pass --home with the home directory of a peer."
 
 
 def is_project(directory: Path) -> bool:
@@ -89,7 +89,7 @@ def explain_missing_manifest(ctx: click.Context) -> ConfigError | None:
     return ConfigError(
         f"Could not find the swarm manifest of the home directory {home}, and there is no {MANIFEST_FILE} in "
         f"{Path.cwd()}.",
-        f"Pass the path of the swarm's {MANIFEST_FILE}. The home remembers that path once its peer has run with it.",
+        f"Pass the path of the swarm's {MANIFEST_FILE}, which the home remembers once its peer has run with it.",
     )
 
 

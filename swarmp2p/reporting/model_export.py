@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.files import fsync_directory, fsync_file, translate_disk_full_errors
-from swarmp2p.common.home import CONTENT_STORE_FOLDER
+from swarmp2p.common.home import CONTENT_STORE_FOLDER, SAVED_MODELS_FOLDER
 from swarmp2p.control.audit.record import Record, load_own_record, record_path
 from swarmp2p.control.audit.record_file import RecordMissing
 from swarmp2p.control.terms.manifest import Manifest
@@ -76,23 +76,36 @@ class _HomeModels:
         self._rounds = _rounds_by_model(self.record)
         self._lineage = set(self.record.lineage if self.record else ())
 
-    @property
-    def has_stopped(self) -> bool:
-        if self.record is None or self.status.get("round", 0) > self.record.last_round:
-            return self.status.get("phase") == "stopped"
-        has_seen_stop = self.status.get("phase") == "stopped" and self.status["round"] == self.record.last_round
-        return self.record.is_complete or has_seen_stop
+    def has_stopped_with(self, kind: ModelKind, model: Digest) -> bool:
+        """Return whether the newest file that names `model` shows the swarm as stopped."""
+        status, record = self.status, self.record
+        if record is not None and kind == "best" and not status.get("ended", True):
+            view = record.history.view
+            if model != view.head and view.judged_round != view.head_round:
+                return False  # The final reports may still make the last model the best one.
+        is_status_current = record is None or status.get("round", 0) >= record.last_round
+        if is_status_current and status.get("phase") == "stopped" and model == self._reported(kind):
+            return True
+        if record is None or record.last_round < status.get("round", 0):
+            return False
+        return record.is_complete and model == self._recorded(kind)
+
+    def _recorded(self, kind: ModelKind) -> Digest | None:
+        if self.record is None:
+            return None
+        return self.record.best if kind == "best" else self.record.history.view.head
+
+    def _reported(self, kind: ModelKind) -> Digest | None:
+        text = self.status.get("best" if kind == "best" else "head")
+        return parse_cid(text) if text else None
 
     def round_of(self, model: Digest) -> int | None:
         return 0 if model == self._genesis else self._rounds.get(model)
 
     def find_current(self, kind: ModelKind) -> Digest | None:
         """Return the newest model of a kind that any file names."""
-        recorded = None
-        if self.record is not None:
-            recorded = self.record.best if kind == "best" else self.record.history.view.head
-        text = self.status.get("best" if kind == "best" else "head")
-        reported = parse_cid(text) if text else None
+        recorded = self._recorded(kind)
+        reported = self._reported(kind)
         saved = next((digest for digest, _ in self._saved[kind]), None)
         # A peer writes its status when it exits, but seldom before.
         if self.status.get("ended") and (self.record is None or self.status["round"] > self.record.last_round):
@@ -167,10 +180,11 @@ def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destina
             if (size := _write_if_intact(path, digest, swarm.rule, destination)) is None:
                 continue
             round_ = _find_round(home, manifest, models, kind, digest)
+            has_stopped = models.has_stopped_with(kind, current)
             if digest == current:
-                return ExportedModel(cid_text(digest, size), round_, models.has_stopped)
+                return ExportedModel(cid_text(digest, size), round_, has_stopped)
             missing = cid_text(current, size), models.round_of(current)
-            return ExportedModel(cid_text(digest, size), round_, models.has_stopped, *missing)
+            return ExportedModel(cid_text(digest, size), round_, has_stopped, *missing)
     hint = "Start the peer while another member is running, or export the model at another member."
     if any(path.exists() for _, path in files):
         raise ContentCorrupt(f"The {kind} model in {home} is damaged.", hint)
@@ -178,10 +192,14 @@ def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destina
 
 
 def _no_model_error(home: Path) -> ContentUnavailable:
+    if (home / CONTENT_STORE_FOLDER).is_dir() and not (home / SAVED_MODELS_FOLDER).is_dir():
+        return ContentUnavailable(
+            f"The home directory {home} does not name a merged model, as is usual before release 0.3.0.",
+            "Run its peer once with this release while the blockchain is reachable, such as with `swarmp2p observe`.",
+        )
     return ContentUnavailable(
         f"There is no merged model in {home}.",
-        "Run a peer with this home directory until it has received one. `swarmp2p status` shows what the first round "
-        "is waiting for.",
+        "Run a peer with this home directory until it has received one, and see `swarmp2p status` for the progress.",
     )
 
 

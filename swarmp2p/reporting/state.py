@@ -273,7 +273,7 @@ class ChainStateReader:
         """Keep the gas balance of the local peer's account up to date."""
         state = self._state
         while True:
-            if state.own is not None:
+            if state.own is not None and state.record is None:
                 with suppress(SwarmError):
                     balance = await self._rpc.number("eth_getBalance", state.own["address"], "latest")
                     if balance != state.balance:

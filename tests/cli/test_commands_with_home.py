@@ -14,12 +14,14 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import trio
+from safetensors.numpy import save_file
 
 from swarmp2p import BlockingSwarmPeer
 from swarmp2p.cli import home_chain
 from swarmp2p.cli.recorded_contract import RecordedContract
 from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.peer.hosting import local_chain
 from swarmp2p.reporting import state as dashboard
 from swarmp2p.reporting.prometheus import render_metrics
@@ -129,6 +131,15 @@ def test_export_writes_the_same_bytes_as_the_peer(swarm, run, tmp_path, name, ki
     assert (tmp_path / "model").read_bytes() == (swarm.folder / f"{kind}.safetensors").read_bytes()
 
 
+def test_a_model_that_is_newer_than_the_recorded_stop_is_not_final(homes, run):
+    (homes / "b/status.json").unlink()
+    newer = homes / "newer.safetensors"
+    save_file({"value": np.full(1, 9, np.float32)}, newer)
+    shutil.copy(newer, homes / f"b/models/latest-{99:012}-{hash_file(newer).digest.hex()}")
+    exported = run("export", "--home", homes / "b", "--latest", "--json").json
+    assert (exported["round"], exported["final"]) == (None, False)
+
+
 def test_a_founder_that_drops_connections_delays_a_command_only_briefly(homes, run, monkeypatch):
     monkeypatch.setattr(home_chain, "CHAIN_PROBE_TIMEOUT", 0.1)
     monkeypatch.setattr("swarmp2p.timeouts.NODE_ANSWER", 3600.0)
@@ -157,7 +168,7 @@ def test_the_unused_ticket_is_named_without_a_running_peer(homes, run):
         assert re.search(
             r"warn joining .* of 2 members to join \(unused ticket: laptop\)", run("check", "--home", home).out
         )
-        assert "There is no merged model" in run("export", "--home", home).err
+        assert re.search("no merged model|not name a merged model", run("export", "--home", home).err)
         state = dashboard.DashboardState(load_manifest(home / "swarm.toml"))
 
         async def show():

@@ -104,13 +104,13 @@ def test_a_damaged_model_is_never_written(home, out, run):
     assert not [*out.parent.iterdir()]
 
 
-def test_a_home_without_a_merged_model_is_named(home, run):
+def test_a_home_from_before_records_and_saved_models_is_named(home, run):
     for name in ("models", "record"):
         shutil.rmtree(home / name)
     (home / "status.json").unlink()
     done = run("export", "--home", home)
     assert done.code == 1
-    assert f"There is no merged model in {home}" in done.err
+    assert f"{home} does not name a merged model" in done.err
 
 
 def test_the_saved_models_of_another_swarm_are_ignored(home, tmp_path, run):

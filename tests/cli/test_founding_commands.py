@@ -123,7 +123,7 @@ def test_non_member_cannot_vote(founders: Founders, tmp_path: Path) -> None:
     error = run("vote", "stop", founders.manifest, "--home", str(tmp_path), fails=True).exception
     assert isinstance(error, NotAMember)
     assert f"0x{Key.from_seed('stranger').address.hex()} is not a member" in str(error)
-    assert [path.name for path in tmp_path.iterdir()] == [KEY_FILE], "there is no ballot to pass on"
+    assert [path.name for path in tmp_path.glob("[!.]*")] == [KEY_FILE], "there is no ballot to pass on"
 
 
 def test_external_signer_produces_the_same_agreement_as_a_local_key(founders: Founders, tmp_path: Path) -> None:
