@@ -115,9 +115,12 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
     """Run the checks of a founded swarm, and return whether it has ended and its blockchain is no longer running."""
     from swarmp2p.project.diagnostics.check_result import CheckResult
     from swarmp2p.project.diagnostics.health_checks import check_ended_swarm, run_health_checks
+    from swarmp2p.project.diagnostics.secrets_check import check_device_secrets
     from swarmp2p.reporting.missing_members import MissingMembers
 
     source = HistorySource(manifest, home)
+    for warning in check_device_secrets(source.manifest, manifest.parent, home):
+        report(warning)
 
     def check_first_round(view: "View", config: "Config") -> None:
         if (missing := MissingMembers.read(home, manifest, view, config)).count:

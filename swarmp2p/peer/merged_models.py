@@ -4,6 +4,7 @@ import logging
 import math
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -15,12 +16,11 @@ from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.round_rules import best_model, round_of_best_model
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import cid
-from swarmp2p.ml.merge.tensors import ArrayFramework, detect_array_framework, read_schema
-from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
+from swarmp2p.ml.merge.tensors import ArrayFramework, detect_array_framework
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, MergedModel
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
-from swarmp2p.peer.saved_models import MODEL_KINDS, ModelKind, SavedModels, read_model
+from swarmp2p.peer.saved_models import MODEL_KINDS, ModelKind, SavedModels, read_model, write_exported_model
 
 _log = logging.getLogger(__name__)
 ItemT = TypeVar("ItemT")
@@ -79,13 +79,9 @@ class MergedModels:
 
         This call blocks, and also works after the peer is closed.
         """
-        path = self._ctx.content.path(model.digest)
-        schema = read_schema(path)
-        weights = self._rule.weights_schema(schema)
-        if weights.head == schema.head and not omitted_aliases(schema):
-            self._ctx.content.export(model.digest, destination)
-        else:
-            copy_with_aliases(path, destination, weights)
+        content = self._ctx.content
+        copy_unchanged = partial(content.export, model.digest, destination)
+        write_exported_model(content.path(model.digest), destination, self._rule, copy_unchanged)
         return BestModel(self.cid(model), model.round, destination)
 
     def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:

@@ -5,9 +5,8 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any, TypeAlias
 
 import trio
@@ -30,7 +29,6 @@ from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import require_table_read_with_agreed_schema
 from swarmp2p.control.terms.summary import describe_timeouts_too_short_for_rtt
 from swarmp2p.core.chain_view import View
@@ -85,22 +83,6 @@ _log = logging.getLogger(__name__)
 _LATE_ADDRESS_TIMEOUT = 10.0
 
 PeerNetwork: TypeAlias = tuple[Host, TlsConnectionManager | None]
-
-
-@asynccontextmanager
-async def open_peer_context(manifest: str | Path, options: PeerOptions) -> AsyncIterator[Context]:
-    """Open a peer's data directory, chain connection, network and content store for the swarm that `manifest`
-    configures, and yield the peer's shared state. See `SwarmPeer.open`.
-    """
-    loaded_manifest = load_manifest(Path(manifest).expanduser())
-    invitation = await trio.to_thread.run_sync(options.read_invitation)
-    options = replace(options, invitation=invitation)
-    with Home.open(options.home, create=invitation is None) as home:  # A newly created key cannot have been invited.
-        async with (
-            open_resources(home, loaded_manifest, options) as resources,
-            open_context_from_resources(resources, options) as context,
-        ):
-            yield context
 
 
 @asynccontextmanager

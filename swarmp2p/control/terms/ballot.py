@@ -94,7 +94,7 @@ def create_vote_proposal(
     if kind in (VoteKind.ROLLBACK, VoteKind.STOP) and view.phase is Phase.STOPPED:
         raise BallotRefused(
             "Cannot vote to stop or roll back the swarm, because it has already stopped.",
-            "Reopen it first with `swarmp2p vote reopen`.",
+            "To train more rounds, or before a rollback, reopen it with `swarmp2p vote reopen +N`.",
         )
     if kind is VoteKind.REOPEN and arg <= view.merged_rounds:
         raise BallotRefused(

@@ -16,13 +16,12 @@ from swarmp2p.common.http_proxies import format_http_connect_target, open_proxy_
 from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
 from swarmp2p.common.urls import redact_url
 from swarmp2p.control.chain.contract import SwarmContract
-from swarmp2p.control.chain.fees import FeeOracle
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
-from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError, TransactionFailed
+from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, PinnedCertificates
 from swarmp2p.dataplane.network.addresses import host_and_port
@@ -33,19 +32,13 @@ from swarmp2p.peer.connectivity import explain_unreachable_members, explain_why_
 from swarmp2p.peer.member_versions import describe_version_differences
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.status import read_fresh_status
-from swarmp2p.project.diagnostics.check_result import (
-    FEES_IN_TEST_CURRENCY,
-    FREE_TRANSACTIONS,
-    CheckResult,
-)
+from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
-from swarmp2p.reporting.view_model import DEV_CHAIN_IDS
+from swarmp2p.project.diagnostics.gas_balance import check_gas_balance
 
 CONNECT_TIMEOUT = 5.0
 """Seconds to wait for each port to accept a connection."""
 EXPIRY_WARNING_DAYS = 60
-APPROX_GAS_PER_ROUND = 100_000
-"""The approximate amount of gas that a member pays for in one round."""
 _MEMBERS_MAY_BE_OFFLINE = CheckResult("members", "training has ended, so the other members may be offline")
 
 
@@ -82,7 +75,8 @@ async def run_health_checks(
             if own_address is not None:
                 on_result(await _check_membership(contract, own_address, view))
             if own_address is not None and view.phase is not Phase.STOPPED:
-                on_result(await _check_gas_balance(manifest, contract, own_address))
+                for result in await check_gas_balance(manifest, contract, view, own_address):
+                    on_result(result)
             if expiring := _find_expiring_memberships(view, contract.rpc.now()):
                 on_result(expiring)
             peer_status = await read_fresh_status(home, manifest.contract) or {}
@@ -170,25 +164,6 @@ def _find_expiring_memberships(view: View, now: float) -> CheckResult | None:
         "expiry",
         f"the membership of 0x{first.address.hex()} expires at {format_timestamp(first.expires)}{others}. Renew with "
         f"new invitations, or in a fleet with `swarmp2p fleet --extend DAYS`",
-    )
-
-
-async def _check_gas_balance(manifest: Manifest, contract: SwarmContract, own_address: Address) -> CheckResult:
-    account = f"0x{own_address.hex()}"
-    try:
-        fees = await FeeOracle(contract.rpc, own_address).fees()
-    except TransactionFailed as error:
-        return CheckResult("gas", error.args[0], (error.hint,))
-    if fees.is_free:
-        return CheckResult("gas", FREE_TRANSACTIONS)
-    price = fees.cap or fees.price or 1
-    rounds = await contract.rpc.number("eth_getBalance", account, "latest") // (price * APPROX_GAS_PER_ROUND)
-    if manifest.chain_id in DEV_CHAIN_IDS and rounds >= manifest.max_rounds:
-        return CheckResult("gas", FEES_IN_TEST_CURRENCY)
-    return CheckResult(
-        "gas",
-        f"the account balance covers the transaction fees of {rounds:,} rounds",
-        () if rounds else (f"Send funds to {account} to pay the transaction fees.",),
     )
 
 
