@@ -9,7 +9,7 @@ import trio
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
-from swarmp2p.cli.run import exit_for_restart_on_error, run_member
+from swarmp2p.cli.run import exit_for_restart_on_error, run_peer_for_home
 from swarmp2p.common.home import key_of
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.tracebacks import unwrapped
@@ -61,7 +61,7 @@ def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
 
     given = {name: value for name, value in overrides.items() if value}
     with unwrapped():
-        run_member(description, observe, given, echo)
+        run_peer_for_home(description, observe, given, echo)
 
 
 def _serve_partners(peer: "SwarmPeer", home: "HomeDescription", nursery: trio.Nursery) -> None:

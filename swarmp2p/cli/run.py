@@ -421,10 +421,10 @@ def execute_run_command(
         train = partial(
             open_peer_and_train_until_stopped, output, manifest, export=export, keep_best=keep_best, node=node
         )
-        run_member(describe_home(home, manifest), train, open_kwargs, output.print_message)
+        run_peer_for_home(describe_home(home, manifest), train, open_kwargs, output.print_message)
 
 
-def run_member(
+def run_peer_for_home(
     home: "HomeDescription",
     run_peer: Callable[[Mapping[str, Any]], Awaitable[None]],
     peer_options: Mapping[str, Any],
