@@ -85,6 +85,7 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
     metavar="ADDRESS",
     help="Public host and port that partners connect to, if different from --listen (for example, behind NAT or a DNS name).",
 )
+@options.relay_option
 @options.make_rpc_url_option(
     help="RPC URL of a blockchain node. May be repeated.  [default: the URL in draft.toml, or an embedded "
     "blockchain on this machine]"
@@ -141,7 +142,7 @@ def open_command(
 
     You can stop the command at any time. To resume, run it again, with or without the partners' names.
 
-    Partners must be able to reach one port on this machine. They do not need to open any port themselves.
+    Partners must be able to reach one port on this machine, or a --relay. They do not need to open any port themselves.
     """
     if consortium:
         open_consortium(purpose, dashboard, open_options)
@@ -486,7 +487,7 @@ def issue_join_ticket(manifest: "Manifest", home: Path, name: str, days: float, 
     issued = tickets.put(
         IssuedInvitationTicket(name, days, NodeSettings().max_weight if max_weight is None else max_weight)
     )
-    ticket = issued.ticket(manifest.name, key, endpoints)
+    ticket = issued.ticket(manifest.name, key, endpoints, home)
     echo(
         f"Send this command to {name} over a trusted "
         f"channel{' (it replaces their previous invitation ticket)' * (previous is not None)}:"

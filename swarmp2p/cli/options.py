@@ -314,6 +314,13 @@ ipfs_api_option = click.option(
     metavar="MULTIADDR",
     help="API address of an IPFS node (Kubo) that stores public models, such as /ip4/127.0.0.1/tcp/5001.",
 )
+relay_option = click.option(
+    "--relay",
+    multiple=True,
+    metavar="STRING",
+    help="The line that `swarmp2p relay` has printed, or a file that holds it. No member then needs an open port. May be "
+    "repeated, for failover.  [default: the relays of the last run]",
+)
 make_rpc_url_option = partial(
     click.option, "--rpc", type=RpcEndpointType(), multiple=True, envvar=RPC_ENV_VAR, show_envvar=True
 )

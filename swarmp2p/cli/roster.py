@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from swarmp2p.project.reviews.approval import ApprovalPrompter
     from swarmp2p.studies.store import DocumentStore
 
-_CONSORTIUM_OPTIONS = ("partners", "consortium", "name", "listen", "announce", "renew", "purpose", "dashboard")
+_CONSORTIUM_OPTIONS = ("partners", "consortium", "name", "listen", "announce", "relay", "renew", "purpose", "dashboard")
 
 
 def open_consortium(purpose: str | None, dashboard: bool, open_options: dict[str, Any]) -> None:

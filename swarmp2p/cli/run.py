@@ -1,4 +1,4 @@
-"""The `swarmp2p run` command, which trains as a member, and `swarmp2p relay`, which forwards traffic between members."""
+"""The `swarmp2p run` command, which trains as a member."""
 
 import logging
 import os
@@ -6,7 +6,6 @@ import sys
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,7 +19,7 @@ from swarmp2p.cli.gc_tuning import restore_gc_frequency
 from swarmp2p.cli.learner_loader import get_learner_sample_count, load_learner
 from swarmp2p.cli.pending_votes import announce_pending_votes
 from swarmp2p.cli.run_output import PlainTextRunOutput, create_run_output
-from swarmp2p.cli.signing import print_result, read_ipfs_auth, with_max_gas_price
+from swarmp2p.cli.signing import read_ipfs_auth, with_max_gas_price
 from swarmp2p.cli.stdin_watcher import stop_when_stdin_closes
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
@@ -36,7 +35,6 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
 )
 from swarmp2p.common.tracebacks import unwrapped
-from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import (
     ChainUnreachable,
     ConfigError,
@@ -556,74 +554,3 @@ def report_peer_started(emit: Callable[..., None], peer: "SwarmPeer", max_ipfs_p
     emit("started", address=peer.address, head=str(peer.head), reached_at=reached_at)
     if reached_at:
         emit("visitors", run=f"ipfs swarm peering add {reached_at}")
-
-
-RELAY_TRAFFIC_REPORT_INTERVAL = 60.0
-"""Seconds between the relay's traffic reports. A report is printed only if the figures have changed."""
-
-
-@click.command("relay")
-@options.manifest_argument
-@options.peer_home_option
-@click.option(
-    "--listen",
-    multiple=True,
-    default=["0.0.0.0:443"],
-    metavar="ADDRESS",
-    help="Host and port to listen on. The default is port 443, because many firewalls allow only that outbound port.",
-)
-@click.option(
-    "--announce",
-    multiple=True,
-    metavar="ADDRESS",
-    help="Public host and port that members connect to, if different from --listen (for example, behind NAT or a DNS name).",
-)
-@click.option(
-    "--rate",
-    type=options.NumberRange(0.1),
-    default=PeerSettings().relay_rate,
-    help="Bandwidth limit per member, in Mbit/s.",
-)
-@options.json_output_option
-@exit_for_restart_on_error()
-def relay_command(
-    manifest: Path, home: Path, listen: tuple[str, ...], announce: tuple[str, ...], rate: float, as_json: bool
-) -> None:
-    """Relay traffic between members that cannot connect directly.
-
-    Use a relay if no member of the swarm accepts incoming connections. Members reach each other and the blockchain
-    through one port on this machine. The relay forwards their blockchain requests to the nodes listed in MANIFEST.
-
-    The relay is not a member. It needs its own home directory, with any key. Traffic between members is end-to-end
-    encrypted, so the relay sees only which members communicate, and how much.
-
-    The command prints the relay's address, which members add to their swarm.toml.
-    """
-    with unwrapped():
-        trio.run(_serve_relay, manifest, home, listen, announce, rate, as_json)
-
-
-async def _serve_relay(
-    manifest: Path, home: Path, listen: tuple[str, ...], announce: tuple[str, ...], rate: float, as_json: bool
-) -> None:
-    from swarmp2p.common.open_file_limit import raise_open_file_limit
-    from swarmp2p.peer.relay_node import open_relay
-
-    raise_open_file_limit()
-    async with open_relay(manifest, home, listen=listen, announce=announce, mbit=rate) as relay:
-        address = relay.multiaddrs[0]
-        body = {"kind": "relay", "address": address, "addresses": relay.multiaddrs}
-        bootstrap_hint = f'Members should add bootstrap = ["{address}"] under [network] in their swarm.toml.'
-        print_result(as_json, body, f"Relay listening at {address}", bootstrap_hint)
-        previous_stats = None
-        while True:
-            await trio.sleep(RELAY_TRAFFIC_REPORT_INTERVAL)
-            stats = relay.stats()
-            if stats != previous_stats:
-                print_result(
-                    as_json,
-                    {"kind": "relayed", **asdict(stats)},
-                    f"{stats.connected} members connected, {stats.connections} connections between them, "
-                    f"{stats.copied / 1e6:.1f} MB relayed",
-                )
-            previous_stats = stats

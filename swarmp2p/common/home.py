@@ -59,6 +59,11 @@ def use_peer_home_dir(home: Path) -> Iterator[None]:
         _current_peer_home_dir.reset(token)
 
 
+def current_peer_home_dir() -> Path | None:
+    """Return the directory that `use_peer_home_dir` has selected, if any."""
+    return _current_peer_home_dir.get()
+
+
 def read_seat_addresses(founders: tuple[bytes, ...]) -> list[str]:
     """Return the addresses of the validators that the current command's home knows for a swarm with these founders."""
     with suppress(OSError, ValueError, LookupError):

@@ -125,6 +125,8 @@ class PeerSettings:
         round_trip: The round-trip time to the farthest member or chain node.
         gossip: Whether to send round messages over the GossipSub mesh instead of directly to each member.
         limit_updates: Whether to scale down this member's oversized updates, or None to do so in a swarm without an end.
+        hole_punching: Whether to try a direct connection to a member that was reached through a relay.
+        mdns: Whether to find members on the local network by multicast DNS, after their addresses have changed.
     """
 
     leader_timeout: float = 10.0
@@ -179,6 +181,10 @@ class PeerSettings:
 
     None enables this in a swarm that was founded without a round limit (docs/concepts/aggregation.md).
     """
+    hole_punching: bool = field(default=True, kw_only=True)
+    """Whether to try a direct connection through both sides' NATs to a member that was reached through a relay."""
+    mdns: bool = field(default=False, kw_only=True)
+    """Whether to announce this member on the local network by multicast DNS, and to find the others there."""
 
     def in_force(self) -> "PeerSettings":
         """Return the effective settings, with each time lengthened to suit `round_trip`.

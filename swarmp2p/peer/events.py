@@ -163,6 +163,8 @@ class Status(_CidReprMixin, _JsonMixin):
     """The number of members that must still join before the first round can end."""
     unused_tickets: tuple[str, ...] = ()
     """At the founder, the names on the tickets that nobody has joined with, while `awaited_members` is not 0."""
+    relayed_members: tuple[str, ...] = ()
+    """Those of the `connected` members whose traffic passes through a relay. The others are connected directly."""
 
     __setstate__ = _restore_with_defaults
 

@@ -72,6 +72,7 @@ from swarmp2p.peer.ipfs import are_models_public, keep_publishing_files_to_ipfs,
 from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, PeerOptions
+from swarmp2p.peer.reach import Reach
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.peer.round_log import describe_membership_expiry
@@ -90,17 +91,18 @@ async def open_resources(
     home: Home,
     manifest: Manifest,
     options: PeerOptions,
+    reach: Reach,
     network: PeerNetwork | None = None,
     fallbacks: Sequence[str] = (),
 ) -> AsyncIterator["OpenedPeerResources"]:
-    """Connect to a swarm's chain and verify its contracts, and then open the network unless `network` is given.
+    """Connect to a swarm's chain and verify its contracts, and open the network unless `network` is given.
 
     `fallbacks` are the multiaddrs of members through which the chain is reached if the manifest's nodes fail.
     """
     await trio.to_thread.run_sync(verify_merge_kernels, manifest.rule)
     invitation = options.read_invitation()
     key, settings = home.key, options.settings or manifest.settings
-    rpc = RpcClient.of(manifest, key=key, invitation=invitation, round_trip=settings.round_trip)
+    rpc = RpcClient.of(manifest, key=key, invitation=invitation, round_trip=settings.round_trip, dialer=reach.dialer)
     rpc.max_gas_price = gwei_to_wei(settings.max_gas_price)
     rpc.fall_back_to(fallbacks)
 
@@ -112,10 +114,21 @@ async def open_resources(
     async with rpc, AsyncExitStack() as stack:
         contract = SwarmContract(rpc, manifest.contract, key.secret, home.journal)
         contract.scanner.folder = home.path / SCAN_CHECKPOINTS_FOLDER
-        config = await retry_until_chain_reachable(lambda: verify_deployed_swarm_contracts(rpc, manifest, contract))
+        verify = partial(verify_deployed_swarm_contracts, rpc, manifest, contract)
+        verified = None
+        if network is None and not rpc.own_nodes and (last_addresses := reach.last_addresses()):
+            try:
+                verified = await verify()
+            except ChainUnreachable:  # A member that serves the chain may have moved, and then connects to this one.
+                network = await stack.enter_async_context(open_network(home, manifest, options, reach, last_addresses))
+                keys = filter(None, map(public_key_from_multiaddr, [*manifest.rpc, *fallbacks]))
+                network[0].set_members(frozenset(map(address_from_public_key, keys)))
+        config = verified or await retry_until_chain_reachable(verify)
         if network is None:
             recorded = await retry_until_chain_reachable(lambda: contract.addresses_of([key.address]))
-            network = await stack.enter_async_context(open_network(home, manifest, options, recorded[key.address]))
+            network = await stack.enter_async_context(
+                open_network(home, manifest, options, reach, recorded[key.address])
+            )
         host, tls = network
         if tls is not None:
             enable_rpc_proxy(tls.relay, rpc, contract, manifest, config)
@@ -137,7 +150,7 @@ async def _check_key_not_in_use(home: Home, recorded_addresses: Sequence[str]) -
 
 @asynccontextmanager
 async def open_network(
-    home: Home, manifest: Manifest | None, options: PeerOptions, recorded_addresses: Sequence[str]
+    home: Home, manifest: Manifest | None, options: PeerOptions, reach: Reach, recorded_addresses: Sequence[str]
 ) -> AsyncIterator[PeerNetwork]:
     """Open the peer's network host, and a TLS server that shares its port. A custom network gets no TLS, because it may
     not be based on IP.
@@ -152,13 +165,15 @@ async def open_network(
     await _check_key_not_in_use(home, recorded_addresses)
     settings = options.settings or (manifest.settings if manifest else PeerSettings())
     port = choose_stable_listen_port(recorded_addresses)
+    limits = compute_relay_limits_for_bandwidth(settings.relay_rate)
     async with (
         open_host(key.secret, options.listen, options.announce, port=port) as libp2p,
-        open_tls_connection_manager(libp2p, key.secret, compute_relay_limits_for_bandwidth(settings.relay_rate)) as tls,
+        open_tls_connection_manager(libp2p, key.secret, limits, reach.dialer) as tls,
     ):
         if options.announce:
             require_multiaddrs_fit_contract(libp2p.multiaddrs())
-        yield libp2p, tls
+        async with reach.be_reachable(tls):
+            yield libp2p, tls
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,9 @@ def build_status(ctx: Context, reconciler: ActionTaskReconciler | None, isolatio
         relayed=0 if ctx.tls is None else ctx.tls.relay.splicer.total_bytes_copied(),
         unreached=() if network.connected else isolation_reasons,
         awaited_members=count_awaited_members(view, ctx.config),
+        relayed_members=tuple(
+            f"0x{a.hex()}" for a in sorted(network.connected) if ctx.tls and ctx.tls.path_to(a) == "relayed"
+        ),
         unused_tickets=tuple(ctx.unused_tickets()),
     )
 

@@ -17,16 +17,16 @@ from swarmp2p.dataplane.content.exchange import (
     Endpoint,
     LiveRegistry,
     MemberMessageHandler,
-    PinnedCertificates,
     TlsConnectionPool,
     TlsServer,
 )
 from swarmp2p.dataplane.content.exchange.tls import ALPN_LIBP2P, SecureSocket, SecureStream
 from swarmp2p.dataplane.content.interface import ContentStore
+from swarmp2p.dataplane.dialing.dialer import Dialer
+from swarmp2p.dataplane.dialing.relay_listener import RelayListener
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost
 from swarmp2p.dataplane.network.interface import Host, Stream
-from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 from swarmp2p.dataplane.network.tcp import resolve_hosts
 from swarmp2p.dataplane.network.tls_endpoint_info import (
     TLS_ENDPOINT_PROTOCOL_ID,
@@ -62,21 +62,22 @@ class TlsConnectionManager:
 
     Args:
         host: The libp2p host whose port is shared.
-        certificate: This member's certificate in DER format.
-        pins: The pinned certificates of the members.
+        dialer: This member's dialer.
         limits: The limits on traffic that is relayed for other members.
     """
 
-    def __init__(
-        self, host: Libp2pHost, certificate: bytes, pins: PinnedCertificates, limits: RelayLimits | None = None
-    ) -> None:
+    def __init__(self, host: Libp2pHost, dialer: Dialer, limits: RelayLimits | None = None) -> None:
         self.host = host
-        self._certificate = certificate
-        self._pins = pins
+        self.dialer = dialer
+        self._certificate = dialer.certificate
+        self._pins = pins = dialer.pins
         self.server = TlsServer(pins)
         self.relay = ConnectionAndRpcRelay(self._send_relay_call, host.is_known_member, limits=limits)
         self.server.connection_rate = self.relay.connection_rate = host.connection_rate
-        router = ProxyAndRelayRouter(host, pins, self.relay, partial(self.server.handle_connection, relayed=True))
+        self._serve_relayed = partial(self.server.handle_connection, relayed=True)
+        self._listener: RelayListener | None = None
+        router = ProxyAndRelayRouter(host, dialer, self.relay, self._serve_relayed)
+        self.path_to = router.path_to
         host.set_fallback_router(router)
         self.links = TlsConnectionPool(
             pins,
@@ -84,6 +85,8 @@ class TlsConnectionManager:
             find_routes=router.content_routes,
             can_greet=lambda peer: peer in host.connected(),
         )
+        self.links.on_connected = dialer.confirm
+        self.links.should_replace = dialer.can_improve
         self.on_message: MemberMessageHandler | None = None
         """The handler for direct messages from members, or None if none is registered yet."""
         for protocol in (TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID):
@@ -102,6 +105,12 @@ class TlsConnectionManager:
 
         self.server.on_other_protocol = hand_over
         await self.relay.run(task_status=task_status)
+
+    async def listen_at_relays(self, *, takes_guests: bool, task_status: trio.TaskStatus[None]) -> None:
+        """Take calls through the swarm's standalone relays, until cancelled. See `RelayListener`."""
+        self._listener = RelayListener(self.dialer, self.host.address, self._serve_relayed, takes_guests=takes_guests)
+        task_status.started()
+        await self._listener.run()
 
     def _dispatch_connection(self, tls_socket: SecureSocket, relayed: bool) -> None:
         if tls_socket.protocol == ALPN_LIBP2P:
@@ -133,6 +142,8 @@ class TlsConnectionManager:
         self._pins.retain(members)
         self.links.retain(members)
         self.server.retain(members)
+        if self._listener is not None:
+            self._listener.set_members(members)
 
     async def _build_greeting(self, protocol: str) -> TlsCertificateAndAddresses:
         """Return the greeting that tells another member how to connect over TLS: this member's certificate and its TLS
@@ -160,6 +171,7 @@ class TlsConnectionManager:
         except (MessageRefused, PeerUnreachable, OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
             _log.info("Could not get the TLS certificate and addresses of member 0x%s: %s", peer.hex(), error)
             return None
+        self.dialer.book.add(peer, addresses)
         return Endpoint(certificate, addresses)
 
     async def _handle_greeting(self, protocol: str, stream: Stream, peer: Address) -> None:
@@ -169,13 +181,14 @@ class TlsConnectionManager:
             except MessageRefused as refusal:
                 _log.info("Rejected the TLS certificate and addresses of member 0x%s: %s", peer.hex(), refusal)
                 return
+            self.dialer.book.add(peer, addresses)
             self.links.update_endpoint(peer, Endpoint(certificate, addresses))
             await send_tls_endpoint_info(stream, await self._build_greeting(protocol))
 
 
 @asynccontextmanager
 async def open_tls_connection_manager(
-    host: Libp2pHost, secret: bytes, limits: RelayLimits | None = None
+    host: Libp2pHost, secret: bytes, limits: RelayLimits | None = None, dialer: Dialer | None = None
 ) -> AsyncIterator[TlsConnectionManager]:
     """Run a `TlsConnectionManager` on the host's port for the duration of the block.
 
@@ -183,9 +196,9 @@ async def open_tls_connection_manager(
         host: The libp2p host whose port is shared.
         secret: The member's 32-byte private key, which signs the certificate.
         limits: The limits on traffic that is relayed for other members.
+        dialer: The member's dialer, if it was needed before the host was open.
     """
-    certificate, chain = create_member_tls_certificate(secret)
-    exchange = TlsConnectionManager(host, certificate, PinnedCertificates(chain), limits)
+    exchange = TlsConnectionManager(host, dialer or Dialer(secret), limits)
     try:
         with unwrapped():
             async with trio.open_nursery() as nursery:

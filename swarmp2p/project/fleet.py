@@ -47,6 +47,7 @@ class FleetNodeOptions:
     announce: Sequence[str] = ()
     rpc: Sequence[str] = ()
     validators: bool = False
+    relay: Sequence[str] = ()
 
 
 def plan_fleet(
@@ -84,6 +85,8 @@ def plan_fleet(
     )  # fmt: skip
     if options.rpc:
         arguments["rpc"] = options.rpc
+    if options.relay:
+        arguments["relay"] = options.relay
     if is_new:
         arguments["draft"] = folder / DRAFT_MANIFEST_FILE
         arguments["members"] = _count_initial_devices(folder / DRAFT_MANIFEST_FILE, len(planned))

@@ -44,6 +44,7 @@ class FleetTickets:
     """The tickets of the fleet whose founder works in `folder` and has the home directory `home`."""
 
     def __init__(self, folder: Path, home: Path, report: Callable[[str], None]) -> None:
+        self._home = home
         self._files, self._store, self._report = folder / TICKET_FILES_DIR, TicketStore(home), report
 
     def plan(self, request: TicketRequest, *, has_validators: bool = False) -> dict[str, IssuedInvitationTicket]:
@@ -107,7 +108,7 @@ class FleetTickets:
         keep_secrets_out_of_git(self._files)
         for name, issued in tickets.items():
             if name in usable:
-                ticket = format_ticket(issued, swarm_name, founder, multiaddrs)
+                ticket = format_ticket(issued, swarm_name, founder, multiaddrs, self._home)
                 write_atomically(self._files / f"{name}.ticket", f"{ticket}\n".encode())
             else:
                 (self._files / f"{name}.ticket").unlink(missing_ok=True)

@@ -1,6 +1,8 @@
 """A member's port on loopback, and clients for it."""
 
 import functools
+import ssl
+import tempfile
 import zlib
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -16,6 +18,7 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.endpoint import MemberRpcProxyTransport, RpcProxyClientCredentials
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
+from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
@@ -60,7 +63,12 @@ class Port:
         return await self.stack.enter_async_context(await trio.open_tcp_stream(*self.address))
 
     async def connect_tls(self, key: Key) -> trio.SSLStream:
-        context = await RpcProxyClientCredentials(key).ssl_context()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        with tempfile.NamedTemporaryFile(buffering=0) as file:
+            file.write(create_member_tls_certificate(key.secret)[1])
+            context.load_cert_chain(file.name)
         context.set_alpn_protocols(["http/1.1"])
         stream = trio.SSLStream(await self.connect(), context, https_compatible=True)
         await stream.do_handshake()

@@ -27,7 +27,7 @@ from swarmp2p.control.chain.json_rpc import NoResponseError
 from swarmp2p.control.terms.program_bundle import MAX_BUNDLE_BYTES, MAX_BUNDLE_FILES, TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, PeerUnreachable, StoreUnreachable
 from swarmp2p.dataplane.content.kubo import KuboApi
-from swarmp2p.dataplane.relay.routes import send_connect_request
+from swarmp2p.dataplane.dialing.sockets import send_connect_request
 from swarmp2p.peer.hosting import invitation_ticket_client
 from swarmp2p.peer.hosting.ticket_server import (
     FILE_DOWNLOAD_CHUNK_BYTES,

@@ -125,13 +125,18 @@ class MemoryConsortium:
         async def request(own, site, message):
             return await self.request(own._store.site.id, site, **message)
 
-        dialer = SimpleNamespace(pins=SimpleNamespace(wrap_socket=lambda stream, **_: stream))
+        dialer = SimpleNamespace(
+            pins=SimpleNamespace(wrap_socket=lambda stream, **_: stream),
+            puncher=SimpleNamespace(),
+            book=SimpleNamespace(relays=()),
+        )
         for owner, name, value in (
             (trio.to_thread, "run_sync", in_this_thread),
             (program, "find_program", lambda: None),
             (os, "fsync", lambda _: None),
             (channel, "SecureStream", lambda secure: secure.stream),
-            (network, "SiteDialer", lambda _: dialer),
+            (network, "SiteDialer", lambda *_: dialer),
+            (network, "_tune", lambda _: None),
             (network, "account_from_certificate", address_of),
             (network.ConnectionAndRpcRelay, "run", skip),
             (network.SiteNetwork, "_request_over_any_route", request),

@@ -105,7 +105,7 @@ async def test_bad_proposals_are_refused_with_the_reason_and_change_nothing(site
     dialer = SiteDialer(KEYS["south"])
     async with serving(sites, port, "north") as (north,):
         before = files_of(north.site)
-        channel, _ = await dialer.request(await dialer.dial([("127.0.0.1", port)]), IDS["north"], type="link")
+        channel, _ = await dialer.request(IDS["north"], [("127.0.0.1", port)], type="link")
         async with channel:
             for case, (make, reason) in BAD_PROPOSALS.items():
                 await channel.send(id=case, document=make(north.site).decode())
@@ -121,7 +121,7 @@ async def test_a_key_outside_the_roster_is_refused_and_a_second_service_too(site
     dialer = SiteDialer(STRANGER)
     async with serving(sites, port, "north"):
         with pytest.raises(MessageRefused, match="is not in this consortium's roster"):
-            await dialer.request(await dialer.dial([("127.0.0.1", port)]), IDS["north"], type="link")
+            await dialer.request(IDS["north"], [("127.0.0.1", port)], type="link")
         with pytest.raises(HomeLocked, match="already running"):
             await serve(sites["north"], PortSettings((), ()), print)
 
@@ -141,7 +141,7 @@ async def test_a_study_reaches_only_its_sites_through_the_relay(sites, port):
 
 async def test_an_invalid_host_name_is_only_unreachable():
     with pytest.raises(ConnectionError, match=r"a\.\.b is not a valid host name"):
-        await SiteDialer(STRANGER).dial([("a..b", 443)])
+        await SiteDialer(STRANGER).request(IDS["north"], [("a..b", 443)])
 
 
 async def test_the_proposer_learns_that_it_is_blocked(sites, port):

@@ -29,7 +29,7 @@ async def main(site, host, port, requests):
     dialer = SiteDialer(key_of(Path("me")))
     for request in json.loads(requests):
         try:
-            await dialer.request(await dialer.dial([(host, int(port))]), site, **request)
+            await dialer.request(site, [(host, int(port))], **request)
             print("ANSWERED", request)
         except SwarmError as error:
             print("refused:", error)

@@ -4,21 +4,19 @@ import base64
 import itertools
 import json
 import logging
-import ssl
 import statistics
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from email.utils import parsedate_to_datetime
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING
 
 import httpx
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.home import load_default_key
-from swarmp2p.common.http_client import ProxyAwareTransport, describe_network_error
+from swarmp2p.common.home import current_peer_home_dir, load_default_key
+from swarmp2p.common.http_client import describe_network_error
 from swarmp2p.common.http_responses import send_request
 from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
 from swarmp2p.common.retries import RetryPolicy
@@ -35,6 +33,9 @@ from swarmp2p.control.chain.json_rpc import (
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBER_INVITATION_HTTP_HEADER
+
+if TYPE_CHECKING:
+    from swarmp2p.dataplane.dialing.dialer import Dialer
 
 MAX_CLOCK_SKEW = 60.0
 """The clock difference in seconds from which a clock counts as wrong.
@@ -293,51 +294,46 @@ def _require_hex_quantity_result(response: Json) -> str:
     return str(value)
 
 
-WRONG_PEER_MESSAGE = "the server's TLS certificate does not match the peer ID in the address"
 TLS_CLIENT_AUTH_REQUIRED_MESSAGE = "the RPC proxy requires a key for authentication"
 
 
 class RpcProxyClientCredentials:
     """The credentials with which a client authenticates to a JSON-RPC proxy that a swarm member or a relay server runs.
 
-    They consist of a private key for TLS, by default the one in the peer's data directory, and an invitation to join
-    the swarm if the client may not be a member yet.
+    They consist of a dialer or a private key for one, by default the key in the peer's data directory, and an invitation
+    to join the swarm if the client may not be a member yet.
     """
 
-    def __init__(self, key: Key | None = None, invitation: Invitation | None = None) -> None:
+    def __init__(
+        self, key: Key | None = None, invitation: Invitation | None = None, dialer: "Dialer | None" = None
+    ) -> None:
         self._key = key
         self._lock = trio.Lock()
-        self._context: ssl.SSLContext | None = None
+        self._dialer = dialer
         self._invitation = invitation
         self.omits_invitation = False
         """Whether the client knows that it is a member. The invitation is most of a small request."""
 
-    async def ssl_context(self) -> ssl.SSLContext:
-        """Return a TLS context that presents a client certificate for this object's key and accepts any server
-        certificate.
+    async def dialer(self) -> "Dialer":
+        """Return the dialer, which knows the addresses and relays in the current command's home.
 
         Raises:
             ConfigError: If there is no key.
         """
         async with self._lock:
-            if self._context is None:
-                self._context = await trio.to_thread.run_sync(self._make_context)
-        return self._context
+            if self._dialer is None:
+                self._dialer = await trio.to_thread.run_sync(self._create_dialer)
+        return self._dialer
 
-    def _make_context(self) -> ssl.SSLContext:
-        # Imported lazily, because libp2p is slow to import.
-        from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
+    def _create_dialer(self) -> "Dialer":
+        from swarmp2p.dataplane.dialing.address_book import AddressBook
+        from swarmp2p.dataplane.dialing.dialer import Dialer  # This imports libp2p, which is slow.
 
-        _, certificate = create_member_tls_certificate((self._key or load_default_key()).secret)
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # `MemberRpcProxyTransport` verifies the server's identity.
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        with tempfile.NamedTemporaryFile() as file:  # A certificate can only be passed to OpenSSL as a file.
-            file.write(certificate)
-            file.flush()
-            context.load_cert_chain(file.name)
-        return context
+        home = current_peer_home_dir()
+        book = AddressBook(home and home.expanduser(), is_read_only=True)
+        dialer = Dialer((self._key or load_default_key()).secret, book)
+        dialer.puncher.is_enabled = False  # A command sends too little to gain from it.
+        return dialer
 
     @cached_property
     def headers(self) -> dict[str, str]:
@@ -348,14 +344,9 @@ class RpcProxyClientCredentials:
         return {MEMBER_INVITATION_HTTP_HEADER: base64.b64encode(compact_json.encode()).decode()}
 
 
-def _server_tls_certificate(stream: Any) -> bytes:
-    certificate: bytes = stream.get_extra_info("ssl_object").getpeercert(binary_form=True)
-    return certificate
-
-
 class MemberRpcProxyTransport(httpx.AsyncBaseTransport):
-    """An httpx transport to a JSON-RPC proxy that a swarm member or a relay server runs. It authenticates the proxy by
-    the peer ID in the proxy's multiaddr.
+    """An httpx transport to a JSON-RPC proxy that a swarm member or a relay server runs. It reaches the key in the
+    proxy's multiaddr, whose host and port are only a hint.
     """
 
     def __init__(self, address: str, identity: RpcProxyClientCredentials) -> None:
@@ -368,53 +359,23 @@ class MemberRpcProxyTransport(httpx.AsyncBaseTransport):
         self.url = f"https://{redact_url(address)}/"
         self._owner = address_from_public_key(key)
         self._identity = identity
-        self._transport: ProxyAwareTransport | None = None
-        self._verified_certificate = b""
-        """The certificate that was last verified to belong to the proxy's owner."""
+        self._transport: httpx.AsyncBaseTransport | None = None
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if self._transport is None:
             try:
-                context = await self._identity.ssl_context()
+                dialer = await self._identity.dialer()
             except ConfigError as error:
                 raise httpx.ConnectError(
                     f"{TLS_CLIENT_AUTH_REQUIRED_MESSAGE}: {error.args[0]}"
                 ) from None  # Another node may not require a key.
-            self._transport = self._transport or ProxyAwareTransport(context)
+            from swarmp2p.dataplane.dialing.http_transport import KeyTransport
+
+            hint = request.url.raw_host.decode(), request.url.port or 443
+            self._transport = self._transport or KeyTransport(dialer, self._owner, [hint])
         if not self._identity.omits_invitation:
             request.headers.update(self._identity.headers)
-        certificate = b""
-
-        async def note_certificate(event: str, info: dict[str, Any]) -> None:
-            nonlocal certificate
-            if event == "proxy.start_tls.complete":
-                certificate = _server_tls_certificate(info["return_value"])
-
-        request.extensions = {**request.extensions, "trace": note_certificate}
-        try:
-            response = await self._transport.handle_async_request(request)
-        except httpx.TransportError:
-            # A proxy that inspects TLS often hangs up after the handshake, because it distrusts the member's certificate.
-            if certificate:
-                self._require_owner(certificate)
-            raise
-        try:
-            self._require_owner(_server_tls_certificate(response.extensions["network_stream"]))
-        except httpx.ConnectError:
-            await response.aclose()
-            raise
-        return response
-
-    def _require_owner(self, certificate: bytes) -> None:
-        """Raise `httpx.ConnectError` unless the proxy's TLS certificate belongs to the account that the peer ID in its
-        multiaddr identifies.
-        """
-        if certificate != self._verified_certificate:
-            from swarmp2p.dataplane.network.peer_ids import account_from_certificate, describe_tls_interception
-
-            if account_from_certificate(certificate) != self._owner:
-                raise httpx.ConnectError(describe_tls_interception(certificate) or WRONG_PEER_MESSAGE)
-            self._verified_certificate = certificate
+        return await self._transport.handle_async_request(request)
 
     async def aclose(self) -> None:
         if self._transport is not None:

@@ -8,7 +8,7 @@ import contextlib
 import json
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import httpx
 import trio
@@ -47,6 +47,9 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError
 from swarmp2p.dataplane.relay.rpc_proxy import ForwardRpcRequestFunction, error_response
+
+if TYPE_CHECKING:
+    from swarmp2p.dataplane.dialing.dialer import Dialer
 
 LONG_POLL_TIMEOUT = 20.0
 """The duration of one `swarm_waitForBlock` request in seconds."""
@@ -88,6 +91,7 @@ class RpcClient:
             remain.
         round_trip: The round-trip time to the nodes in seconds. Inside the client's context, the process's timeouts are
             scaled for it.
+        dialer: The running member's routes to RPC proxies. By default, the client makes its own with `key`.
 
     Raises:
         ConfigError: If `urls` is empty or contains an invalid URL.
@@ -111,6 +115,7 @@ class RpcClient:
         invitation: Invitation | None = None,
         agree: int = 2,
         round_trip: float = 0.0,
+        dialer: "Dialer | None" = None,
     ) -> None:
         if not urls:
             raise ConfigError(
@@ -134,7 +139,8 @@ class RpcClient:
         seconds = timeouts.scale_for_latency(timeouts.NODE_ANSWER, round_trip) if timeout is None else timeout
         self._round_trip, self._latency_scope = round_trip, contextlib.ExitStack()
         self._poll_interval = poll_interval
-        identity, http_transport = RpcProxyClientCredentials(key, invitation), transport or ProxyAwareTransport()
+        identity = RpcProxyClientCredentials(key, invitation, dialer)
+        http_transport = transport or ProxyAwareTransport()
         proxies = [MemberRpcProxyTransport(url, identity) if url.startswith("/") else None for url in urls]
         self._transports = [http_transport, *filter(None, proxies)]
         # With fewer proxies, a quorum could not tolerate one that is down, so they are trusted individually like nodes.

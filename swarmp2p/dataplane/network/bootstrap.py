@@ -85,6 +85,8 @@ class Bootstrap:
     def __init__(self, host: IHost, admits: Callable[[ID], bool], activity: Activity) -> None:
         self.fallback_router: IndirectRouteProvider | None = None
         """The provider of routes for nodes that do not respond at their own addresses."""
+        self.on_address: Callable[[Address, Multiaddr], object] = lambda address, multiaddr: None
+        """Receives each address that is added for a node."""
         self._host = host
         self._network: Any = host.get_network()
         self._admits = admits
@@ -122,6 +124,12 @@ class Bootstrap:
             if multiaddr not in target.multiaddrs:
                 target.multiaddrs = [*target.multiaddrs, multiaddr][-MAX_ADDRESSES_PER_MEMBER:]
                 target.wake.set()
+                self.on_address(address, multiaddr)
+
+    def wake(self, address: Address) -> None:
+        """Dial a known node now unless it is connected, because `fallback_router` has a new route to it."""
+        if (target := self._targets.get(address)) is not None:
+            target.wake.set()
 
     def connection_changed(self) -> None:
         """Wake the dial tasks and other waiters after a connection has opened or closed."""

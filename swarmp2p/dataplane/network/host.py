@@ -351,6 +351,18 @@ class Libp2pHost:
             await self._network.close_peer(peer_id)
         self.bootstrap.connection_changed()
 
+    def reconnect(self, address: Address) -> None:
+        """Close the connections with a known node, so that it is dialed again over the best route."""
+
+        async def close(peer_id: ID) -> None:
+            with contextlib.suppress(BaseLibp2pError, OSError):
+                await self._network.close_peer(peer_id)
+            self.bootstrap.connection_changed()
+
+        if self.bootstrap.addresses(address):
+            with contextlib.suppress(RuntimeError):  # The host has closed.
+                self._nursery.start_soon(close, self.bootstrap.peer_id_of(address))
+
     def know(self, multiaddrs: Iterable[str]) -> None:
         self.bootstrap.add_addresses(multiaddrs)
 

@@ -9,6 +9,8 @@ Clients speak HTTP/1.1 inside TLS. Each side presents a certificate that is sign
 * `POST /` is a JSON-RPC request (see `rpc_proxy`).
 * `POST /ticket/…` is a request to the ticket server from a partner with a ticket.
 
+If both sides of a call offer `DIRECT_HEADER`, each 200 names the other's address, for hole punching.
+
 After a 200 to CONNECT, both sides shut down TLS with the relay, which then forwards their bytes unchanged. The two
 members start their own TLS session, which the relay cannot read.
 """
@@ -31,6 +33,9 @@ from swarmp2p.common.http_server import HttpServerConnection
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import SecureSocket, SecureStream
+from swarmp2p.dataplane.dialing.relay_protocol import CALL_TOKEN_LENGTH
+from swarmp2p.dataplane.dialing.sockets import CALLER_HEADER, DIRECT_HEADER
+from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.dataplane.network.interface import PREFIX
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate
 from swarmp2p.dataplane.relay.rpc_proxy import (
@@ -51,8 +56,6 @@ _log = logging.getLogger(__name__)
 
 REVERSE_DIAL_PROTOCOL_ID = f"{PREFIX}/call"
 """The libp2p protocol over which a relay announces a call to a member, by sending the token to connect back with."""
-REVERSE_DIAL_TOKEN_LENGTH = 32
-"""The number of characters in a call token."""
 _MAX_HTTP_HEAD_BYTES = 16 * 1024
 _MEMBER_REQUEST_TIMEOUT, _NON_MEMBER_REQUEST_TIMEOUT = 120.0, 20.0
 """Seconds within which the next request on a connection must arrive completely, for members and for non-members."""
@@ -100,9 +103,13 @@ class ConnectionAndRpcRelay:
         """The ticket server's request handler, or None if there is none. It receives the client's address, the request
         target and the body.
         """
+        self.may_call: Callable[[Address, Address], bool] = lambda caller, callee: True
+        """A further condition on a member's call to another key."""
+        self.may_connect_directly: Callable[[Address, Address], bool] = lambda caller, callee: True
+        """Returns whether two keys may learn each other's public address."""
         self._limits = limits or RelayLimits()
         self.splicer = SocketPairForwarder(self._limits, is_member)
-        self._pending_calls: dict[bytes, tuple[Address, trio.MemorySendChannel[SecureStream]]] = {}
+        self._pending_calls: dict[bytes, tuple[Address, trio.MemorySendChannel[_ClientSession]]] = {}
         """For each call token, the member that was notified and the channel that hands over its connection."""
         self._calls_by_caller: Counter[Address] = Counter()
         self._connections_by_key: Counter[Address] = Counter()
@@ -135,7 +142,7 @@ class ConnectionAndRpcRelay:
         Raises:
             PeerUnreachable: The member does not connect in time, or disconnects.
         """
-        stream = await self._await_callee(member)
+        stream = (await self._await_callee(member)).stream
         try:
             with trio.fail_after(timeouts.adapt(self._limits.call_timeout)):
                 await _send_connect_ok_response(stream)
@@ -227,6 +234,7 @@ class ConnectionAndRpcRelay:
                     return []
                 body = await session.receive_body(MAX_REQUEST_BYTES)
             if request.method == b"CONNECT":
+                session.offers_direct = DIRECT_HEADER.encode() in dict(request.headers)
                 return await self._handle_connect(session, client, request.target)
             if body is None:
                 response = REQUEST_TOO_LARGE_RESPONSE
@@ -280,11 +288,11 @@ class ConnectionAndRpcRelay:
         """
         if target in self._pending_calls and self._pending_calls[target][0] == client:
             _, send_channel = self._pending_calls.pop(target)
-            send_channel.send_nowait(session.stream)
+            send_channel.send_nowait(session)
             session.handed_off = True
             return []
         callee = _parse_member_address(target)
-        if callee is None or not self._is_member(client):
+        if callee is None or not self._is_member(client) or not self.may_call(client, callee):
             await session.send_response(403, {}, b"only members of the swarm can be connected through this relay")
             return []
         self._mark_verified(session)
@@ -293,7 +301,7 @@ class ConnectionAndRpcRelay:
             return []
         self._calls_by_caller[client] += 1
         try:
-            return await self._pair_with_callee(session, callee)
+            return await self._pair_with_callee(session, client, callee)
         finally:
             self._calls_by_caller[client] -= 1
 
@@ -301,39 +309,47 @@ class ConnectionAndRpcRelay:
         pairs = self._calls_by_caller + Counter({member: usage.pairs for member, usage in self.splicer.traffic.items()})
         return pairs.total() >= self._limits.max_pairs or pairs[caller] >= self._limits.max_pairs_per_member
 
-    async def _pair_with_callee(self, session: "_ClientSession", callee: Address) -> list[socket.socket]:
+    async def _pair_with_callee(
+        self, session: "_ClientSession", caller: Address, callee: Address
+    ) -> list[socket.socket]:
         """Ask the member `callee` to connect to this relay, for a tunnel that the client of `session` has requested.
 
         Return the sockets of both after their TLS sessions with the relay have ended, or no sockets if either side
         drops out.
         """
         try:
-            callee_stream = await self._await_callee(callee)
+            answer = await self._await_callee(callee)
         except PeerUnreachable as error:
             await session.send_response(502, {}, str(error).encode())
             return []
         sockets: list[socket.socket] = []
+        for_caller: dict[str, str] = {}
+        for_callee = {CALLER_HEADER: f"0x{caller.hex()}"}
+        if session.offers_direct and answer.offers_direct and self.may_connect_directly(caller, callee):
+            with suppress(OSError):  # One side has already dropped out.
+                for_caller[DIRECT_HEADER] = format_host_port(*answer.stream.getpeername()[:2])
+                for_callee[DIRECT_HEADER] = format_host_port(*session.stream.getpeername()[:2])
 
-        async def detach(stream: SecureStream) -> None:
+        async def detach(stream: SecureStream, headers: Mapping[str, str]) -> None:
             with suppress(trio.BrokenResourceError):
-                await _send_connect_ok_response(stream)
+                await _send_connect_ok_response(stream, headers)
                 sockets.append(await stream.unwrap())
 
         with trio.move_on_after(timeouts.adapt(self._limits.call_timeout)):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(detach, session.stream)
-                nursery.start_soon(detach, callee_stream)
+                nursery.start_soon(detach, session.stream, for_caller)
+                nursery.start_soon(detach, answer.stream, for_callee)
         if len(sockets) == 2:
             return sockets
         for sock in sockets:
             sock.close()
-        await callee_stream.aclose()
+        await answer.stream.aclose()
         return []
 
-    async def _await_callee(self, member: Address) -> SecureStream:
+    async def _await_callee(self, member: Address) -> "_ClientSession":
         """Ask a member to connect back to this relay and return its connection, or raise `PeerUnreachable`."""
-        token = secrets.token_hex(REVERSE_DIAL_TOKEN_LENGTH // 2).encode()
-        send_channel, receive_channel = trio.open_memory_channel[SecureStream](1)
+        token = secrets.token_hex(CALL_TOKEN_LENGTH // 2).encode()
+        send_channel, receive_channel = trio.open_memory_channel[_ClientSession](1)
         self._pending_calls[token] = member, send_channel
         try:
             with trio.move_on_after(timeouts.adapt(self._limits.call_timeout)):
@@ -344,8 +360,9 @@ class ConnectionAndRpcRelay:
         raise PeerUnreachable(f"0x{member.hex()} did not answer the relay's connection request.")
 
 
-async def _send_connect_ok_response(stream: SecureStream) -> None:
-    await stream.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
+async def _send_connect_ok_response(stream: SecureStream, headers: Mapping[str, str] | None = None) -> None:
+    lines = "".join(f"{name}: {value}\r\n" for name, value in (headers or {}).items())
+    await stream.send_all(f"HTTP/1.1 200 OK\r\n{lines}\r\n".encode())
 
 
 def _parse_member_address(target: bytes) -> Address | None:
@@ -359,6 +376,7 @@ class _ClientSession(HttpServerConnection):
     """The HTTP connection of one relay client."""
 
     stream: SecureStream
+    offers_direct = False
     handed_off = False
     """Whether the connection answered a call and now belongs to the task that waits for it, so it must stay open."""
 

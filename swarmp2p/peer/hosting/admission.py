@@ -105,10 +105,12 @@ def _require_free_seat(others: Iterable[IssuedInvitationTicket], has_validators:
         raise ConfigError(f"All {MAX_SEATS} seats have been given out.", "Pass seat=False.")
 
 
-def format_ticket(issued: IssuedInvitationTicket, swarm_name: str, founder: Key, multiaddrs: Iterable[str]) -> str:
-    """Return the text of a ticket whose holder reaches the founder at `multiaddrs`."""
+def format_ticket(
+    issued: IssuedInvitationTicket, swarm_name: str, founder: Key, multiaddrs: Iterable[str], home: Path
+) -> str:
+    """Return the text of a ticket whose holder reaches the founder at `multiaddrs`, or through the relays in `home`."""
     endpoints = [host_and_port(Multiaddr(address)) for address in multiaddrs]
-    return str(replace(issued.ticket(swarm_name, founder, endpoints), for_device=True))
+    return str(replace(issued.ticket(swarm_name, founder, endpoints, home), for_device=True))
 
 
 def order_revocation(home: Path, names: Iterable[str]) -> tuple[Address, ...]:
@@ -165,7 +167,7 @@ class MemberTicketServer(TicketServer):
                     f"The ticket of {name} has already been issued with {argument}={stored}.",
                     f"Omit `{argument}`, or replace an unused ticket with renew=True.",
                 )
-        return format_ticket(issued, self._terms.name, self._key, multiaddrs)
+        return format_ticket(issued, self._terms.name, self._key, multiaddrs, self._home)
 
     def revoke(self, name: str) -> None:
         order_revocation(self._home, [name])

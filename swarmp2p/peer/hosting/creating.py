@@ -25,6 +25,8 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.dataplane.dialing.address_book import save_relays
+from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import read_schema
@@ -52,6 +54,7 @@ from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
 async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIterator[HostedMember]:
     """Prepare a founder's home unless it already has the swarm, and start the founder."""
     stated = SwarmDraft(arguments)
+    relays = None if arguments.get("relay") is None else read_relay_strings(arguments["relay"])
     with open_or_create_home(setup.options.home) as home:
         stored = load_own_swarm(setup.manifest, home.path, home.key.address)
         settings = NodeSettings.load(home.path)
@@ -75,6 +78,8 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
             settings = await trio.to_thread.run_sync(_choose_chain, home, settings, draft, arguments.get("validators"))
             draft = replace(draft, rpc=draft.rpc or (f"http://{settings.local_chain_address}",))
         settings.save(home.path)
+        if relays is not None:
+            save_relays(home.path, [relay.pass_for(home.key.address) for relay in relays])
         found = partial(_found_and_invite_founder, home, setup, None if stored else draft)
         async with start_member(home, setup, found) as member:
             yield member

@@ -20,6 +20,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.validator.departure import require_replaceable
 from swarmp2p.control.validator.program import Genesis, require_program
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Phase
@@ -33,6 +34,7 @@ from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, PeerOptions
+from swarmp2p.peer.reach import Reach
 from swarmp2p.peer.startup import PeerNetwork, enroll, open_context_from_resources, open_network, open_resources
 from swarmp2p.peer.status_file import read_last_phase
 from swarmp2p.peer.status_text import list_first_names
@@ -158,12 +160,13 @@ async def start_member(
     seats = None
     if settings.genesis and description.follows_orders:
         seats = Seats(home.path, Genesis.parse(settings.genesis))
+    reach = _open_reach(home, description, options)
     network = validator = None
     _warn_if_swarm_had_stopped(description)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(supervise_embedded_chain(description.path, settings.chain_port))
         if seats is not None and description.holds_listed_seat:
-            seat = _take_seat(home, replace(setup, options=options), seats, settings.validator_port)
+            seat = _take_seat(home, replace(setup, options=options), reach, seats, settings.validator_port)
             network, validator = await stack.enter_async_context(seat)
         if on_chain_ready is not None:
             await on_chain_ready()
@@ -177,7 +180,7 @@ async def start_member(
         def fallbacks() -> list[str]:
             return seats.routes(terms.bootstrap) if seats is not None and validator is None else []
 
-        resources = await stack.enter_async_context(open_resources(home, terms, options, network, fallbacks()))
+        resources = await stack.enter_async_context(open_resources(home, terms, options, reach, network, fallbacks()))
         context = await stack.enter_async_context(open_context_from_resources(resources, options))
         await trio.to_thread.run_sync(remember_manifest, description.path, setup.manifest)
         member = HostedMember(context, description, validator)
@@ -209,6 +212,16 @@ def _with_stored_options(options: PeerOptions, description: HomeDescription, hom
         listen=listen or settings.listen or options.listen,
         announce=settings.announce,
         invitation=options.invitation or description.invitation,
+    )
+
+
+def _open_reach(home: Home, description: HomeDescription, options: PeerOptions) -> Reach:
+    stored = load_manifest(description.manifest).settings if description.manifest.exists() else PeerSettings()
+    return Reach(
+        home,
+        options.settings or stored,
+        takes_guests=description.role in (Role.FOUNDER, Role.PARTNER),
+        uses_relays=description.role is not Role.MANUAL or description.invitation is not None,
     )
 
 
@@ -257,7 +270,7 @@ async def _warn_of_unanswered_tickets(context: Context) -> None:
 
 @asynccontextmanager
 async def _take_seat(
-    home: Home, setup: MemberSetup, seats: Seats, port: int
+    home: Home, setup: MemberSetup, reach: Reach, seats: Seats, port: int
 ) -> AsyncIterator[tuple[PeerNetwork, "MemberValidator"]]:
     """Open the network before the chain, which the validator gets from the other seats."""
     from swarmp2p.peer.hosting.member_validator import run_member_validator  # Small devices do without pydantic.
@@ -267,12 +280,12 @@ async def _take_seat(
         raise ConfigError(f"The member in {home.path} runs a validator, which needs libp2p.", "Omit `network`.")
     await trio.to_thread.run_sync(require_program)
     terms = load_manifest(setup.manifest) if setup.manifest.exists() else None
-    async with open_network(home, terms, options, seats.occupied.get(home.key.address, ())) as network:
+    async with open_network(home, terms, options, reach, seats.occupied.get(home.key.address, ())) as network:
         if terms is not None and home.key.address not in seats.occupied:  # The others connect only to members.
-            async with open_resources(home, terms, options, network) as resources:
+            async with open_resources(home, terms, options, reach, network) as resources:
                 view = await enroll(resources, options)
                 await retry_until_chain_reachable(lambda: seats.refresh(resources.contract, view))
         _, tls = network
         assert tls is not None
-        async with run_member_validator(home, tls.host, seats, port, setup.manifest, setup.report) as validator:
+        async with run_member_validator(home, tls, seats, port, setup.manifest, setup.report) as validator:
             yield network, validator

@@ -20,6 +20,8 @@ from swarmp2p.common.identity import (
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.dialing.address_book import AddressBook, save_relays
+from swarmp2p.dataplane.dialing.relay_access import MAX_RELAYS, RelayPass, decode_endpoints, encode_endpoints
 from swarmp2p.dataplane.network.addresses import format_host_port, tcp_multiaddr
 
 TICKET_FORMAT_VERSION = 1
@@ -27,6 +29,8 @@ CONSORTIUM_TICKET_FORMAT_VERSION = 129
 """The version of a consortium ticket, in which the consortium's ID comes before the endpoints."""
 DEVICE_TICKET_FORMAT_VERSION = 130
 """The version of a device ticket. It has the layout of version 1, but no release uses it up with `swarmp2p accept`."""
+RELAY_FLAG = 64
+"""The bit that is added to any version if the ticket has relays, whose passes then come before the endpoints."""
 _CONSORTIUM_ID_BYTES = 32
 TICKET_SECRET_LENGTH_BYTES = 16
 """The length of a ticket's secret in bytes."""
@@ -74,13 +78,19 @@ class InvitationTicket:
     """The ID of the consortium to whose roster the ticket invites, or None if it invites to a swarm."""
     for_device: bool = False
     """Whether the ticket is for a member that runs its own learner, such as an app or a device of a fleet."""
+    relays: tuple[RelayPass, ...] = ()
+    """The passes for the standalone relays through which the inviter and the other members are also reached."""
 
     def __str__(self) -> str:
         swarm_version = DEVICE_TICKET_FORMAT_VERSION if self.for_device else TICKET_FORMAT_VERSION
         version = swarm_version if self.consortium is None else CONSORTIUM_TICKET_FORMAT_VERSION
+        if self.relays:
+            version |= RELAY_FLAG
         body = _HEADER_STRUCT.pack(version, self.secret, self.inviter, self.last_day) + (self.consortium or b"")
-        for host, port in self.endpoints:
-            body += bytes([len(host.encode())]) + host.encode() + port.to_bytes(2)
+        if self.relays:
+            passes = [relay.to_bytes() for relay in self.relays]
+            body += bytes([len(passes)]) + b"".join(len(data).to_bytes(2) + data for data in passes)
+        body += encode_endpoints(self.endpoints)
         encoded = base64.b32encode(body + _checksum(self.folder, body)).decode().rstrip("=")
         return f"{self.folder}-{encoded.lower()}"
 
@@ -107,6 +117,8 @@ class InvitationTicket:
                 _DAMAGED_TICKET_HINT,
             )
         version, secret, inviter, last_day = _HEADER_STRUCT.unpack_from(body)
+        has_relays = bool(version & RELAY_FLAG)
+        version &= ~RELAY_FLAG
         if version not in (TICKET_FORMAT_VERSION, CONSORTIUM_TICKET_FORMAT_VERSION, DEVICE_TICKET_FORMAT_VERSION):
             raise ConfigError(
                 "This invitation ticket was created by a newer version of swarmp2p.",
@@ -114,22 +126,28 @@ class InvitationTicket:
             )
         if public_key_from_peer_id(PEER_ID_PREFIX + inviter) is None:
             raise ConfigError("Invalid invitation ticket: the inviter's public key is malformed.", _DAMAGED_TICKET_HINT)
-        endpoints, rest = [], body[_HEADER_STRUCT.size :]
+        rest = body[_HEADER_STRUCT.size :]
         consortium = None
         if version == CONSORTIUM_TICKET_FORMAT_VERSION:
             consortium, rest = rest[:_CONSORTIUM_ID_BYTES], rest[_CONSORTIUM_ID_BYTES:]
             if not rest:
                 raise ConfigError("Invalid invitation ticket: the inviter's address is missing.", _DAMAGED_TICKET_HINT)
-        while rest:
-            host, port, rest = rest[1 : 1 + rest[0]], rest[1 + rest[0] : 3 + rest[0]], rest[3 + rest[0] :]
-            if not re.fullmatch(rb"[\w.:-]+", host) or len(port) != 2:
-                raise ConfigError(
-                    "Invalid invitation ticket: the inviter's host or port is malformed.", _DAMAGED_TICKET_HINT
-                )
-            endpoints.append((host.decode(), int.from_bytes(port)))
+        try:
+            relays, rest = _read_passes(rest) if has_relays else ((), rest)
+            endpoints = decode_endpoints(rest)
+        except ValueError:
+            raise ConfigError(
+                "Invalid invitation ticket: the inviter's host or port is malformed.", _DAMAGED_TICKET_HINT
+            ) from None
         return cls(
-            folder, secret, inviter, last_day, (*endpoints,), consortium, version == DEVICE_TICKET_FORMAT_VERSION
+            folder, secret, inviter, last_day, endpoints, consortium, version == DEVICE_TICKET_FORMAT_VERSION, relays
         )
+
+    def store_routes(self, home: Path) -> None:
+        """Add the inviter's addresses to a home's address book, and make the ticket's relays, if any, the home's."""
+        if self.relays:
+            save_relays(home, self.relays)
+        AddressBook(home).add(self.address, self.endpoints)
 
     @property
     def address(self) -> Address:
@@ -147,8 +165,9 @@ class InvitationTicket:
 
     @property
     def endpoints_text(self) -> str:
-        """The inviter's endpoints as human-readable text."""
-        return " or ".join(format_host_port(*endpoint) for endpoint in self.endpoints)
+        """The inviter's endpoints and relays as human-readable text."""
+        relays = [f"the relay {format_host_port(*relay.endpoints[0])}" for relay in self.relays]
+        return " or ".join([*(format_host_port(*endpoint) for endpoint in self.endpoints), *relays])
 
     def choose_folder(self, requested: Path | None, is_own: Callable[[Path], bool]) -> Path:
         """Return the directory in which to accept the ticket: `requested`, the current one, or the one that it names.
@@ -162,6 +181,18 @@ class InvitationTicket:
         if current_unix_day() > self.last_day and not is_own(folder):
             raise ConfigError("This invitation ticket has expired.", "Ask the person who invited you for a new ticket.")
         return folder
+
+
+def _read_passes(data: bytes) -> tuple[tuple[RelayPass, ...], bytes]:
+    """Return the passes at the start of `data` and the rest of it, or raise `ValueError`."""
+    if not data or not 1 <= data[0] <= MAX_RELAYS:
+        raise ValueError("the number of relays is invalid")
+    passes, rest = [], data[1:]
+    for _ in range(data[0]):
+        end = 2 + int.from_bytes(rest[:2])
+        passes.append(RelayPass.from_bytes(rest[2:end]))
+        rest = rest[end:]
+    return (*passes,), rest
 
 
 def _strip_non_ticket_characters(text: str) -> str:

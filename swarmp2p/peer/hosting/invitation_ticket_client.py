@@ -8,17 +8,18 @@ from typing import Any
 import httpx
 import trio
 
-from swarmp2p.common.http_client import UnusableProxyError, describe_network_error
-from swarmp2p.common.http_proxies import proxy_failure_hint
+from swarmp2p.common.http_client import describe_network_error
+from swarmp2p.common.http_proxies import ProxyConfigError, proxy_failure_hint
 from swarmp2p.common.http_responses import Response, ResponseTooLargeError, send_request
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR
 from swarmp2p.common.retries import RetryPolicy
-from swarmp2p.control.chain.endpoint import WRONG_PEER_MESSAGE, MemberRpcProxyTransport, RpcProxyClientCredentials
 from swarmp2p.control.chain.json_rpc import parse_retry_after
 from swarmp2p.control.terms.summary import join_with_and
-from swarmp2p.core.errors import ConfigError, PeerUnreachable
+from swarmp2p.core.errors import ConfigError, PeerUnreachable, SwarmError
 from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.dataplane.dialing.dialer import Dialer, NoRouteError, WrongPeerError
+from swarmp2p.dataplane.dialing.http_transport import KeyTransport
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
@@ -44,61 +45,50 @@ class TicketClient:
         self._proof = ticket_possession_hmac(ticket.secret, key.address)
         self._required_files = set() if ticket.for_device else {"model", TRAINING_SCRIPT_DIR}
         self._policy = RetryPolicy()
-        self._ports = [
-            MemberRpcProxyTransport(multiaddr, RpcProxyClientCredentials(key)) for multiaddr in ticket.multiaddrs
-        ]
-        for port in self._ports:
-            stack.push_async_callback(port.aclose)
+        self._where = ticket.endpoints_text
+        dialer = Dialer(key.secret)
+        dialer.book.relays = ticket.relays
+        dialer.puncher.is_enabled = False
+        self._transport = KeyTransport(dialer, ticket.address, ticket.endpoints)
+        stack.push_async_callback(self._transport.aclose)
 
     async def ask(self, target: bytes, **fields: Any) -> bytes:
-        """Post `fields` as JSON to the route `target` of the inviter's server, trying each of its addresses, and return
-        the response body.
+        """Post `fields` as JSON to the route `target` of the inviter's server, at any of its addresses or relays, and
+        return the response body.
 
         Raises:
             PeerUnreachable: If no address answered, and a later retry may help. Its hint is set if the cause is known.
             ConfigError: If the inviter refused the request, or a retry cannot help.
         """
         await trio.sleep_until(self._policy.ready_at)
-        failures, hints, is_permanent = [], [], True
-        for port in [*self._ports]:
-            server = httpx.URL(port.url).netloc.decode()
-            try:
-                response = await self._post(port, target, fields)
-            except httpx.HTTPError as error:
-                cause = "no answer" if isinstance(error, httpx.TimeoutException) else describe_network_error(error)
-                is_permanent &= isinstance(error, UnusableProxyError)
-                hints.append(proxy_failure_hint(cause, server))
-            else:
-                if response.status == 200:
-                    self._ports.sort(key=lambda candidate: candidate is not port)
-                    return response.body
-                _raise_if_server_refused(response)
-                is_permanent = False
-                cause = "the inviter's node is not accepting invitation tickets at the moment"
-                if response.status == 429:
-                    self._policy.pause(parse_retry_after(response.headers, None))
-                    cause = "rate limited by the inviter's node"
-                    hints.append("Leave this command running. It retries automatically.")
-            cause = re.sub(r"all (connection )?attempts[^,]*", "no connection", cause, flags=re.IGNORECASE)
-            failures.append(f"{server} ({cause})")
-        if failures and all(WRONG_PEER_MESSAGE in failure for failure in failures):
-            raise ConfigError(
-                f"The ticket is for another swarm than the one at {join_with_and(failures)}.",
-                "Ask the inviter for a new ticket. Tickets stop working if the inviter's home directory is replaced.",
-            )
-        error_class = ConfigError if is_permanent else PeerUnreachable
-        raise error_class(f"Could not reach the inviter at {join_with_and(failures)}.", next(filter(None, hints), ""))
+        hint = ""
+        try:
+            response = await self._post(target, fields)
+        except httpx.HTTPError as error:
+            if isinstance(error.__cause__, NoRouteError):
+                raise _explain_failed_routes(error.__cause__) from None
+            cause = "no answer" if isinstance(error, httpx.TimeoutException) else describe_network_error(error)
+        else:
+            if response.status == 200:
+                return response.body
+            _raise_if_server_refused(response)
+            cause = "the inviter's node is not accepting invitation tickets at the moment"
+            if response.status == 429:
+                self._policy.pause(parse_retry_after(response.headers, None))
+                cause = "rate limited by the inviter's node"
+                hint = "Leave this command running. It retries automatically."
+        raise PeerUnreachable(f"Could not reach the inviter at {self._where} ({cause}).", hint)
 
-    async def _post(self, port: MemberRpcProxyTransport, target: bytes, fields: dict[str, Any]) -> Response:
+    async def _post(self, target: bytes, fields: dict[str, Any]) -> Response:
         started_at, timeout = trio.current_time(), self._policy.timeout(READ_TIMEOUT)
         request = httpx.Request(
             "POST",
-            port.url.rstrip("/") + target.decode(),
+            f"https://inviter{target.decode()}",
             json=fields | {"proof": self._proof},
-            extensions={"timeout": httpx.Timeout(timeout, connect=timeout / 4).as_dict()},
+            extensions={"timeout": httpx.Timeout(timeout).as_dict()},
         )
         try:
-            response = await send_request(port, request, MAX_RESPONSE_BYTES)
+            response = await send_request(self._transport, request, MAX_RESPONSE_BYTES)
         except httpx.ReadTimeout:
             self._policy.record_timeout(timeout)
             raise
@@ -132,6 +122,28 @@ class TicketClient:
                 "Check that you and the inviter use the same version of swarmp2p.",
             ) from None
         return replace(offer, days=float(offer.days))
+
+
+def _explain_failed_routes(error: NoRouteError) -> SwarmError:
+    """Return a `ConfigError` if no retry can help, and otherwise a `PeerUnreachable`."""
+    failures, hints = [], []
+    for route, failure in error.failures.items():
+        server, through, proxy = route.partition(" through the proxy ")
+        cause = f"{failure},{through}{proxy}" if through else str(failure)
+        if not through and not route.startswith("the relay") and not isinstance(failure, WrongPeerError):
+            cause = re.sub(
+                r"^\S+ port \d+: .*|^all (connection )?attempts.*", "no connection", cause, flags=re.IGNORECASE
+            )
+        hints.append(proxy_failure_hint(cause, server))
+        failures.append(f"{server} ({cause})")
+    errors = error.failures.values()
+    if all(isinstance(failure, WrongPeerError) for failure in errors):
+        return ConfigError(
+            f"The ticket is for another swarm than the one at {join_with_and(failures)}.",
+            "Ask the inviter for a new ticket. Tickets stop working if the inviter's home directory is replaced.",
+        )
+    error_class = ConfigError if all(isinstance(failure, ProxyConfigError) for failure in errors) else PeerUnreachable
+    return error_class(f"Could not reach the inviter at {join_with_and(failures)}.", next(filter(None, hints), ""))
 
 
 def _raise_if_server_refused(response: Response) -> None:

@@ -11,6 +11,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.dialing.address_book import read_relays
 from swarmp2p.peer.hosting.invitation_ticket import (
     TICKET_SECRET_LENGTH_BYTES,
     TICKET_VALIDITY_DAYS,
@@ -38,13 +39,15 @@ class IssuedTicket:
         """Whether the ticket's last day has passed."""
         return current_unix_day() > self.last_day
 
-    def ticket(self, swarm_name: str, inviter: Key, endpoints: Iterable[tuple[str, int]]) -> InvitationTicket:
+    def ticket(
+        self, swarm_name: str, inviter: Key, endpoints: Iterable[tuple[str, int]], home: Path | None = None
+    ) -> InvitationTicket:
         """Build the invitation ticket to send to the prospective member. `endpoints` are the hosts and ports at which
-        the inviter is reached.
+        the inviter is reached. The ticket also carries the relays that are stored in `home`.
         """
-        return InvitationTicket(
-            slugify_swarm_name(swarm_name), bytes.fromhex(self.secret), inviter.public, self.last_day, (*endpoints,)
-        )
+        folder, secret = slugify_swarm_name(swarm_name), bytes.fromhex(self.secret)
+        relays = () if home is None else read_relays(home)
+        return InvitationTicket(folder, secret, inviter.public, self.last_day, (*endpoints,), relays=relays)
 
 
 TicketT = TypeVar("TicketT", bound=IssuedTicket)

@@ -90,6 +90,8 @@ def require_trainer(home: Path) -> None:
 def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) -> InvitationTicket | None:
     """Parse a ticket or its file, or return None if the member has joined and has no other ticket.
 
+    The member's own ticket may have new addresses or relays, which are then stored.
+
     Raises:
         ConfigError: If the ticket is missing, damaged, or for another swarm than that in `manifest`.
     """
@@ -113,6 +115,7 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
     if manifest.exists() and parsed.address not in load_manifest(manifest).founders:
         raise _other_swarm_error(manifest)
     if has_joined and used == hashlib.sha256(parsed.secret).hexdigest():
+        parsed.store_routes(home)
         return None
     if isinstance(ticket, PathLike) and ticket.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH):
         _log.warning("Other users can read the ticket in %s. Protect it with `chmod 600` until it is used.", ticket)
@@ -181,6 +184,7 @@ async def redeem_ticket(
         # The files must survive a power cut, because the ticket stops working when the member enrolls.
         if offer.genesis:
             _store_seats(home, offer, Genesis.parse(offer.genesis))
+        ticket.store_routes(home.path)
         with suppress(ConfigError):  # The names are only for display.
             with_names(names_file(setup.manifest), offer.names)
         write_file_readable_by_others(setup.manifest, render(terms.manifest))

@@ -8,6 +8,7 @@ from typing import Any, TypedDict
 
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.summary import review
+from swarmp2p.dataplane.dialing.relay_access import RelayArgument
 from swarmp2p.peer.options import MemberKeywords
 
 _ORDERS_TEXT = "At the founder's request, your peer renews its membership, and votes to expel a member or to stop."
@@ -71,6 +72,7 @@ class CreateKeywords(_HostingKeywords, total=False):
     draft: str | Path | Mapping[str, Any]
     validators: bool
     rpc: str | Sequence[str]
+    relay: RelayArgument
 
 
 class TicketKeywords(TypedDict, total=False):

@@ -12,7 +12,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.home import Home
-from swarmp2p.common.identity import parse_address, public_keys_by_address
+from swarmp2p.common.identity import parse_address
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.validator.departure import (
@@ -29,13 +29,15 @@ from swarmp2p.control.validator.seat import SeatConnection, hold_seat
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
-from swarmp2p.dataplane.network.host import Libp2pHost, find_host_using_same_key
+from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP
+from swarmp2p.dataplane.dialing.dialer import NoRouteError
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, LOOPBACK, copy_both_ways
 from swarmp2p.peer.chain_watcher import update_network_allowlist
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.seats import Seats
+from swarmp2p.peer.transfers import TlsConnectionManager
 
 _log = logging.getLogger(__name__)
 
@@ -51,9 +53,10 @@ _CONFIRMATION_TIME = 8.0
 class MemberRoutes(TunnelRoutes):
     """The routes of a validator whose sites are the members with a seat."""
 
-    def __init__(self, host: Libp2pHost, seats: Seats, nursery: trio.Nursery) -> None:
-        super().__init__(f"0x{host.address.hex()}", nursery)
-        self._host = host
+    def __init__(self, tls: TlsConnectionManager, seats: Seats, nursery: trio.Nursery) -> None:
+        super().__init__(f"0x{tls.host.address.hex()}", nursery)
+        self._host = tls.host
+        self._dialer = tls.dialer
         self._seats = seats
         self.departing: frozenset[Address] = frozenset()
 
@@ -86,10 +89,12 @@ class MemberRoutes(TunnelRoutes):
         holder = parse_address(site)
         while holder not in self._host.connected():
             await trio.sleep(POLL_INTERVAL)
-        if holder in self._host.relays():
+        if self._dialer.book.relays or holder in self._host.relays():  # A standalone relay serves as its port.
             return True
-        key = public_keys_by_address(self._seats.occupied).get(holder)
-        return key is not None and await find_host_using_same_key(key, self._seats.occupied[holder]) is not None
+        with suppress(NoRouteError):
+            (await self._dialer.connect_to_port(holder, ALPN_HTTP)).close()
+            return True
+        return False
 
     async def serve(self, node: ValidatorNode) -> None:
         self._host.handle(GREETING_PROTOCOL_ID, partial(self._answer, node))
@@ -155,7 +160,7 @@ class MemberValidator:
 
 @asynccontextmanager
 async def run_member_validator(
-    home: Home, host: Libp2pHost, seats: Seats, port: int, manifest: Path, report: Callable[[str], object]
+    home: Home, tls: TlsConnectionManager, seats: Seats, port: int, manifest: Path, report: Callable[[str], object]
 ) -> AsyncIterator[MemberValidator]:
     """Run a member's validator with its JSON-RPC on `port`, and enter the block once it has caught up and registered."""
     names: dict[Account, str] = {}
@@ -172,12 +177,13 @@ async def run_member_validator(
             _log.warning("%s", problem)
         shown = {*problems.values()}
 
+    host = tls.host
     host.set_members(frozenset(seats.occupied))  # The other members are admitted once the chain can be read.
     for multiaddr in reversed(seats.routes(load_manifest(manifest).bootstrap if manifest.exists() else ())):
         with suppress(ConfigError):
             host.know([multiaddr])
     async with trio.open_nursery() as nursery:
-        routes = MemberRoutes(host, seats, nursery)
+        routes = MemberRoutes(tls, seats, nursery)
         connection = SeatConnection(routes, current_names, report, warn)
         async with hold_seat(home.path, home.key, seats.genesis, port, connection) as node:
             while node.status is None or not node.can_read or node.status.is_ahead_of_clock:

@@ -24,10 +24,10 @@ from swarmp2p.core.config import Config
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, PinnedCertificates
+from swarmp2p.dataplane.dialing.sockets import format_host_port_and_proxy, proxy_url_for, start_tls
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
-from swarmp2p.dataplane.relay.routes import format_host_port_and_proxy, proxy_url_for, start_tls
 from swarmp2p.peer.connectivity import explain_unreachable_members, explain_why_no_member_is_connected
 from swarmp2p.peer.member_versions import describe_version_differences
 from swarmp2p.peer.round_log import describe_membership_expiry

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key
+from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key, use_peer_home_dir
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
@@ -192,7 +192,8 @@ def review_and_join_swarm(
         ReviewChanged: If what the inviter proposes differs from what was reviewed.
         SwarmError: If a check fails, or the review is not approved.
     """
-    with Home.open(runner.home) as home, record_command(home.path):
+    with Home.open(runner.home) as home, record_command(home.path), use_peer_home_dir(home.path):
+        ticket.store_routes(home.path)
         settings = NodeSettings.load(home.path)
         is_new = not settings.default_port and not (runner.folder / COMPLIANCE_REVIEW_FILE).exists()
         settings = settings.with_addresses(listen, announce).with_sharing(

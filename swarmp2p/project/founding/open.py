@@ -39,6 +39,8 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.dataplane.dialing.address_book import read_relays, save_relays
+from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
@@ -52,6 +54,7 @@ from swarmp2p.peer.hosting.node_settings import (
     NodeSettings,
 )
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
+from swarmp2p.peer.reach import Reach
 from swarmp2p.peer.relay_access import enable_rpc_proxy
 from swarmp2p.peer.transfers import open_tls_connection_manager
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
@@ -104,6 +107,13 @@ class SwarmFoundingCommandOptions:
     share_local_model: bool | None = None
     validators: bool | None = None
     """Whether the members run the swarm's blockchain together."""
+    relay: Sequence[str] = ()
+    """The strings of standalone relays, or the files that hold them."""
+
+    def store_relays(self, home: Home) -> None:
+        """Replace the home's relays if any are given. Raise `ConfigError` if one is invalid."""
+        if self.relay:
+            save_relays(home.path, [relay.pass_for(home.key.address) for relay in read_relay_strings([*self.relay])])
 
 
 def found_swarm_and_invite_partners(
@@ -135,6 +145,7 @@ def found_swarm_and_invite_partners(
             options.share_results or (None if stored.partners else DEFAULT_TEST_RESULT_SHARING_LEVEL),
             options.share_local_model,
         )
+        options.store_relays(home)
         terms = load_manifest(folder / MANIFEST_FILE) if (folder / MANIFEST_FILE).exists() else None
         if terms is not None:
             settings.sharing(terms)  # A choice that the terms do not allow is refused before it is stored.
@@ -314,7 +325,8 @@ def describe_tickets(tickets: Mapping[str, InvitationTicket], folder: ProjectDir
     if [path.is_file() for path in folder.own_data] == [True]:
         lines.append("Each partner adds `--data FILE` to the command, with the path of their own data.")
     endpoints = {endpoint for ticket in tickets.values() for endpoint in ticket.endpoints}
-    if all(is_loopback_url(f"http://{format_host_port(*endpoint)}") for endpoint in endpoints):
+    has_relays = any(ticket.relays for ticket in tickets.values())
+    if not has_relays and all(is_loopback_url(f"http://{format_host_port(*endpoint)}") for endpoint in endpoints):
         lines.append(
             "These invitation tickets only work on this machine. To invite partners on other machines, pass "
             "this machine's address with --announce HOST:PORT."
@@ -345,10 +357,12 @@ class _SwarmFoundingSession:
     async def run(self) -> None:
         secret, settings = self._home.key.secret, self._settings
         listen = settings.listen_addresses(str(self._home.key.peer_id))
+        reach = Reach(self._home, self._terms.settings, takes_guests=True)
         async with (
             run_chain_for_founding(self._home, settings),
             open_host(secret, listen, settings.announce) as host,
-            open_tls_connection_manager(host, secret) as tls,
+            open_tls_connection_manager(host, secret, dialer=reach.dialer) as tls,
+            reach.be_reachable(tls),
         ):
             host.set_members(frozenset())
             self._endpoints = [host_and_port(Multiaddr(multiaddr)) for multiaddr in host.multiaddrs()]
@@ -366,7 +380,10 @@ class _SwarmFoundingSession:
             self._report(
                 f"{COMPLIANCE_REVIEW_FILE} describes what this site shares, and each partner gets a similar document."
             )
-            tickets = {item.name: item.ticket(self._terms.name, self._home.key, self._endpoints) for item in waiting}
+            tickets = {
+                item.name: item.ticket(self._terms.name, self._home.key, self._endpoints, self._home.path)
+                for item in waiting
+            }
             self._report(describe_tickets(tickets, self._folder))
 
     async def _wait_for_progress(self, notice: StatusMessageWithHints) -> None:
@@ -407,11 +424,17 @@ class _SwarmFoundingSession:
 
     def _awaiting_tickets_notice(self, names: Sequence[str]) -> StatusMessageWithHints:
         addresses = " or ".join(format_host_port(*endpoint) for endpoint in self._endpoints)
+        advice = (
+            f"Partners must be able to reach {addresses}. For partners on other machines, open that port in your "
+            "firewall, pass an address that forwards to it with `--announce`, or use a relay with `--relay`."
+        )
+        if relays := read_relays(self._home.path):
+            addresses = " or ".join(format_host_port(*relay.endpoints[0]) for relay in relays)
+            advice = f"You and the partners must be able to reach the relay at {addresses}."
         return (
             f"Waiting for {join_with_and(names)} to connect with their invitation ticket{'s' if names[1:] else ''}.",
             "Each partner must install swarmp2p and bubblewrap, then run `swarmp2p accept` with their ticket.",
-            f"Partners must be able to reach {addresses}. For partners on other machines, open that port in your "
-            "firewall, or pass an address that forwards to it with `--announce`.",
+            advice,
         )
 
     async def _collect_invitation_signatures(self, relay: ConnectionAndRpcRelay) -> None:

@@ -51,6 +51,7 @@ def create_consortium(folder: Path, options: SwarmFoundingCommandOptions) -> Doc
                 "This folder already belongs to a consortium.",
                 "Run `swarmp2p serve`, and add a site with `swarmp2p invite --ticket NAME --consortium`.",
             )
+        options.store_relays(home)
         replace(settings.with_genesis(""), chain_port=0).save(home.path)
     with_names(names_file(folder / MANIFEST_FILE), {store.site.id: settings.name})
     return store

@@ -27,7 +27,9 @@ class IssuedConsortiumTicket(IssuedTicket):
 
     def for_consortium(self, site: Site, endpoints: Sequence[tuple[str, int]]) -> InvitationTicket:
         """Build the ticket to send."""
-        return replace(self.ticket(site.first_swarm.name, site.key, endpoints), consortium=site.first_swarm.digest)
+        return replace(
+            self.ticket(site.first_swarm.name, site.key, endpoints, site.home), consortium=site.first_swarm.digest
+        )
 
     def path(self, site: Site) -> Path:
         return site.state_dir / TICKETS_DIR / f"{self.name.casefold()}.json"

@@ -25,6 +25,7 @@ from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
+from swarmp2p.dataplane.dialing.address_book import AddressBook, read_relays
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.peer.hosting.invitation_ticket import (
     InvitationTicket,
@@ -68,7 +69,8 @@ def issue_consortium_ticket(store: DocumentStore, name: str) -> tuple[Invitation
             "Stop the service, and run `swarmp2p open --consortium` with the names of all partners.",
         )
     site, address = store.site, store.by_author(SiteAddress).get(store.site.id)
-    if address is None or not address.endpoints:
+    endpoints = address.endpoints if address else ()
+    if not (endpoints or read_relays(site.home)):
         raise ConfigError(
             "Cannot issue a consortium ticket, because this site's service has no open port.",
             "Start the service with `swarmp2p serve --listen HOST:PORT`, or run this command at a site that has "
@@ -76,7 +78,7 @@ def issue_consortium_ticket(store: DocumentStore, name: str) -> tuple[Invitation
         )
     issued = IssuedConsortiumTicket(name, replaces=find_site(store, require_valid_member_name(name)))
     issued.save(site)
-    return issued.for_consortium(site, address.endpoints), issued.replaces
+    return issued.for_consortium(site, endpoints), issued.replaces
 
 
 def redeem_ticket(store: DocumentStore, holder: SiteId, proof: str) -> str:
@@ -138,7 +140,8 @@ def accept_consortium_ticket(
     key = key_of(home)
     if listen or announce:
         NodeSettings.load(home).with_addresses(listen, announce).save(home)
-    welcome = trio.run(_request_admission, ticket, key)
+    ticket.store_routes(home)
+    welcome = trio.run(_request_admission, ticket, key, AddressBook(home, is_read_only=True))
     manifest = parse_manifest(welcome.manifest, f"the inviter's {MANIFEST_FILE}")
     if manifest.digest != ticket.consortium:
         raise MessageRefused("The inviter's consortium is not the one named in the ticket.", "Ask for a new ticket.")
@@ -175,12 +178,12 @@ def _prepare_folder(ticket: InvitationTicket, requested: Path | None) -> Path:
     return folder
 
 
-async def _request_admission(ticket: InvitationTicket, key: Key) -> _Welcome:
-    dialer, proof = SiteDialer(key), ticket_possession_hmac(ticket.secret, key.address)
+async def _request_admission(ticket: InvitationTicket, key: Key, book: AddressBook) -> _Welcome:
+    dialer, proof = SiteDialer(key, book), ticket_possession_hmac(ticket.secret, key.address)
     request: dict[str, Any] = {"type": ADMISSION_REQUEST, "proof": proof}
     try:
         with trio.fail_after(timeouts.adapt(2 * REQUEST_TIMEOUT)):
-            channel, _ = await dialer.request(await dialer.dial(ticket.endpoints), site_id(ticket.address), **request)
+            channel, _ = await dialer.request(site_id(ticket.address), **request)
             async with channel:
                 return _Welcome.model_validate(await channel.receive(MAX_WELCOME_BYTES))
     except CONNECTION_ERRORS as error:

@@ -7,13 +7,11 @@ selects a handler. A relay forwards the bytes of that TLS session and cannot rea
 import logging
 import socket
 import zlib
-from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
-import h11
 import trio
 
 from swarmp2p import timeouts
@@ -24,18 +22,19 @@ from swarmp2p.common.connection_limits import (
     UnauthenticatedConnectionLimiter,
     get_remote_ip_for_rate_limiting,
 )
-from swarmp2p.common.http_proxies import open_proxy_tunnel
 from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
 from swarmp2p.common.terminal import format_escaped_traceback
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable, SwarmError
-from swarmp2p.dataplane.content.exchange.tls import PinnedCertificates, SecureSocket, SecureStream
-from swarmp2p.dataplane.content.exchange.tls_client import dial
+from swarmp2p.core.types import Address
+from swarmp2p.dataplane.content.exchange.tls import SecureSocket
+from swarmp2p.dataplane.dialing.address_book import AddressBook
+from swarmp2p.dataplane.dialing.dialer import Dialer, NoRouteError, Relay, UnsupportedProtocolError, WrongPeerError
+from swarmp2p.dataplane.dialing.relay_listener import RelayListener
 from swarmp2p.dataplane.network.addresses import host_and_port, parse_dial_address
-from swarmp2p.dataplane.network.peer_ids import account_from_certificate, create_member_tls_certificate
+from swarmp2p.dataplane.network.peer_ids import account_from_certificate
 from swarmp2p.dataplane.network.tcp import TLS_FIRST_BYTE, enable_keepalive
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, copy_both_ways
-from swarmp2p.dataplane.relay.routes import proxy_url_for, send_connect_request, start_tls
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth
 from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id
@@ -51,61 +50,30 @@ REQUEST_TIMEOUT = 20.0
 MAX_UNAUTHENTICATED_CONNECTIONS = 128
 _TLS_RECORD_HEADER_BYTES = 5
 _PEEK_INTERVAL = 0.02
+_MAX_REPORTED_FAILURES = 3
 
 Endpoint: TypeAlias = tuple[str, int]
 Handler: TypeAlias = Callable[[Channel, dict[str, Any]], Awaitable[None]]
 """A function that answers a request. It refuses by raising `MessageRefused` before it has replied."""
 
 
-class SiteDialer:
-    """A client that opens direct or proxied TLS connections with one site key."""
+class SiteDialer(Dialer):
+    """A site's dialer, which sends requests to the other sites' services."""
 
-    def __init__(self, key: Key) -> None:
-        self.pins = PinnedCertificates(create_member_tls_certificate(key.secret)[1], (ALPN_SITE, ALPN_SITE_RELAY))
+    def __init__(self, key: Key, book: AddressBook | None = None) -> None:
+        super().__init__(key.secret, book, "first", (ALPN_SITE, ALPN_SITE_RELAY))
 
-    async def dial(self, endpoints: Sequence[Endpoint]) -> socket.socket:
-        """Connect to the first endpoint that answers, through the configured proxy if necessary."""
-        errors = []
-        for host, port in endpoints:
-            routes: list[Callable[[], Awaitable[socket.socket]]] = [partial(dial, host, port)]
-            try:
-                host.encode("idna")  # Another site has chosen the name, and the resolver would raise this error.
-                proxy = proxy_url_for(host, port)
-            except ValueError:
-                errors.append(f"{host} is not a valid host name")
-                continue
-            if proxy:
-                tunnel = partial(open_proxy_tunnel, proxy, host, port, timeouts.adapt(timeouts.DIAL))
-                routes.insert(0, partial(trio.to_thread.run_sync, tunnel, abandon_on_cancel=True))
-            for route in routes:
-                try:
-                    raw = await route()
-                except OSError as error:
-                    errors.append(str(error))
-                else:
-                    _tune(raw)
-                    return raw
-        raise ConnectionError("; ".join(errors) or "the site accepts no connections")
-
-    async def secure(self, raw: socket.socket, site: SiteId, protocol: bytes = ALPN_SITE) -> SecureSocket:
-        """Start TLS on a connected socket, and verify that the service of `site` is at the other end."""
+    async def request(
+        self, site: SiteId, endpoints: Sequence[Endpoint] = (), /, **request: Any
+    ) -> tuple[Channel, dict[str, Any]]:
+        """Send a request on a new connection, and return the open channel and the reply. Raise `OSError` without a route."""
         try:
-            secure = await trio.to_thread.run_sync(start_tls, self.pins, raw, protocol, "", abandon_on_cancel=True)
-        except OSError:
-            raw.close()
-            raise
-        is_site = account_from_certificate(secure.certificate or b"") == address_of(site)
-        if not is_site or secure.protocol != protocol:
-            secure.close()
-            raise ConnectionError(
-                "it does not run `swarmp2p serve`" if is_site else "another key answers at its address"
-            )
-        return secure
-
-    async def request(self, raw: socket.socket, site: SiteId, **request: Any) -> tuple[Channel, dict[str, Any]]:
-        """Send a request on a connected socket, and return the open channel and the reply."""
-        channel = Channel(await self.secure(raw, site), site)
+            secure = await self.connect(address_of(site), ALPN_SITE, endpoints)
+        except NoRouteError as error:
+            raise ConnectionError(_describe_failure(error)) from None
+        channel = Channel(secure, site)
         try:
+            enable_keepalive(secure)
             await channel.send(**request)
             return channel, await channel.receive()
         except BaseException:
@@ -113,8 +81,17 @@ class SiteDialer:
             raise
 
 
+def _describe_failure(error: NoRouteError) -> str:
+    reasons: dict[type, str] = {
+        WrongPeerError: "another key answers at its address",
+        UnsupportedProtocolError: "it does not run `swarmp2p serve`",
+    }
+    texts = [reasons.get(type(failure)) or str(failure) for failure in error.failures.values()]
+    return "; ".join([*dict.fromkeys(texts)][:_MAX_REPORTED_FAILURES]) or "no site with an open port is connected to it"
+
+
 class SiteNetwork:
-    """A site's port and its routes to the other sites.
+    """A site's port, and the `Neighbors` of its dialer.
 
     Attributes:
         handlers: The handlers for the requests of sites in the roster, by request type.
@@ -124,17 +101,21 @@ class SiteNetwork:
         first_swarm_port: The loopback port to which all other protocols are forwarded, while the first swarm's node runs.
     """
 
+    relay_protocol = ALPN_SITE_RELAY
+
     def __init__(self, store: DocumentStore, nursery: trio.Nursery) -> None:
         self._store, self._nursery = store, nursery
-        self._dialer = SiteDialer(store.site.key)
+        # The first swarm's node stores what it learns in the same home.
+        self._dialer = SiteDialer(store.site.key, AddressBook(store.site.home, is_read_only=True))
+        self._dialer.neighbors = self
+        self._dialer.puncher.is_enabled = store.site.first_swarm.settings.hole_punching
+        self.standalone_relays = self._dialer.book.relays
+        self.listener = RelayListener(self._dialer, store.site.key.address, self._accept_relayed, takes_guests=True)
         self.handlers: dict[str, Handler] = {}
         self.public_handlers: dict[str, Handler] = {}
         self.linked_sites: Callable[[], Collection[SiteId]] = tuple
         self.notify_callee: Callable[[SiteId, str], Awaitable[None]] | None = None
         self.first_swarm_port: int | None = None
-        self._working_routes: dict[SiteId, SiteId] = {}
-        """For each site, the site whose port was used for the last connection to it."""
-        self._failed_dials: Counter[SiteId] = Counter()
         self._unauthenticated = UnauthenticatedConnectionLimiter(MAX_UNAUTHENTICATED_CONNECTIONS)
         self._connection_rate = RateLimiter(MAX_NEW_CONNECTIONS_PER_SECOND, MAX_NEW_CONNECTION_BURST)
         self._first_swarm_endpoints = _endpoints_in_manifest(store)
@@ -144,21 +125,31 @@ class SiteNetwork:
             compute_relay_limits_for_bandwidth(PeerSettings().relay_rate),
         )
         nursery.start_soon(self.relay.run)
+        nursery.start_soon(self.listener.run)
 
     def is_in_roster(self, site: SiteId) -> bool:
         """Return whether this site may exchange anything with `site`."""
         return site in self._store.roster.sites
 
     def endpoints_of(self, site: SiteId) -> Sequence[Endpoint]:
-        """Return the addresses that a site has signed, and those that this site's `swarm.toml` has for it.
-
-        They take turns after a failure, because an outdated address can use up the time or belong to another machine.
-        """
+        """Return the addresses that a site has signed, and those that this site's `swarm.toml` has for it."""
         signed = self._store.by_author(SiteAddress).get(site)
         configured = () if signed and site == self._store.site.id else self._first_swarm_endpoints.get(site, ())
-        endpoints = deque(dict.fromkeys([*(signed.endpoints if signed else ()), *configured]))
-        endpoints.rotate(-self._failed_dials[site])
-        return [*endpoints]
+        return [*dict.fromkeys([*(signed.endpoints if signed else ()), *configured])]
+
+    # For the dialer
+
+    def addresses_of(self, key: Address) -> Sequence[Endpoint]:
+        return self.endpoints_of(site_id(key))
+
+    def relays_to(self, key: Address) -> Sequence[Relay]:
+        linked = [address_of(site) for site in self.linked_sites() if self.endpoints_of(site)]
+        return [*self.standalone_relays, *(relay for relay in linked if relay != key)]
+
+    def reverse_dialer(self, key: Address) -> Callable[[], Awaitable[socket.socket]] | None:
+        if site_id(key) in self.linked_sites() and self.endpoints_of(self._store.site.id):
+            return partial(self.relay.reverse_dial, key)
+        return None
 
     # Outbound connections
 
@@ -174,42 +165,20 @@ class SiteNetwork:
         return await self._request_over_any_route(site, request)
 
     async def can_dial(self, site: SiteId) -> bool:
-        """Return whether a site's service answers at its own port."""
+        """Return whether a site's service answers at its own port, or has a standalone relay in place of one."""
+        if self.standalone_relays:
+            return True
         with suppress(*CONNECTION_ERRORS), trio.fail_after(timeouts.adapt(REQUEST_TIMEOUT)):
-            (await self._dialer.secure(await self._connect(site, site), site)).close()
+            (await self._dialer.connect_to_port(address_of(site), ALPN_SITE)).close()
             return True
         return False
 
     async def _request_over_any_route(self, site: SiteId, request: dict[str, Any]) -> tuple[Channel, dict[str, Any]]:
-        me, linked, errors = self._store.site.id, self.linked_sites(), []
-        ports = [site, *([me] if site in linked else []), *(other for other in linked if other != site)]
-        ports = [owner for owner in ports if self.endpoints_of(owner)]
-        for owner in sorted(ports, key=lambda owner: owner != self._working_routes.get(site)):
-            failures = self._failed_dials[site]
-            try:
-                with trio.fail_after(timeouts.adapt(REQUEST_TIMEOUT)):
-                    answer = await self._dialer.request(await self._connect(site, owner), site, **request)
-            except (*CONNECTION_ERRORS, PeerUnreachable, h11.ProtocolError) as error:
-                errors.append(str(error) or "the connection timed out")
-                if owner == site:
-                    self._failed_dials[site] = failures + 1
-            else:
-                self._working_routes[site] = owner
-                return answer
-        raise PeerUnreachable(errors[0] if errors else "no site with an open port is connected to it")
-
-    async def _connect(self, site: SiteId, port_owner: SiteId) -> socket.socket:
-        if port_owner == site:
-            return await self._dialer.dial(self.endpoints_of(site))
-        if port_owner == self._store.site.id:
-            return await self.relay.reverse_dial(address_of(site))
-        return await self._connect_via_relay(port_owner, site)
-
-    async def _connect_via_relay(self, relay: SiteId, target: str) -> socket.socket:
-        secure = await self._dialer.secure(await self._dialer.dial(self.endpoints_of(relay)), relay, ALPN_SITE_RELAY)
-        async with SecureStream(secure) as stream:
-            await send_connect_request(stream, target)
-            return await stream.unwrap()
+        try:
+            with trio.fail_after(timeouts.adapt(2 * REQUEST_TIMEOUT)):
+                return await self._dialer.request(site, **request)
+        except CONNECTION_ERRORS as error:
+            raise PeerUnreachable(str(error) or "the connection timed out") from None
 
     # Inbound connections
 
@@ -219,13 +188,16 @@ class SiteNetwork:
 
     async def answer_call(self, relay: SiteId, token: str) -> None:
         """Connect to a relay that has announced a connection for this site, and serve that connection."""
-        try:
-            with trio.fail_after(timeouts.adapt(REQUEST_TIMEOUT)):
-                raw = await self._connect_via_relay(relay, token)
-        except (*CONNECTION_ERRORS, PeerUnreachable, h11.ProtocolError) as error:
-            _log.info("Could not accept a connection through the relay at %s: %s", relay, error)
-            return
-        self._nursery.start_soon(self._serve, raw, relay)
+        await self._dialer.answer(
+            address_of(relay), token, lambda raw: self._nursery.start_soon(self._serve, raw, relay)
+        )
+
+    def _accept_relayed(self, raw: socket.socket) -> None:
+        async def accept() -> None:
+            async with trio.SocketStream(trio.socket.from_stdlib_socket(raw)) as stream:
+                await self.accept(stream)
+
+        self._nursery.start_soon(accept)
 
     async def accept(self, stream: trio.SocketStream) -> None:
         """Serve a connection to this site's port, which is either for the service or for the first swarm's node."""
@@ -238,9 +210,7 @@ class SiteNetwork:
             await self._connection_rate.wait(source)
             greeting = await _peek_at_greeting(stream)
         if ALPN_SITE in greeting:
-            raw = socket.socket(fileno=stream.socket.detach())
-            _tune(raw)
-            await self._serve(raw, source)
+            await self._serve(socket.socket(fileno=stream.socket.detach()), source)
         elif greeting and self.first_swarm_port is not None:
             with suppress(*CONNECTION_ERRORS):
                 enable_keepalive(stream.socket)
@@ -250,6 +220,7 @@ class SiteNetwork:
     async def _serve(self, raw: socket.socket, source: str) -> None:
         def handshake() -> tuple[SecureSocket, bytes | None]:
             try:
+                _tune(raw)
                 timeout = timeouts.adapt(timeouts.HANDSHAKE)
                 secure = self._dialer.pins.wrap_socket(raw, server=True, timeout=timeout)
             except OSError:

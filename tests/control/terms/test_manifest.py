@@ -89,6 +89,8 @@ sign_invitations = 11
 round_trip = 12
 gossip = true
 limit_updates = false
+hole_punching = false
+mdns = true
 """
 
 MASKED = '[merge]\nrule = "weighted_mean;top=10;wire=masked"\n'

@@ -13,6 +13,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.dataplane.content.exchange import tls
 from swarmp2p.dataplane.content.exchange.tls import SecureSocket
+from swarmp2p.dataplane.dialing import dialer
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.peer_ids import peer_id_of
 from swarmp2p.dataplane.relay import routes
@@ -42,29 +43,29 @@ async def connected() -> AsyncIterator[tuple[routes.ProxyAndRelayRouter, TlsConn
 @pytest.mark.usefixtures("capped")
 async def test_connection_through_a_silent_relay_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each accepted relay call holds one of a few slots, and only this timeout frees it."""
-    monkeypatch.setattr(routes, "_RELAY_CONNECT_TIMEOUT", 0.2)
+    monkeypatch.setattr(dialer, "RELAY_CONNECT_TIMEOUT", 0.2)
     taken: list[SecureSocket] = []
     async with connected() as (router, relay):
         monkeypatch.setattr(relay.relay, "handle_connection", taken.append)
         with pytest.raises(TimeoutError, match="did not respond within"):
-            await router.connect_via_relay(RELAY.address, "0" * 32)
+            await router._dialer.call(RELAY.address, OTHER.address)
     taken[0].close()
 
 
 async def test_member_of_an_earlier_release_is_dropped_as_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls, "_select_alpn", lambda *_: SSL.NO_OVERLAPPING_PROTOCOLS)  # earlier releases have no ALPN
     async with connected() as (router, _):
-        assert router._relays_to(OTHER.address) == [RELAY.address]
+        assert router.relays_to(OTHER.address) == [RELAY.address]
         with pytest.raises(ConnectionError, match="older swarmp2p release"):
-            await router.connect_via_relay(RELAY.address, f"0x{OTHER.address.hex()}")
-        assert router._relays_to(OTHER.address) == []
+            await router._dialer.call(RELAY.address, OTHER.address)
+        assert router.relays_to(OTHER.address) == []
 
 
 async def test_relay_rejects_everyone_until_it_knows_the_members() -> None:
     """A peer may wait long for the chain, or for money to enrol with."""
     async with connected() as (router, _):
         with pytest.raises(PeerUnreachable, match="only members"):
-            await router.connect_via_relay(RELAY.address, f"0x{OTHER.address.hex()}")
+            await router._dialer.call(RELAY.address, OTHER.address)
 
 
 async def test_relay_is_not_asked_again_at_once_for_an_offline_member(monkeypatch: pytest.MonkeyPatch) -> None:

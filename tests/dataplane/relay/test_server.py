@@ -17,9 +17,9 @@ from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange import PinnedCertificates
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, SecureStream
+from swarmp2p.dataplane.dialing.sockets import send_connect_request
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 from swarmp2p.dataplane.relay import server as relay
-from swarmp2p.dataplane.relay.routes import send_connect_request
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBER_INVITATION_HTTP_HEADER, RpcProxy
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.dataplane.relay.stream_splicing import RelayLimits

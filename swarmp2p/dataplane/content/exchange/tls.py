@@ -184,6 +184,11 @@ class SecureSocket:
                     return b""
         return bytes(memoryview(record)[:result])
 
+    @property
+    def raw(self) -> socket.socket:
+        """The underlying socket, for its addresses and its identity."""
+        return self._raw
+
     def fileno(self) -> int:
         """Return the socket's file descriptor, so that an event loop can wait on it."""
         return self._raw.fileno()
@@ -366,6 +371,7 @@ class SecureStream(trio.abc.Stream):
         self._closed = False
         self.setsockopt = sock.setsockopt
         self.source = sock.source
+        self.getpeername = sock.raw.getpeername
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         payload = bytes(data)

@@ -279,6 +279,10 @@ class TlsConnectionPool:
         self._waiters: defaultdict[Address, trio.lowlevel.ParkingLot] = defaultdict(trio.lowlevel.ParkingLot)
         """The tasks that wait for a connection to each member. They wake when one becomes idle or a dial attempt ends."""
         self._closed = False
+        self.on_connected: Callable[[Address, SecureSocket], object] = lambda peer, sock: None
+        """Receives each new connection."""
+        self.should_replace: Callable[[Address, SecureSocket], bool] = lambda peer, sock: False
+        """Returns whether a used connection should be closed, because a new one may take a better route."""
 
     async def connect(self, peer: Address, *, for_message: bool = False) -> TlsConnection | None:
         """Return the first connection to `peer` that becomes idle, reused or new, or None if it cannot be dialed now."""
@@ -359,6 +363,8 @@ class TlsConnectionPool:
 
     async def _dial(self, peer: Address, endpoint: Endpoint) -> SecureSocket | None:
         sock = await connect_tls(self._find_routes(peer, endpoint.addresses), peer, self._pins, self.threads)
+        if sock is not None:
+            self.on_connected(peer, sock)
         # Keep the endpoint if the member has announced a new one in the meantime.
         if sock is None and self._endpoints.get(peer) == endpoint:
             del self._endpoints[peer]
@@ -416,7 +422,11 @@ class TlsConnectionPool:
         self._refused.discard(connection.peer)
         self._backoffs.pop(connection.peer, None)
         connection.fresh_until = -math.inf
-        self._add_idle(connection)
+        # A waiting task needs the connection now.
+        if not self._waiters[connection.peer] and self.should_replace(connection.peer, connection.sock):
+            connection.sock.close()
+        else:
+            self._add_idle(connection)
 
     def _add_idle(self, connection: TlsConnection) -> None:
         # Reinsert the key, so that the dictionary stays ordered by last use.

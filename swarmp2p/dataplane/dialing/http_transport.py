@@ -1,0 +1,107 @@
+"""HTTP requests to a key, such as those for a member's chain and for its tickets."""
+
+import ssl
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import httpcore
+import httpx
+import trio
+
+from swarmp2p.common.http_client import UnusableProxyError
+from swarmp2p.common.http_proxies import ProxyConfigError
+from swarmp2p.core.types import Address
+from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, SecureSocket, SecureStream
+from swarmp2p.dataplane.dialing.dialer import Dialer, NoRouteError
+from swarmp2p.dataplane.dialing.relay_access import HostAndPort
+
+IDLE_CONNECTION_SECONDS = 5.0
+
+
+class KeyTransport(httpx.AsyncHTTPTransport):
+    """An httpx transport that sends every request to one key, whatever its URL says, and only once the key is proved.
+
+    A failure to connect is an `httpx.ConnectError` that a `NoRouteError` has caused.
+    """
+
+    def __init__(self, dialer: Dialer, key: Address, hints: Sequence[HostAndPort]) -> None:
+        self._pool = httpcore.AsyncConnectionPool(
+            ssl_context=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),  # It is unused, and the default is slow to load.
+            max_connections=100,
+            keepalive_expiry=IDLE_CONNECTION_SECONDS,
+            network_backend=_DialerBackend(dialer, key, hints),
+        )
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        try:
+            return await super().handle_async_request(request)
+        except NoRouteError as error:
+            failures = error.failures.values()
+            is_permanent = failures and all(isinstance(failure, ProxyConfigError) for failure in failures)
+            raise (UnusableProxyError if is_permanent else httpx.ConnectError)(_describe(error)) from error
+
+
+def _describe(error: NoRouteError) -> str:
+    if len(error.failures) != 1:
+        return str(error)
+    ((route, failure),) = error.failures.items()
+    _, through, proxy = route.partition(" through the proxy ")
+    return f"{failure},{through}{proxy}" if through else str(failure)
+
+
+class _DialerBackend(httpcore.AsyncNetworkBackend):
+    def __init__(self, dialer: Dialer, key: Address, hints: Sequence[HostAndPort]) -> None:
+        self._dialer = dialer
+        self._key = key
+        self._hints = hints
+
+    async def connect_tcp(
+        self,
+        host: str,
+        port: int,
+        timeout: float | None = None,
+        local_address: str | None = None,
+        socket_options: Iterable[Any] | None = None,
+    ) -> httpcore.AsyncNetworkStream:
+        with _translate_errors(timeout, httpcore.ConnectTimeout, httpcore.ConnectError):
+            return _SecuredStream(await self._dialer.connect(self._key, ALPN_HTTP, self._hints, "only"))
+
+    async def sleep(self, seconds: float) -> None:
+        await trio.sleep(seconds)
+
+
+class _SecuredStream(httpcore.AsyncNetworkStream):
+    """A connection on which the dialer has already completed TLS."""
+
+    def __init__(self, secure: SecureSocket) -> None:
+        self._secure = secure
+        self._stream = SecureStream(secure)
+
+    async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
+        with _translate_errors(timeout, httpcore.ReadTimeout, httpcore.ReadError):
+            return await self._stream.receive_some(max_bytes)
+
+    async def write(self, buffer: bytes, timeout: float | None = None) -> None:
+        with _translate_errors(timeout, httpcore.WriteTimeout, httpcore.WriteError):
+            await self._stream.send_all(buffer)
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+    async def start_tls(self, *_: Any, **__: Any) -> httpcore.AsyncNetworkStream:
+        return self
+
+    def get_extra_info(self, info: str) -> Any:
+        return not self._secure.is_idle() if info == "is_readable" else None
+
+
+@contextmanager
+def _translate_errors(timeout: float | None, too_slow: type[Exception], broken: type[Exception]) -> Iterator[None]:
+    try:
+        with trio.fail_after(float("inf") if timeout is None else timeout):
+            yield
+    except trio.TooSlowError:
+        raise too_slow() from None
+    except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+        raise broken(error) from error
