@@ -21,6 +21,7 @@ from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE, INVITATION_FILE, NODE_SETTINGS_FILE, NodeSettings
 
@@ -89,15 +90,26 @@ def describe_home(home: str | Path, manifest: str | Path) -> HomeDescription:
     manifest = expand_user(manifest).absolute()
     terms = load_manifest(manifest) if os.path.exists(manifest) else None
     invitation = _read_invitation(path)
-    if terms is not None and invitation is not None and not _invites_to(invitation, terms):
-        return HomeDescription(path, manifest, Role.MANUAL, NodeSettings(), None)
     settings = NodeSettings.load(path) if os.path.exists(path / NODE_SETTINGS_FILE) else NodeSettings()
-    if os.path.exists(path / DEVICE_STATE_FILE):
+    has_joined = os.path.exists(path / DEVICE_STATE_FILE)
+    is_founder = bool(settings.listen) and not settings.partners and _has_sole_founder(terms, invitation)
+    if terms is not None and invitation is not None and not _invites_to(invitation, terms):
+        # A later ticket has replaced the invitation, or the key was invited manually. Only the first leaves duties.
+        invitation = None
+        has_taken_part = record_path(path, terms).exists() and len(terms.founders) == 1
+        if not (has_joined and has_taken_part):
+            return HomeDescription(path, manifest, Role.MANUAL, NodeSettings(), None)
+    if is_founder and not os.path.exists(path / ACCEPTED_MEMBERSHIP_OFFER_FILE):
+        role = Role.FOUNDER
+    elif has_joined:
         role = Role.TICKET_HOLDER
+        is_own_chain = settings.genesis and (
+            terms is None or Genesis.parse(settings.genesis).chain_id == terms.chain_id
+        )
+        seat = NodeSettings(genesis=settings.genesis, validator_port=settings.validator_port)
+        settings = seat if is_own_chain else NodeSettings()  # Any other settings are those of a swarm that it founded.
     elif settings.partners or os.path.exists(path / ACCEPTED_MEMBERSHIP_OFFER_FILE):
         role = Role.PARTNER
-    elif settings.listen and (terms is None or _has_sole_founder(terms, invitation)):
-        role = Role.FOUNDER
     else:
         role = Role.MANUAL
     return HomeDescription(path, manifest, role, settings, invitation)
@@ -118,8 +130,10 @@ def _invites_to(invitation: Invitation, terms: Manifest) -> bool:
     return (invitation.chain_id, invitation.contract) == (terms.chain_id, terms.contract)
 
 
-def _has_sole_founder(terms: Manifest, invitation: Invitation | None) -> bool:
+def _has_sole_founder(terms: Manifest | None, invitation: Invitation | None) -> bool:
     """Return whether the home's member founded the swarm alone. It invites itself just after founding."""
+    if terms is None:
+        return True
     return len(terms.founders) == 1 and (invitation is None or invitation.invite.invitee == terms.founders[0])
 
 

@@ -15,6 +15,7 @@ from swarmp2p.common.home import Home
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, STUDIES_DIR, write_file_readable_by_others
+from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
@@ -235,11 +236,15 @@ def _warn_if_swarm_had_stopped(description: HomeDescription) -> None:
 
 
 def _point_manifest_at(url: str, terms: Manifest, manifest: Path) -> Manifest:
-    """Make a member's own validator its node, also for commands, which must outlast the founder too."""
-    if terms.rpc != (url,):
-        terms = replace(terms, rpc=(url,))
-        write_file_readable_by_others(manifest, render(terms))
-    return terms
+    """Make a member's own validator its node, also for commands, which must outlast the founder too.
+
+    A file that already names a node on this machine may be another member's, and stays as it is.
+    """
+    own = replace(terms, rpc=(url,))
+    if not any(node.startswith("http") and is_loopback_url(node) for node in terms.rpc):
+        with suppress(OSError):
+            write_file_readable_by_others(manifest, render(own))
+    return own
 
 
 async def _answer_tickets(

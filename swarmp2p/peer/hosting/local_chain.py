@@ -4,6 +4,7 @@ Several processes may need a home's embedded chain, such as its peer and a comma
 takes over when that one ends.
 """
 
+import itertools
 import logging
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -27,6 +28,8 @@ _log = logging.getLogger(__name__)
 
 CHAIN_PORT_RELEASE_TIMEOUT = 5.0
 """Seconds to wait for the chain's port while another program has it."""
+START_ATTEMPTS = 3
+"""A start fails if another process is faster, and that one's chain may be gone again by then."""
 _PORT_POLL_INTERVAL = 0.1
 _TAKEOVER_POLL_INTERVAL = 0.5
 
@@ -74,11 +77,14 @@ def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT) 
     folder = home / BUILTIN_BLOCKCHAIN_DIR
     port = NodeSettings.load(home).chain_port
     with ExitStack() as stack:
-        if port and not _is_served(folder, port, timeout):
+        for attempt in range(1, START_ATTEMPTS + 1):
+            if not port or _is_served(folder, port, timeout):
+                break
             try:
                 stack.enter_context(chain_process(folder, port))
+                break
             except ChainUnreachable:
-                if not _is_served(folder, port, timeout):  # Another process may have been faster.
+                if attempt == START_ATTEMPTS:
                     raise
         yield bool(port)
 
@@ -93,27 +99,25 @@ async def supervise_embedded_chain(home: Path, port: int) -> AsyncIterator[None]
     """
     folder = home / BUILTIN_BLOCKCHAIN_DIR
     has_started = trio.Event()
+    attempts = itertools.count(1)
 
     async def is_served() -> bool:
         return await trio.to_thread.run_sync(_is_served, folder, port, CHAIN_PORT_RELEASE_TIMEOUT)
 
     async def run_once() -> None:
         if not await is_served():
-            try:
-                async with open_chain_process(folder, port, _log.warning):
-                    has_started.set()
-                    await trio.sleep_forever()
-            except ChainUnreachable:
-                if not await is_served():  # Another process may have been faster.
-                    raise
+            async with open_chain_process(folder, port, _log.warning):
+                has_started.set()
+                await trio.sleep_forever()
         has_started.set()
         while is_chain_running(folder):
             await trio.sleep(_TAKEOVER_POLL_INTERVAL)
 
     def on_failure(error: Exception) -> None:
-        if not has_started.is_set():
+        if has_started.is_set():
+            _log.warning("%s Restarting it.", error.args[0] if isinstance(error, ChainUnreachable) else error)
+        elif not isinstance(error, ChainUnreachable) or next(attempts) == START_ATTEMPTS:
             raise error
-        _log.warning("%s Restarting it.", error.args[0] if isinstance(error, ChainUnreachable) else error)
 
     if not port:
         yield

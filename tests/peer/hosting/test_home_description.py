@@ -2,10 +2,13 @@
 
 import shutil
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from swarmp2p.common.home import key_of
+from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.peer.hosting.home_description import Role, describe_home, find_manifest, remember_manifest
 
@@ -43,6 +46,18 @@ def test_a_key_that_is_used_in_another_swarm_has_no_duties_there(disks):
     for home in ("app/north/state", "app/south/state", "missing"):
         description = describe_home(home, "fleet/founder/swarm.toml")
         assert (description.role, description.hosts_chain, description.invitation) == (Role.MANUAL, False, None)
+
+
+def test_a_later_ticket_does_not_end_the_duties_in_an_earlier_swarm(disks):
+    later = Invitation.load(disks / "fleet/press/home/invitation.json")
+    for name, role in [("north", Role.FOUNDER), ("south", Role.TICKET_HOLDER)]:
+        home = disks / "app" / name / "state"
+        replace(later, body=replace(later.invite, invitee=key_of(home).address)).save(home / "invitation.json")
+        shutil.copy(disks / "fleet/press/home/device.json", home)
+        earlier = describe_home(home, home / "swarm.toml")
+        assert (earlier.role, earlier.hosts_chain, earlier.invitation) == (role, role is Role.FOUNDER, None)
+        current = describe_home(home, "fleet/press/swarm.toml")
+        assert (current.role, current.hosts_chain, current.settings.listen) == (Role.TICKET_HOLDER, False, [])
 
 
 def test_a_damaged_invitation_does_not_silently_end_the_duties(disks):
