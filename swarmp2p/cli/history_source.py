@@ -12,9 +12,7 @@ import trio
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.home_chain import add_home_hint, probe_members, stores_chain, use_chain
-from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER
 from swarmp2p.core.errors import ChainUnreachable, SwarmError, WrongChain
-from swarmp2p.core.types import VoteKind
 
 if TYPE_CHECKING:
     from swarmp2p.cli.recorded_contract import RecordedContract
@@ -172,16 +170,9 @@ class HistorySource:
 
     def _may_have_executed_vote(self, view: "View") -> bool:
         """Return whether `swarmp2p vote send` may have changed the home's blockchain while no peer kept the record."""
-        from swarmp2p.control.terms.ballot import Ballot
-        from swarmp2p.control.terms.document_store import BallotAndInvitationStore
+        from swarmp2p.control.terms.document_store import has_ballot_to_continue
 
-        documents = BallotAndInvitationStore(self._home / INVITATIONS_AND_BALLOTS_FOLDER).documents().values()
-        return stores_chain(self._home, self._manifest_path) and any(
-            isinstance(document, Ballot)
-            and document.vote.kind is not VoteKind.STOP
-            and document.vote.ballot >= view.ballot
-            for document in documents
-        )
+        return stores_chain(self._home, self._manifest_path) and has_ballot_to_continue(self._home, view)
 
     def _has_record(self) -> bool:
         """Return whether the home has a record with some history, which may be damaged."""

@@ -17,8 +17,10 @@ from typing import Any
 
 from swarmp2p.common.files import fsync_directory, fsync_file, translate_disk_full_errors
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, SAVED_MODELS_FOLDER
+from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
 from swarmp2p.control.audit.record import Record, load_own_record, record_path
 from swarmp2p.control.audit.record_file import RecordMissing
+from swarmp2p.control.terms.document_store import has_ballot_to_continue
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, SwarmError
 from swarmp2p.core.round_rules import round_of_best_model
@@ -79,6 +81,9 @@ class _HomeModels:
     def has_stopped_with(self, kind: ModelKind, model: Digest) -> bool:
         """Return whether the newest file that names `model` shows the swarm as stopped."""
         status, record = self.status, self.record
+        hosts_chain = (self._home / BUILTIN_BLOCKCHAIN_DIR).is_dir()
+        if record is not None and hosts_chain and has_ballot_to_continue(self._home, record.history.view):
+            return False  # `swarmp2p vote send` may have executed it while no peer kept the record.
         if record is not None and kind == "best" and not status.get("ended", True):
             view = record.history.view
             if model != view.head and view.judged_round != view.head_round:

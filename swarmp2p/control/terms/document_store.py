@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from swarmp2p.common.files import read_file_prefix
+from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER
 from swarmp2p.common.identity import UNWRITABLE_HOME_DIR_HINT
 from swarmp2p.common.locks import open_locked
 from swarmp2p.control.terms.ballot import Ballot, describe_vote
@@ -22,6 +23,7 @@ from swarmp2p.control.terms.signed_document import SignedDocument, format_timest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import BallotRefused, ConfigError, InvitationRefused
 from swarmp2p.core.file_detection import detect_file_kind
+from swarmp2p.core.types import VoteKind
 
 BallotOrInvitation: TypeAlias = Ballot | Invitation
 
@@ -188,3 +190,10 @@ class BallotAndInvitationStore:
             yield
         finally:
             os.close(lock)
+
+
+def has_ballot_to_continue(home: Path, view: View) -> bool:
+    """Return whether a home holds a ballot that may have reopened or changed a swarm since it was in the state `view`."""
+    documents = BallotAndInvitationStore(home / INVITATIONS_AND_BALLOTS_FOLDER).documents().values()
+    votes = (document.vote for document in documents if isinstance(document, Ballot))
+    return any(vote.kind is not VoteKind.STOP and vote.ballot >= view.ballot for vote in votes)
