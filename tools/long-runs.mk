@@ -29,6 +29,9 @@ bench-startup: $(VENV) ## Compare the CPU time of commands and of a first merge 
 bench-age: $(VENV) ## Compare the start of peers after 1,000 and 10,000 rounds, in about 15 minutes at first (has bounds)
 	$(BIN)/python -m benchmarks.speed.age $(ARGS)
 
+bench-nat: $(VENV) ## Time rounds and count the founder's traffic behind NATs, e.g. ARGS="open nat --delay 20" (has bounds)
+	$(BIN)/python -m benchmarks.speed.nat $(ARGS)
+
 bench-demo: $(VENV) $(NODE) ## Measure the demo's accuracy, duration and latency on five seeds (has bounds)
 	$(BIN)/python -m interop.acceptance.endurance --goals $(or $(ARGS),accuracy anvil)
 
@@ -247,6 +250,10 @@ accept-migration: $(VENV) $(MIGRATION) ## Compare Flower apps and NVIDIA FLARE j
 
 accept-embedding: $(VENV) $(VALIDATOR) ## Test apps that create and join swarms, the FastAPI example, and fleets
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
+
+accept-nat: $(VENV) $(VALIDATOR) ## Run apps, projects, studies, validators and fleets behind NATs, through relays; needs root
+	@tools/system-packages bubblewrap
+	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/nat/accept_*.py)
 
 accept-tracking: $(VENV) $(TRACKING) ## Run the manual's recipes for MLflow and Weights & Biases without a network
 	$(BIN)/python -m pytest interop/acceptance/tracking.py $(ARGS)

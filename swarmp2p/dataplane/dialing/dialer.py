@@ -370,8 +370,9 @@ class Dialer:
             PeerUnreachable: The relay refused the request.
         """
         started_at = trio.current_time()
-        call = await self._request_call(relay, f"0x{key.hex()}", self.puncher.is_due(key))
-        self._relayed[call.sock] = call.remote is not None or (self.puncher.has_tried(key) and not call.has_offered)
+        is_due = self.puncher.is_due(key)
+        call = await self._request_call(relay, f"0x{key.hex()}", is_due)
+        self._relayed[call.sock] = call.remote is not None or (self.puncher.has_tried(key) and not is_due)
         if call.remote is None:
             if call.has_offered and self.puncher.has_tried(key):
                 self.puncher.record(key, False)
