@@ -454,7 +454,7 @@ MAX_INVITATION_DAYS = 10_000_000
 
 
 @click.command("invite")
-@options.pass_loaded_manifest
+@options.manifest_argument
 @click.argument("address", type=options.ETHEREUM_ADDRESS_TYPE, required=False)
 @options.peer_home_option
 @options.account_options
@@ -500,7 +500,7 @@ MAX_INVITATION_DAYS = 10_000_000
     help="Path of the invitation file to write.  [default: invitation-ADDRESS.json, or the --sign file]",
 )
 def invite_command(
-    manifest: "Manifest",
+    manifest: Path,
     address: Address | None,
     home: Path,
     signature: bytes | None,
@@ -526,26 +526,28 @@ def invite_command(
     swarm.toml. Use --wait to collect these signatures in the file.
     """
     from swarmp2p.common.member_names import names_file, with_names
+    from swarmp2p.control.terms.manifest_file import load_manifest
 
-    if consortium:
+    if consortium:  # A consortium need not have a first swarm, and `load_manifest` refuses one without.
         from swarmp2p.cli.roster import invite_to_consortium
 
         context = click.get_current_context()
         others = ("address", "home", "signature", "max_weight", "days", "name", *file_options)
         if ticket is None or any(context.get_parameter_source(key) is ParameterSource.COMMANDLINE for key in others):
             raise click.UsageError("--consortium requires --ticket NAME, and cannot be used with other options.")
-        invite_to_consortium(context.params["manifest"].parent, ticket)
+        invite_to_consortium(manifest.parent, ticket)
         return
+    terms = load_manifest(manifest)
     if ticket is not None:
         from swarmp2p.cli.consortium import issue_join_ticket
 
         if address is not None or any(file_options.values()):
             raise click.UsageError("--ticket cannot be used with ADDRESS, --sign, --wait or --out.")
-        issue_join_ticket(manifest, home, ticket, days, max_weight)
+        issue_join_ticket(terms, home, ticket, days, max_weight)
         return
     if name is not None and address is not None:
-        with_names(names_file(click.get_current_context().params["manifest"]), {f"0x{address.hex()}": name})
-    _write_invitation(manifest, address, home, signature, max_weight, days, **file_options)
+        with_names(names_file(manifest), {f"0x{address.hex()}": name})
+    _write_invitation(terms, address, home, signature, max_weight, days, **file_options)
 
 
 def _write_invitation(
