@@ -271,6 +271,10 @@ class Libp2pHost:
     def multiaddrs(self) -> list[str]:
         return [str(multiaddr) for multiaddr in self._host.get_addrs()]
 
+    def bound_endpoints(self) -> list[tuple[str, int]]:
+        """Return the addresses of the listening sockets, which can be wildcards and can differ from the announced ones."""
+        return [item.socket.getsockname()[:2] for group in self._network.listeners.values() for item in group.listeners]
+
     def set_tls_handler(self, handler: ConnectedSocketCallback) -> None:
         """Share the listening port: pass inbound connections that start with TLS to `handler` from now on."""
         self._transport.tls_handler = handler
