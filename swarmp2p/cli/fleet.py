@@ -29,7 +29,8 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     "--listen",
     multiple=True,
     metavar="ADDRESS",
-    help="Host and port to listen on. The devices must be able to reach this port.  [default: 0.0.0.0:4001]",
+    help="Host and port to listen on. Without --relay, the devices must be able to reach this port.  "
+    "[default: 0.0.0.0:4001]",
 )
 @click.option(
     "--announce",
@@ -39,6 +40,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     "devices store this address.",
 )
 @options.relay_option
+@options.mdns_option
 @options.make_rpc_url_option(
     help="RPC URL of a blockchain node. May be repeated.  [default: the URL in draft.toml, or an embedded "
     "blockchain on this machine]"
@@ -89,7 +91,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 def fleet_command(
     names: tuple[str, ...], devices: int | None, home: Path, listen: tuple[str, ...], announce: tuple[str, ...],
     rpc: tuple[str, ...], validators: bool, revoke: tuple[str, ...], extend: float | None, stop: bool,
-    relay: tuple[str, ...] = (), **ticket_options: Any,
+    relay: tuple[str, ...] = (), mdns: bool = False, **ticket_options: Any,
 ) -> None:  # fmt: skip
     """Create a swarm for edge devices, and issue their tickets.
 
@@ -110,14 +112,14 @@ def fleet_command(
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
     request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)
     if revoke or extend or stop:
-        if request.names or listen or announce or rpc or relay or validators or any(ticket_options.values()):
+        if request.names or listen or announce or rpc or relay or mdns or validators or any(ticket_options.values()):
             raise click.UsageError("--revoke, --extend and --stop cannot be combined with devices or other options.")
         with unwrapped():
             give_orders(manifest, home, revoke, extend, stop, echo)
         return
     with create_run_output("plain", as_json=False, manifest=manifest) as output, unwrapped():
         try:
-            node_options = FleetNodeOptions(listen, announce, rpc, validators, relay)
+            node_options = FleetNodeOptions(listen, announce, rpc, validators, relay, mdns)
             arguments, node = plan_fleet(folder, home, request, node_options, output.print_message)
         except HomeLocked:
             if not (request.names or request.renew):
@@ -131,7 +133,7 @@ def fleet_command(
 
 
 def _refuse_node_options() -> None:
-    for name in ("listen", "announce", "rpc", "validators", "relay"):
+    for name in ("listen", "announce", "rpc", "validators", "relay", "mdns"):
         if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise ConfigError(
                 f"--{name} cannot be applied, because the fleet's node is already running.",

@@ -321,6 +321,12 @@ relay_option = click.option(
     help="The line that `swarmp2p relay` has printed, or a file that holds it. No member then needs an open port. May be "
     "repeated, for failover.  [default: the relays of the last run]",
 )
+mdns_option = click.option(
+    "--mdns",
+    is_flag=True,
+    help="Find the other members on the local network by multicast DNS, after their addresses have changed. They need "
+    "this option too.",
+)
 make_rpc_url_option = partial(
     click.option, "--rpc", type=RpcEndpointType(), multiple=True, envvar=RPC_ENV_VAR, show_envvar=True
 )

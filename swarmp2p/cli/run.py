@@ -165,6 +165,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
 @options.ranks_option
 @options.launcher_option
 @options.network_options
+@options.mdns_option
 @click.option(
     "--invitation",
     type=options.INPUT_FILE_TYPE,

@@ -137,7 +137,7 @@ class _ListedSeat:
 
     async def keep_without_training(self, peer_options: Mapping[str, Any], error: SwarmError) -> None:
         _report(_describe_failure(error))
-        addresses = {name: value for name in ("listen", "announce") if (value := peer_options.get(name))}
+        addresses = {name: value for name in ("listen", "announce", "mdns") if (value := peer_options.get(name))}
         async with SwarmPeer.open(
             self.home.manifest, home=self.home.path, learner=None, on_message=_report, **addresses
         ) as peer:

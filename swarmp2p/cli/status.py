@@ -58,7 +58,8 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     and a hint. If that peer trains with differential privacy, the output also shows how much of its privacy budget is
     spent. If its training script runs as a cluster job, the output says whether that job is queued or running. If it is
     connected to members that run another version of swarmp2p, the output names them. If it runs a validator, the output
-    says which validators vote. The exit code is 1 if the peer waits in vain for the blockchain or for a block.
+    says which validators vote. Each member to which it is connected is marked as direct or relayed. The exit code is 1 if
+    the peer waits in vain for the blockchain or for a block.
 
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
     """
@@ -67,7 +68,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
     from swarmp2p.control.validator.health import read_chain_health
     from swarmp2p.peer.member_versions import describe_version_differences
-    from swarmp2p.peer.status_file import wait_for_fresh_status
+    from swarmp2p.peer.status_file import read_connection_paths, wait_for_fresh_status
     from swarmp2p.reporting.missing_members import MissingMembers
 
     condition = _WaitCondition(**wait_options)
@@ -92,6 +93,9 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     status["privacy"] = privacy = peer_status.get("privacy")
     status["unreached"] = unreached = peer_status.get("unreached", []) if peer_status.get("running") else []
     status["versions"] = versions = peer_status.get("versions", {}) if peer_status.get("running") else {}
+    paths = read_connection_paths(peer_status)
+    for member in status["members"]:
+        member["path"] = paths.get(member["address"])
     health = read_chain_health(expand_user(home))
     if health is not None:
         status["validator"] = asdict(health)
@@ -110,6 +114,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         mark = "submitted" if member["submitted"] else "update pending" if member["waited_for"] else ""
         mark = f"expired at {format_timestamp(member['expires'])}" if member["expires"] < time.time() else mark
         owner = "" if member["owner"] == member["address"] else f"  owner {member['owner']}"
+        mark = ", ".join(filter(None, [mark, member["path"] and f"{member['path']} connection"]))
         lines.append(
             f"  {member['index']:3} {member['address']} {member['status']:7} weight {member['weight']:8} {mark}{owner}"
         )

@@ -47,7 +47,7 @@ _START_NODE_HINT = (
 _DNS_ERROR_PATTERN = "name or service|nodename|name resolution|no address associated|not known"
 _ERROR_HINTS = (
     (
-        "another (one|peer|member)",
+        "another (one|peer|member)|does not match the peer ID",
         "A different peer answered: ask the member's administrator to check where {ports} is forwarded.",
     ),
     ("refused", f"Connection refused: {_START_NODE_HINT}"),
@@ -69,7 +69,12 @@ _ERROR_HINTS = (
     ),
 )
 """Pairs of a connection error pattern and a hint. The first match applies."""
+UNREACHABLE_RELAY_HINT = (
+    "Check that `swarmp2p relay` is running there with its original home, that its port is open, and that this "
+    "machine may connect to it."
+)
 _RELAY_ERROR_HINTS = (
+    ("connect to the relay|relay did not answer|swarm's pass", f"The relay is unavailable. {UNREACHABLE_RELAY_HINT}"),
     ("only members", "The relay does not recognize this peer as a member: check that the relay belongs to this swarm."),
     (
         "too many",
@@ -77,13 +82,14 @@ _RELAY_ERROR_HINTS = (
     ),
     (
         ".",
-        "The member is not connected to the relay: start the member's peer, and check that its swarm.toml lists "
-        "the same relay in `bootstrap` under `[network]`.",
+        "The member is not connected to the relay: start the member's peer, and check that it has the same relay, "
+        "from its ticket or in `bootstrap` under `[network]` in swarm.toml.",
     ),
 )
 _USE_RELAY_HINT = (
     "If no member can open a port, use a relay: run `swarmp2p relay` on a reachable machine and add its address "
-    "to `bootstrap` under `[network]` in swarm.toml."
+    "to `bootstrap` under `[network]` in swarm.toml. A swarm with tickets can use `swarmp2p relay --standalone` "
+    "instead, whose string the founder passes as `--relay` or `relay=`."
 )
 _NO_OTHER_NODE_STARTED_HINT = (
     "No other member has started a peer yet. Ask them to run `swarmp2p run`, which reports any connection "
@@ -161,11 +167,14 @@ def explain_why_no_member_is_connected(
     ]
     unreached_relays = {target.address: _RELAY_NAME_IN_MESSAGES for target in relays if not target.connected}
     tried, *hints = _explain_failed_dials(network, unreached_relays | {other: _hex_address(other) for other in others})
+    has_tried_relay = any(
+        route.startswith(_RELAY_NAME_IN_MESSAGES) for target in network.targets for route, _ in target.tried
+    )
     if earlier:
         hints.append(_LOST_CONNECTIONS_HINT)
     elif not network.targets and not any(member.last_round for member in view.members if member.address != me):
         hints.append(_NO_OTHER_NODE_STARTED_HINT)  # A node records its address when it first starts.
-    elif not relays:  # A peer with a relay does not need an open port.
+    elif not (relays or has_tried_relay):  # A peer with a relay does not need an open port.
         hints += [*_local_machine_fix_hints(network), _USE_RELAY_HINT]
     return (
         f"{'Lost the connection to all other members' if earlier else 'Cannot reach any member'}: {tried}",

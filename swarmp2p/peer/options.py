@@ -155,6 +155,7 @@ class MemberKeywords(TypedDict, total=False):
     local_model: str | Path | None
     ipfs: str | None
     max_storage_mb: int | None
+    mdns: bool
 
 
 class OpenKeywords(MemberKeywords, total=False):
@@ -208,6 +209,7 @@ class PeerOptions:
     local_model: str | Path | None = None
     ipfs: str | None = field(default=None, repr=False)  # A URL can hold a password.
     max_storage_mb: int | None = None
+    mdns: bool = False
 
     def __post_init__(self) -> None:
         for name in ("home", "invitation", "local_model"):
@@ -245,6 +247,8 @@ class PeerOptions:
                 f"Invalid value for `max_ipfs_peers`: {self.max_ipfs_peers!r:.60}.",
                 "Pass the number of outside IPFS nodes that may connect, or 0 for none.",
             )
+        if not isinstance(self.mdns, bool):
+            raise ConfigError(f"Invalid value for `mdns`: {self.mdns!r:.60}.", "Pass True or False.")
         if self.max_storage_mb is not None:
             object.__setattr__(self, "max_storage_mb", parse_integer_option("max_storage_mb", self.max_storage_mb))
         if self.ipfs is not None:

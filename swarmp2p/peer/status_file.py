@@ -3,6 +3,7 @@
 import contextlib
 import json
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -84,3 +85,10 @@ def wait_for_fresh_status(home: Path, contract: Address) -> dict[str, Any] | Non
         time.sleep(STATUS_POLL_INTERVAL / 10)
         document = read_status(home, contract)
     return document
+
+
+def read_connection_paths(status: Mapping[str, Any]) -> dict[str, str]:
+    """Return "direct" or "relayed" for the address of each member to which a running peer is connected."""
+    if not status.get("running") or "relayed_members" not in status:  # Release 0.3.0 does not report it.
+        return {}
+    return {member: "relayed" if member in status["relayed_members"] else "direct" for member in status["connected"]}

@@ -134,6 +134,7 @@ class SwarmPeer:
         local_model: str | Path | None = None,
         ipfs: str | None = None,
         max_storage_mb: int | None = None,
+        mdns: bool = False,
         on_message: Callable[[str], object] | None = None,
     ) -> AsyncIterator["SwarmPeer"]:
         """Take part in a swarm for the duration of an `async with` block.
@@ -185,6 +186,8 @@ class SwarmPeer:
                 "http://127.0.0.1:5001" or "/ip4/127.0.0.1/tcp/5001". Training continues while that node is down.
             max_storage_mb: The size in megabytes that the home should not exceed. The local record of the swarm's
                 history ends when it has used up its share, and training continues. By default, there is no limit.
+            mdns: Whether to find members on the local network by multicast DNS, after their addresses have changed. The
+                local setting `mdns` turns this on too.
             on_message: A function that receives progress messages about tickets and validators. By default, they are logged.
 
         Yields:
@@ -204,7 +207,7 @@ class SwarmPeer:
             settings=settings, on_step=on_step, content=content, network=network, max_ipfs_peers=max_ipfs_peers,
             announce=announce,
             share_results=share_results, share_local_model=share_local_model, local_model=local_model, ipfs=ipfs,
-            max_storage_mb=max_storage_mb,
+            max_storage_mb=max_storage_mb, mdns=mdns,
         )  # fmt: skip
         async with cls._start(MemberSetup.of(options, manifest, on_message), open_member) as peer:
             yield peer

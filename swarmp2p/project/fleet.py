@@ -48,6 +48,8 @@ class FleetNodeOptions:
     rpc: Sequence[str] = ()
     validators: bool = False
     relay: Sequence[str] = ()
+    mdns: bool = False
+    """Unlike the others, this applies to one run only."""
 
 
 def plan_fleet(
@@ -81,7 +83,7 @@ def plan_fleet(
     planned = tickets.plan(request, has_validators=has_validators)
     arguments = CreateKeywords(
         home=home, manifest=folder / MANIFEST_FILE, listen=options.listen, announce=options.announce,
-        validators=has_validators, on_message=report,
+        validators=has_validators, on_message=report, mdns=options.mdns,
     )  # fmt: skip
     if options.rpc:
         arguments["rpc"] = options.rpc

@@ -36,6 +36,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, Training
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, Phase
+from swarmp2p.dataplane.dialing.address_book import read_relays
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.home_description import describe_home
@@ -176,7 +177,12 @@ class MemberNodeServices:
         if learner is not None:
             settings = self._update_sharing(overrides.get("share_results"), overrides.get("share_local_model"))
             script_options |= {"share_results": settings.tell, "share_local_model": settings.lend}
-            network = NetworkSettings(settings.with_addresses(*addresses), self._peer_id)
+            network = NetworkSettings(
+                settings.with_addresses(*addresses),
+                self._peer_id,
+                relays=read_relays(self._home),
+                mdns=bool(overrides.get("mdns")) or self._manifest.settings.mdns,
+            )
             if self.study_run is None:  # The site has approved the study as a whole.
                 warn_of_unapproved_ports_and_paths(
                     self._runner, self._programs.load_active(self._folder, self._manifest), network

@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 from swarmp2p.common.project_dir import write_file_readable_by_others
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.dataplane.dialing.address_book import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.ml.privacy.ledger import DEFAULT_XDG_DATA_HOME
 from swarmp2p.studies.documents import SiteAddress
@@ -51,6 +52,8 @@ def write_service_description(
     chains = [urlsplit(url).netloc.rpartition("@")[2] for url in site.first_swarm.rpc]
     destinations += [f"* The first swarm's blockchain: {_code(host)}." for host in chains if host]
     destinations += [f"* A peer of the first swarm: {_code(str(peer))}." for peer in site.first_swarm.bootstrap]
+    relays = read_relays(site.home)
+    destinations += [f"* A relay: TCP {_format_endpoints(relay.endpoints)}." for relay in relays]
     relaying = (
         "This site relays connections between sites of the consortium that cannot reach each other, including those "
         "of studies in which it takes no part. They are encrypted from end to end. This site sees which sites "
@@ -58,6 +61,10 @@ def write_service_description(
         if listen
         else "This site relays nothing, because it has no open port. Another site may relay its encrypted connections."
     )
+    if relays:
+        relaying += f"\n\n{_STANDALONE_RELAY_TEXT}"
+    if site.first_swarm.settings.hole_punching:
+        relaying += f"\n\n{_HOLE_PUNCHING_TEXT}"
     ledgers = Path(os.environ.get("XDG_DATA_HOME") or DEFAULT_XDG_DATA_HOME).expanduser() / "swarmp2p" / "ledgers"
     text = _TEMPLATE.format(
         site=_code(names.get(site.id, site.id)),
@@ -81,6 +88,14 @@ def _format_endpoints(endpoints: Sequence[tuple[str, int]]) -> str:
     return " and ".join(_code(format_host_port(*endpoint)) for endpoint in endpoints)
 
 
+_STANDALONE_RELAY_TEXT = """\
+The service keeps a standing outgoing connection to each relay above, through which the other sites can call it although
+the firewall has no open port. A relay sees the sites' keys and IP addresses, and who exchanges how many bytes with whom,
+and when. It cannot read the content."""
+_HOLE_PUNCHING_TEXT = """\
+After a relayed call, both sites learn each other's public IP address and port, and try to connect directly with outgoing
+connections from both sides (hole punching). This site never does so where a proxy is configured. To turn it off, set
+`hole_punching = false` under `[local]` in `swarm.toml`."""
 _TEMPLATE = """\
 # The swarmp2p service at this site
 
@@ -140,7 +155,8 @@ The site's folder is {folder}.
 ## What to back up
 
 * `me/key`, and its password if `SWARMP2P_PASSWORD` is set. Without it, this site loses its identity.
-* `swarm.toml`, `swarm.names.toml`, `site.toml`, `me/node.json`, `me/programs/` and `me/validator/*/config/`.
+* `swarm.toml`, `swarm.names.toml`, `site.toml`, `me/node.json`, `me/relays.json`, `me/programs/` and
+  `me/validator/*/config/`.
 * `me/studies/`, which shows who approved what. Exclude `me/studies/validators/`, because an evmd that is restored
   from a backup can sign conflicting blocks.
 * `me/record/`, and `studies/NAME/runs/` with each run's record, evaluation tables and best model. Exclude unfinished

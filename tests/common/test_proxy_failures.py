@@ -18,6 +18,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, PeerUnreachable, StoreUnreachable, SwarmError
 from swarmp2p.dataplane.content.kubo import KuboApi
+from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import NetworkStatus
 from swarmp2p.peer.connectivity import explain_unreachable_members
@@ -25,7 +26,7 @@ from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.transfers import open_tls_connection_manager
-from swarmp2p.project.diagnostics.health_checks import _probe_member_reachability
+from swarmp2p.project.diagnostics.route_probes import probe_member
 from tests.common.http_client_support import clean_http_environment  # noqa: F401
 from tests.own_authority import make_authority
 
@@ -101,7 +102,7 @@ async def peer_report():
 
 
 async def check_report():
-    target = await _probe_member_reachability(OTHER.address, [MULTIADDR])
+    target = await probe_member(Dialer(OWN.secret, proxy_use="first"), OTHER.address, [MULTIADDR])
     assert not target.connected
     return " ".join(explain_unreachable_members(NetworkStatus((), frozenset(), (target,), 0, 0), [OTHER.address]))
 

@@ -1,7 +1,8 @@
 """The health checks of `swarmp2p check`, and their hints."""
 
-import socket
+import json
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +12,9 @@ import trio
 from swarmp2p import BlockingSwarmPeer
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.peer.transfers import open_tls_connection_manager
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.disk_space import estimate_peak_disk_bytes
 from swarmp2p.project.diagnostics.health_checks import run_health_checks
@@ -50,12 +53,18 @@ def test_checks_report_membership_and_connectivity_problems_with_hints(
 
         with follower(swarm, "bob"):
             with follower(swarm, "alice"):
-                while check(swarm, "alice")["members"].said != "the running node is connected to 1 other member(s)":
+                while (
+                    check(swarm, "alice")["members"].said
+                    != "the running node is connected to 1 other member(s) (direct)"
+                ):
                     pass  # The node reports its connections within seconds of being asked.
                 assert "127.0.0.1:" in check(swarm, "alice")["port"].said
+                capsys.readouterr()
+                assert swarmp2p(tmp_path, "status", "--home", "alice", "--json") == 0
+                assert {member["path"] for member in json.loads(capsys.readouterr().out)["members"]} == {None, "direct"}
             there = check(swarm, "alice")
             assert failed_checks(there) == []
-            assert there["members"].said == "1 of 1 other members are reachable"
+            assert there["members"].said == "1 of 1 other members are reachable (direct)"
             assert swarmp2p(tmp_path, "check", "--home", "alice") == 0
 
         alone = check(swarm, "alice")["members"]
@@ -64,9 +73,16 @@ def test_checks_report_membership_and_connectivity_problems_with_hints(
         assert swarmp2p(tmp_path, "check", "--home", "alice") == 1
         assert "FAIL members  0 of 1 other members are reachable" in capsys.readouterr().out
 
-        with socket.create_server(("127.0.0.1", 0)) as relay:
-            where = f"/ip4/127.0.0.1/tcp/{relay.getsockname()[1]}/p2p/{Key.generate().peer_id}"
-            passed_on = check(swarm, "alice", where)["members"]
+        async def check_with_relay(*, has_its_key: bool) -> CheckResult:
+            key = Key.generate()
+            async with open_host(key.secret, ["127.0.0.1:0"]) as host, open_tls_connection_manager(host, key.secret):
+                where = host.multiaddrs()[0].replace(
+                    str(key.peer_id), str((key if has_its_key else Key.generate()).peer_id)
+                )
+                return (await trio.to_thread.run_sync(check, swarm, "alice", where))["members"]
+
+        assert "A different peer answered" in " ".join(trio.run(partial(check_with_relay, has_its_key=False)).mends)
+        passed_on = trio.run(partial(check_with_relay, has_its_key=True))
         assert not passed_on.mends
         assert passed_on.said.startswith(
             "0 of 1 other members are reachable, and a relay is reachable; could not reach 0x"

@@ -9,10 +9,13 @@ import pytest
 from swarmp2p import ConfigError
 from swarmp2p.cli.consortium import _split_ticket_and_approval_code
 from swarmp2p.common.home import Home, key_of
+from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import MAX_SERIALIZED_BUNDLE_BYTES, TrainingScriptBundle
 from swarmp2p.control.terms.summary import describe_privacy_budget
 from swarmp2p.core.errors import PeerUnreachable
+from swarmp2p.dataplane.dialing.relay_access import RelayString
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
@@ -23,7 +26,7 @@ from swarmp2p.project.founding.open import _issue_invitation_tickets
 from swarmp2p.project.founding.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES
 from swarmp2p.project.reviews.approval import ReviewDocumentChangedError
 from swarmp2p.project.reviews.document import warn_of_unapproved_ports_and_paths
-from swarmp2p.project.reviews.network import NetworkSettings
+from swarmp2p.project.reviews.network import NetworkSettings, network_section
 from swarmp2p.project.reviews.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, read_member_contacts
 from swarmp2p.project.reviews.privacy import privacy_guarantees_section, summarize_training_disclosure
 from swarmp2p.project.reviews.summary import summary_section
@@ -143,6 +146,25 @@ def test_settings_that_change_after_the_approval_are_pointed_out(inviter, tmp_pa
     assert (
         f"does not list: {inviter.folder / 'program'} (read-only), 0.0.0.0:4002 (all network interfaces)" in caplog.text
     )
+    relays = [RelayString.of(Key.generate(), [("relay.example", 443)]).pass_for(bytes(20))]
+    warn_of_unapproved_ports_and_paths(running, program, NetworkSettings(own, "", relays=relays, mdns=True))
+    assert "relay.example:443 (a relay" in caplog.text
+    assert "224.0.0.251:5353" in caplog.text
+
+
+@pytest.mark.integration
+def test_a_review_lists_the_relays_of_the_home(inviter, tmp_path):
+    site = ProjectDir(tmp_path / "sued")
+    inviter.accept(site.path)
+    terms, own = load_manifest(site / "swarm.toml"), NodeSettings.load(site / "me")
+    relays = [RelayString.of(Key.generate(), [("relay.example", 443)]).pass_for(bytes(20))]
+    plain, relayed = (
+        "\n".join(network_section(terms, NetworkSettings(own, "", relays=items), installs_packages=False))
+        for items in ((), relays)
+    )
+    for fragment in ("`relay.example:443`", "standing outgoing connection", "hole punching"):
+        assert fragment in relayed
+        assert fragment not in plain
 
 
 @pytest.mark.integration

@@ -207,7 +207,7 @@ def all_nodes_unreachable_error(problems: dict[str, NoResponseError]) -> ChainUn
     if all(url.startswith("https://") and url.endswith("/") for url in problems):
         default_hint = (
             "If that is the address of the founder or another member, its program (or `swarmp2p run`) is stopped or "
-            f"still starting. {default_hint}"
+            f"still starting, or its relay is down. If it has moved, start again with its current ticket. {default_hint}"
         )
     default_hint = next(
         filter(None, (proxy_failure_hint(str(problem), redact_url(url)) for url, problem in problems.items())),

@@ -4,6 +4,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -166,6 +167,11 @@ async def start_member(
     _warn_if_swarm_had_stopped(description)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(supervise_embedded_chain(description.path, settings.chain_port))
+        uses_mdns = (options.mdns or reach.settings.mdns) and options.network is None
+        is_founded = setup.manifest.exists()
+        discover = partial(reach.discover_locally, setup.manifest, seats.occupied if seats else ())
+        if uses_mdns and is_founded:  # Those who serve the chain may have moved.
+            await stack.enter_async_context(discover())
         if seats is not None and description.holds_listed_seat:
             seat = _take_seat(home, replace(setup, options=options), reach, seats, settings.validator_port)
             network, validator = await stack.enter_async_context(seat)
@@ -173,6 +179,8 @@ async def start_member(
             await on_chain_ready()
             description = describe_home(home.path, setup.manifest)
             options = replace(options, invitation=description.invitation)
+        if uses_mdns and not is_founded:
+            await stack.enter_async_context(discover())
         terms = load_manifest(setup.manifest)
         if validator is not None:
             stack.push_async_callback(validator.retire_if_removed, terms.contract)

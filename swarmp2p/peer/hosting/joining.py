@@ -207,7 +207,8 @@ async def _retry(ticket: InvitationTicket, request: Callable[[], Awaitable[Resul
                 ) from None
             if error.args[0] != reported:
                 reported = error.args[0]
-                hint = error.hint or "Check that the founder is running there, and that its port is open."
+                condition = "the relay is running too" if ticket.relays else "its port is open"
+                hint = error.hint or f"Check that the founder is running there, and that {condition}."
                 _log.warning("%s %s Retrying.", reported, hint)
         await trio.sleep(backoff.next_delay())
 

@@ -1,18 +1,13 @@
 """Read-only health checks of everything that a node needs to take part in a swarm. They send no transactions."""
 
-import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
-from multiaddr import Multiaddr
 
-from swarmp2p import timeouts
 from swarmp2p.common.home import key_of
-from swarmp2p.common.http_proxies import format_http_connect_target, open_proxy_tunnel
 from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
 from swarmp2p.common.urls import redact_url
 from swarmp2p.control.chain.contract import SwarmContract
@@ -23,21 +18,18 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError
 from swarmp2p.core.types import Address, Phase
-from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, PinnedCertificates
-from swarmp2p.dataplane.dialing.sockets import format_host_port_and_proxy, proxy_url_for, start_tls
-from swarmp2p.dataplane.network.addresses import host_and_port
+from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
-from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 from swarmp2p.peer.connectivity import explain_unreachable_members, explain_why_no_member_is_connected
 from swarmp2p.peer.member_versions import describe_version_differences
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.status import read_fresh_status
+from swarmp2p.peer.status_file import read_connection_paths
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.diagnostics.gas_balance import check_gas_balance
+from swarmp2p.project.diagnostics.route_probes import check_relay, open_probing_dialer, probe_member
 
-CONNECT_TIMEOUT = 5.0
-"""Seconds to wait for each port to accept a connection."""
 EXPIRY_WARNING_DAYS = 60
 _MEMBERS_MAY_BE_OFFLINE = CheckResult("members", "training has ended, so the other members may be offline")
 
@@ -60,7 +52,11 @@ async def run_health_checks(
         explain_outage: Returns the error to report if the blockchain does not answer.
     """
     on_result(check_disk_space(manifest, home))
-    own_address = _check_key(home, on_result)
+    key = _check_key(home, on_result)
+    own_address = None if key is None else key.address
+    dialer = open_probing_dialer(home, key or Key.generate(), on_result)
+    for relay in dialer.book.relays:  # The chain may be behind them.
+        on_result(await check_relay(dialer, relay))
     try:
         async with open_verified_contract_client(manifest, Key.generate()) as (contract, _):
             clock_offset = round(time.time() - contract.rpc.now())
@@ -90,10 +86,11 @@ async def run_health_checks(
             if peer_status.get("running") and (peer_status["connected"] or peer_status["unreached"]):
                 messages = peer_status["unreached"] or [
                     f"the running node is connected to {len(peer_status['connected'])} other member(s)"
+                    + _list_paths(read_connection_paths(peer_status))
                 ]
                 on_result(CheckResult("members", messages[0], tuple(messages[1:])))
             else:
-                on_result(await _check_members_reachable(manifest, contract, view, own_address or b""))
+                on_result(await _check_members_reachable(manifest, contract, view, own_address or b"", dialer))
     except SwarmError as error:
         explained = explain_outage(error) if isinstance(error, ChainUnreachable) else error
         on_result(CheckResult("chain", explained.args[0], (explained.hint,)))
@@ -107,10 +104,10 @@ def check_ended_swarm(home: Path, view: View, on_result: Callable[[CheckResult],
     on_result(_MEMBERS_MAY_BE_OFFLINE)
 
 
-def _check_key(home: Path, on_result: Callable[[CheckResult], None]) -> Address | None:
-    """Return the address of the home's key, or report why it cannot be read."""
+def _check_key(home: Path, on_result: Callable[[CheckResult], None]) -> Key | None:
+    """Return the home's key, or report why it cannot be read."""
     try:
-        return key_of(home).address
+        return key_of(home)
     except ConfigError as error:
         on_result(CheckResult("key", error.args[0], (error.hint,)))
         return None
@@ -168,11 +165,9 @@ def _find_expiring_memberships(view: View, now: float) -> CheckResult | None:
 
 
 async def _check_members_reachable(
-    manifest: Manifest, contract: SwarmContract, view: View, own_address: Address
+    manifest: Manifest, contract: SwarmContract, view: View, own_address: Address, dialer: Dialer
 ) -> CheckResult:
-    """Check whether the ports of other members and relays accept connections. Only a running peer verifies who is
-    behind them.
-    """
+    """Check whether the other members, and the relays in the manifest, answer with their keys."""
     now, targets = time.time(), list[Target]()
     others = [
         item.address
@@ -188,7 +183,7 @@ async def _check_members_reachable(
             multiaddrs_by_address.setdefault(address_from_public_key(key), []).append(relay)
 
     async def dial(address: Address, multiaddrs: Sequence[str]) -> None:
-        targets.append(await _probe_member_reachability(address, multiaddrs))
+        targets.append(await probe_member(dialer, address, multiaddrs))
 
     async with trio.open_nursery() as nursery:
         for item in multiaddrs_by_address.items():
@@ -200,6 +195,7 @@ async def _check_members_reachable(
     network = NetworkStatus(own_multiaddrs, reached, tuple(targets), 0, 0)
     unreachable = [other for other in others if other not in reached]
     message = f"{len(others) - len(unreachable)} of {len(others)} other members are reachable"
+    message += _list_paths({f"0x{key.hex()}": dialer.path_to(key) or "direct" for key in others if key in reached})
     if reached - {*others}:
         message += ", and a relay is reachable"
     if reached:
@@ -214,38 +210,9 @@ async def _check_members_reachable(
     return CheckResult("members", f"{message}. {reason}", tuple(hints))
 
 
-async def _probe_member_reachability(address: Address, multiaddrs: Sequence[str]) -> Target:
-    """Try to connect to a member at each of its network addresses in turn, and return a `Target` that says whether one
-    worked.
-
-    Like a peer, this tries both the proxy and the direct connection.
-    """
-    failures = []
-    for host, port in (host_and_port(Multiaddr(multiaddr)) for multiaddr in multiaddrs):
-        routes = [(format_http_connect_target(host, port), partial(_probe_member_directly, host, port))]
-        if (proxy := proxy_url_for(host, port)) is not None:
-            routes.insert(
-                0, (format_host_port_and_proxy(host, port), partial(_probe_member_via_proxy, proxy, host, port))
-            )
-        for route, probe in routes:
-            try:
-                await trio.to_thread.run_sync(probe)
-            except OSError as error:
-                failures.append((route, error.strerror or str(error)))
-            else:
-                return Target(address, tuple(multiaddrs), True, 0, "")
-    return Target(address, tuple(multiaddrs), False, 1, failures[-1][1] if failures else "", tuple(failures))
-
-
-def _probe_member_directly(host: str, port: int) -> None:
-    socket.create_connection((host, port), timeouts.scale_for_latency(CONNECT_TIMEOUT)).close()
-
-
-def _probe_member_via_proxy(proxy: str, host: str, port: int) -> None:
-    """Connect to a member through a proxy, and complete a TLS handshake.
-
-    Opening the tunnel alone proves nothing, because a proxy that inspects TLS opens it too.
-    """
-    _, chain = create_member_tls_certificate(Key.generate().secret)
-    with open_proxy_tunnel(proxy, host, port, timeouts.scale_for_latency(CONNECT_TIMEOUT)) as tunnel:
-        start_tls(PinnedCertificates(chain), tunnel, ALPN_HTTP, host).close()
+def _list_paths(paths: Mapping[str, str]) -> str:
+    """Say in parentheses which members are reached directly and which are relayed, or return "" if there are none."""
+    if len(kinds := {*paths.values()}) < 2:
+        return "".join(f" ({'all ' if len(paths) > 1 else ''}{kind})" for kind in kinds)
+    relayed = [member for member, path in paths.items() if path == "relayed"]
+    return f" (relayed: {', '.join(relayed)}; all others direct)"

@@ -53,6 +53,7 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.terms.summary import review as describe_terms
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.dialing.address_book import read_relays
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBERS_ONLY_ERROR_TEXT
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
@@ -261,7 +262,7 @@ class _SwarmJoinSession:
     ) -> None:
         self._runner, self._folder, self._home, self._key = runner, runner.folder, home, home.key
         self._ticket, self._rpc, self._reviewer, self._notices = ticket, (*settings.rpc,), reviewer, notices
-        self._network = NetworkSettings(settings, str(home.key.peer_id), ticket.multiaddrs)
+        self._network = NetworkSettings(settings, str(home.key.peer_id), ticket.multiaddrs, read_relays(home.path))
         self._reader = MembershipProposalDownloader(
             runner.folder, home.path, ticket, home.key.address, self._rpc, self._read_piece
         )
@@ -332,7 +333,10 @@ class _SwarmJoinSession:
                     await trio.sleep(INITIAL_POLL_INTERVAL)
                     continue
                 network_hints = (
-                    f"Check that the inviter's firewall allows incoming connections to "
+                    f"Check that the relay is running, and that your firewall allows outgoing connections to "
+                    f"{self._ticket.endpoints_text}."
+                    if self._ticket.relays
+                    else f"Check that the inviter's firewall allows incoming connections to "
                     f"{self._ticket.endpoints_text}, and that yours allows outgoing connections.",
                     "If you are behind a proxy, set the HTTPS_PROXY environment variable.",
                 )

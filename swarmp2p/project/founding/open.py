@@ -271,7 +271,8 @@ def _prepare_swarm_manifest(
     settings.sharing(terms)
     settings.listen_addresses(str(home.key.peer_id))
     settings.save(home.path)
-    write_founder_review(runner, membership, NetworkSettings(settings, str(home.key.peer_id)))
+    network = NetworkSettings(settings, str(home.key.peer_id), relays=read_relays(home.path))
+    write_founder_review(runner, membership, network)
     return terms, settings
 
 

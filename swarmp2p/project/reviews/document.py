@@ -36,6 +36,7 @@ from swarmp2p.project.reviews.network import (
     encryption_section,
     listening_port_rows,
     network_section,
+    relay_rows,
 )
 from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
 from swarmp2p.project.reviews.privacy import (
@@ -221,7 +222,7 @@ def warn_of_unapproved_ports_and_paths(
     # Every review lists a port for the node. Moving it to the loopback interface, as `serve` does, allows nothing new.
     ports = [row for row in listening_port_rows(network) if row[1:] != (LOOPBACK_ONLY, NODE_PORT_PURPOSE)]
     current = [
-        *format_table(["", "", ""], ports),
+        *format_table(["", "", ""], [*ports, *relay_rows(network)]),
         *sandbox_section(runner, program),
         *data_symlink_section(runner),
     ]

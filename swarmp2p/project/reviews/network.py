@@ -12,6 +12,8 @@ from swarmp2p.common.urls import extract_host_port_string, is_loopback_url, reda
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.dialing.relay_access import RelayPass
+from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.project.reviews.markdown import code_span, format_table, join_paragraphs
 from swarmp2p.project.reviews.validators import describe_validators
@@ -30,11 +32,15 @@ class NetworkSettings:
         settings: The node's stored settings.
         peer_id: The node's libp2p peer ID.
         inviter: The addresses in the ticket. The founder has none.
+        relays: The standalone relays that the node uses.
+        mdns: Whether the node uses local discovery.
     """
 
     settings: NodeSettings
     peer_id: str
     inviter: Sequence[str] = ()
+    relays: Sequence[RelayPass] = ()
+    mdns: bool = False
 
 
 def listening_port_rows(network: NetworkSettings) -> list[tuple[str, str, str]]:
@@ -51,7 +57,34 @@ def listening_port_rows(network: NetworkSettings) -> list[tuple[str, str, str]]:
         rows.append((code_span(address), reach, NODE_PORT_PURPOSE))
     if address := settings.local_chain_address:
         rows.append((code_span(address), LOOPBACK_ONLY, "The blockchain's JSON-RPC API (HTTP)"))
+    if network.mdns:
+        rows.append((code_span("224.0.0.251:5353"), "The local network", "Finding members by multicast DNS (UDP)"))
     return rows
+
+
+def relay_rows(network: NetworkSettings) -> list[tuple[str, str, str]]:
+    """Return a table row for each address of a standalone relay. As with ports, the first two cells must not change."""
+    return [
+        (code_span(format_host_port(*endpoint)), "A relay that forwards calls to this node", "TLS 1.3")
+        for relay in network.relays
+        for endpoint in relay.endpoints
+    ]
+
+
+def _describe_relays(terms: Manifest, network: NetworkSettings) -> list[str]:
+    if not network.relays:
+        return []
+    return [
+        "**The node keeps a standing outgoing connection to each relay, through which others can call it although "
+        "the firewall has no open port.** The relay forwards the calls of members. It forwards those of ticket holders "
+        "and former members only to a site that answers tickets. It sees the members' keys and IP addresses, and who "
+        "exchanges how much data with whom, and when. It cannot read models or requests to a member's blockchain.",
+        "After a call through a relay, both members learn each other's public IP address and port, and try to connect "
+        "directly with outgoing connections from both sides (hole punching). The node never does so where a proxy is "
+        "configured. To turn it off, set `hole_punching = false` under `[local]` in `swarm.toml`."
+        if terms.settings.hole_punching
+        else "Hole punching is turned off.",
+    ]
 
 
 def network_section(
@@ -60,15 +93,18 @@ def network_section(
     """Describe every port that the node opens and every host that it contacts, including any `model_hub`."""
     relay_rate = terms.settings.relay_rate
     announced = ", ".join(map(code_span, network.settings.announce))
+    redundancy = "at least two sites must accept incoming connections"
+    if network.relays:
+        redundancy = f"a relay must keep running, or {redundancy}"
     return [
         "### Listening ports (TCP)",
         "",
         *format_table(["Address", "Reachable from", "Purpose"], listening_port_rows(network)),
         *join_paragraphs(
             "You can block incoming connections in your firewall, because the node also works with only outgoing ones."
-            if network.inviter
+            if network.inviter or network.relays
             else "Partners have to be able to connect to the node's port.",
-            "For the swarm to survive the loss of any site, at least two sites must accept incoming connections. The "
+            f"For the swarm to survive the loss of any site, {redundancy}. The "
             "node's port also belongs to the site's service, which connects the validators, always relays for other "
             "sites, and receives proposals of studies. It runs none without a new approval, and uses further ports "
             "on 127.0.0.1." * bool(network.settings.genesis),
@@ -92,6 +128,7 @@ def network_section(
         *join_paragraphs(
             "Host names are resolved with this machine's DNS resolver. The node sends no telemetry and uses no public"
             " peer-to-peer network.",
+            *_describe_relays(terms, network),
             _private_network_url_warning(terms, network),
             "Three options of `swarmp2p run` add ports or connections, and are off by default: `--dashboard` "
             "listens on 127.0.0.1, `--ipfs` connects to an IPFS node, and `--max-ipfs-peers` lets IPFS nodes fetch "
@@ -116,6 +153,7 @@ def _outgoing_connection_rows(
             ("TLS" if endpoint.startswith("https") else "**None** (HTTP)") if is_url else _TRANSPORT_ENCRYPTION_LABEL
         )
         yield code_span(extract_host_port_string(endpoint)), purpose, encryption
+    yield from relay_rows(network)
     yield _CONNECTIONS_TO_MEMBERS_LABEL, "Model updates, aggregated models and votes", _TRANSPORT_ENCRYPTION_LABEL
     urls = [address if "://" in address else f"https://{extract_host_port_string(address)}" for address in endpoints]
     for proxy in dict.fromkeys(filter(None, map(find_proxy_for_url, [*urls, "https://member.invalid"]))):
