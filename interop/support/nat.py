@@ -1,11 +1,16 @@
 """An internet of network namespaces without an outside route, with public hosts and hosts behind nftables NATs."""
 
+import json
 import sys
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
+from interop.support import embedded_app
+from interop.support.cli_runner import Command
 from interop.support.namespaces import Namespace, require_tools
-from interop.support.study_sites import Hospital
+from interop.support.study_sites import Consortium, Hospital
 
 PRIVATE_ADDRESS = "192.168.1.2"
 """The address of every host behind a NAT, so that a member that dials another's own address reaches itself."""
@@ -62,6 +67,34 @@ class Internet:
         host = self.add_public_host(name)
         host.service = host.start("relay")
         return host, host.service.until(r"(relay-[a-z2-7]+)\n")[1]
+
+
+class ConsortiumBehindNats(Consortium):
+    """Sites that each have their own NAT and no open port, and a standalone relay whose string is `relay`."""
+
+    def __init__(self, stack: ExitStack, folder: Path, names: Sequence[str]) -> None:
+        self._internet = Internet(stack, folder)
+        _, self.relay = self._internet.start_relay()
+        super().__init__(stack, folder, names, namespaces=False)
+
+    def add_site(self, name: str, *, open_port: bool = False) -> Hospital:
+        self.sites.append(self._internet.add_host_behind_nat(name))
+        return self.sites[-1]
+
+
+def start_app(site: Hospital, *ticket: str, **options: Any) -> Command:
+    """Start `embedded_app` as a host's `service`. It trains only the first round until `release` is called."""
+    (site.folder / "hold").touch()
+    site.service = site.start(
+        "python", embedded_app.__file__, json.dumps({"listen": "0.0.0.0:4001"} | options), *ticket
+    )
+    return site.service
+
+
+def release(*sites: Hospital) -> None:
+    """Let the apps on `sites` train further rounds."""
+    for site in sites:
+        (site.folder / "hold").unlink()
 
 
 def bytes_sent(site: Hospital) -> int:

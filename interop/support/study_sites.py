@@ -160,7 +160,8 @@ class Consortium:
         draft.write_text(re.sub("(?m)^purpose = .*", 'purpose = "Predict heart disease."', draft.read_text()))
         prepare(founder)
         names = [partner.name for partner in partners]
-        opened = founder.start("open", *names, "--name", founder.name, "--listen", founder.address, *options)
+        listen = ["--listen", founder.address] if founder.address else []
+        opened = founder.start("open", *names, "--name", founder.name, *listen, *options)
         accepting = []
         for partner, ticket in zip(partners, tickets_of(opened, *names), strict=True):
             if new:

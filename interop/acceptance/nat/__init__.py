@@ -1,0 +1,1 @@
+"""Whole swarms in which every member is behind its own NAT."""
