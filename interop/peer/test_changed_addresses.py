@@ -1,18 +1,26 @@
 """Members find each other at new addresses and through a relay, on a network of namespaces without an outside route."""
 
 import json
+import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import save_file
 
+from interop.support import embedded_app
 from interop.support.cli_runner import Command
 from interop.support.nat import Internet
 from interop.support.study_sites import FIREWALL, Hospital
 
 pytestmark = pytest.mark.needs("namespaces")
 
+FLEET_DRAFT = """
+model.file = "first.safetensors"
+rounds = { max_rounds = 100000, sync_interval = 1 }
+timing = { interval = 1, every = 1 }
+"""
 MEMBER = """
 import json, sys, threading, time
 import numpy as np
@@ -59,9 +67,9 @@ def ticket_of(founder: Command) -> str:
     return founder.until(r"TICKET (\S+)\n")[1]
 
 
-def await_new_merges(member: Command) -> None:
+def await_new_merges(member: Command, word: str = "MERGED") -> None:
     """Wait for three more rounds, since two may have been under way."""
-    member.until(rf"(?s)^(?>.*?MERGED){{{member.said.count('MERGED') + 3}}}")
+    member.until(rf"(?s)^(?>.*?{word}){{{member.said.count(word) + 3}}}")
 
 
 def move(site: Hospital, address: str) -> None:
@@ -107,13 +115,18 @@ def test_with_mdns_members_resume_after_a_restart_at_new_addresses(hosts: tuple[
 
 
 @pytest.mark.long
-def test_with_mdns_running_members_resume_at_new_addresses(hosts: tuple[Hospital, Hospital]) -> None:
+def test_with_mdns_a_running_fleet_resumes_at_new_addresses(hosts: tuple[Hospital, Hospital]) -> None:
     first, second = hosts
-    device = start(second, ticket=ticket_of(start(first, mdns=True)), mdns=True)
-    device.until("MERGED")
+    save_file(embedded_app.Counter().weights, first.folder / "first.safetensors")
+    (first.folder / "draft.toml").write_text(FLEET_DRAFT)
+    first.start("fleet", "device", "--mdns").until("are in tickets/")
+    shutil.copy(first.folder / "tickets/device.ticket", second.folder)
+    shutil.copy(embedded_app.__file__, second.folder)
+    device = second.start("run", "embedded_app:Counter", "--ticket", "device.ticket", "--mdns")
+    device.until(" merged")
     move(first, "10.9.0.1")
     move(second, "10.9.0.2")
-    await_new_merges(device)
+    await_new_merges(device, " merged")
 
 
 @pytest.mark.long

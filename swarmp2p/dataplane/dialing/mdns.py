@@ -12,6 +12,7 @@ from ipaddress import IPv4Address
 
 import trio
 import zeroconf
+from zeroconf import DNSOutgoing, DNSQuestion  # type: ignore[attr-defined]
 
 from swarmp2p.common.retries import Backoff
 from swarmp2p.core.types import Address
@@ -135,9 +136,10 @@ class LocalDiscovery:
         responder.register_service(service, cooperating_responders=True)  # A false claim to the name must not stop it.
 
     def _ask_for(self, responder: zeroconf.Zeroconf, keys: Iterable[Address]) -> None:
-        query = zeroconf.DNSOutgoing(_QUERY_FLAGS)
+        """Send one query. `ServiceInfo.request` would block for each key, and would trust outdated answers."""
+        query = DNSOutgoing(_QUERY_FLAGS)
         for key in keys:
-            query.add_question(zeroconf.DNSQuestion(self._service_name(key), _SRV_RECORD, _INTERNET_CLASS))
+            query.add_question(DNSQuestion(self._service_name(key), _SRV_RECORD, _INTERNET_CLASS))
         responder.send(query)
 
     def _suggest_from_cache(self, responder: zeroconf.Zeroconf, key: Address) -> None:
