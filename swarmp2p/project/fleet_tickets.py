@@ -12,6 +12,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.dataplane.dialing.address_book import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.peer.hosting.admission import format_ticket, plan_ticket
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
@@ -123,6 +124,10 @@ class FleetTickets:
             f"The tickets of {_list_names(usable)} are in {TICKET_FILES_DIR}/. Use them within {days_left} days. Copy "
             f"each file to its device over a trusted channel, and run there: swarmp2p run MODULE:LEARNER --ticket FILE"
         )
+        if relays := read_relays(self._home):
+            names = " or ".join(format_host_port(*relay.endpoints[0]) for relay in relays)
+            self._report(f"The devices must be able to reach the relay at {names}.")
+            return
         self._report(
             "These tickets only work on this machine. For other machines, pass its address with --announce HOST:PORT."
             if all(is_loopback_url(f"http://{address}") for address in addresses)
