@@ -246,7 +246,9 @@ class Dialer:
 
     def can_improve(self, key: Address, secure: SecureSocket) -> bool:
         """Return whether a connection passes through a relay, although a new one might be direct."""
-        return self._relayed.get(secure.raw, False) and self.puncher.is_due(key) and not self._punching.get(key)
+        if not self.is_relayed(secure) or not self.puncher.is_due(key) or self._punching.get(key):
+            return False
+        return self._relayed[secure.raw] or self.puncher.works(key)  # A guest gets no direct path until it has joined.
 
     # Connecting
 

@@ -1,8 +1,9 @@
 """HTTP requests to a key, such as those for a member's chain and for its tickets."""
 
 import ssl
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import httpcore
@@ -65,7 +66,8 @@ class _DialerBackend(httpcore.AsyncNetworkBackend):
         socket_options: Iterable[Any] | None = None,
     ) -> httpcore.AsyncNetworkStream:
         with _translate_errors(timeout, httpcore.ConnectTimeout, httpcore.ConnectError):
-            return _SecuredStream(await self._dialer.connect(self._key, ALPN_HTTP, self._hints, "only"))
+            secure = await self._dialer.connect(self._key, ALPN_HTTP, self._hints, "only")
+        return _SecuredStream(secure, partial(self._dialer.can_improve, self._key, secure))
 
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
@@ -74,8 +76,9 @@ class _DialerBackend(httpcore.AsyncNetworkBackend):
 class _SecuredStream(httpcore.AsyncNetworkStream):
     """A connection on which the dialer has already completed TLS."""
 
-    def __init__(self, secure: SecureSocket) -> None:
+    def __init__(self, secure: SecureSocket, should_replace: Callable[[], bool]) -> None:
         self._secure = secure
+        self._should_replace = should_replace
         self._stream = SecureStream(secure)
 
     async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
@@ -93,7 +96,9 @@ class _SecuredStream(httpcore.AsyncNetworkStream):
         return self
 
     def get_extra_info(self, info: str) -> Any:
-        return not self._secure.is_idle() if info == "is_readable" else None
+        if info == "is_readable":  # The pool closes an idle connection that is readable, and opens another.
+            return not self._secure.is_idle() or self._should_replace()
+        return None
 
 
 @contextmanager
