@@ -26,7 +26,7 @@ from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.reporting.server import run_dashboard_process
 from swarmp2p.studies.chain.service import run_chosen_chain
 from swarmp2p.studies.context import ServiceContext
-from swarmp2p.studies.documents import Study, address_of
+from swarmp2p.studies.documents import Study
 from swarmp2p.studies.first_swarm import run_first_swarm
 from swarmp2p.studies.gate import suspend_approvals_after_restore
 from swarmp2p.studies.legacy.evmd_node import run_validator
@@ -140,7 +140,8 @@ async def _follow_changes(ctx: ServiceContext, scheduler: Scheduler, endpoints: 
             ctx.store.refresh()
         if revision != (revision := ctx.store.revision):
             ctx.notify_change()
-        ctx.network.listener.set_members([*map(address_of, ctx.store.roster.sites)])
+        with ctx.contain_errors("relays"):
+            ctx.network.name_members_to_relays()
         ctx.set_notice("storage", ctx.links.storage_error)
         if changed is not ctx.changed or time.time() >= scheduler.next_update_at:
             changed = ctx.changed

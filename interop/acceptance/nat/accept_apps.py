@@ -98,5 +98,5 @@ def test_members_of_0_3_0_train_with_current_ones_through_a_public_founder(tmp_p
         start_swarm(sites)
         release(*sites)
         assert_one_result(sites)
-        rounds = json.loads(sites[-1]("audit", "--home", "state", "--json"))["rounds"]
+        rounds = json.loads(sites[-1]("audit", "--home", "state", "--json", "--offline").splitlines()[-1])["rounds"]
         assert [sum(update["included"] for update in item["inputs"]) for item in rounds] == [len(sites)] * ROUNDS

@@ -65,11 +65,15 @@ def test_the_first_swarm_trains_behind_and_beside_the_services(tmp_path):
         (north.folder / "site.toml").write_text("first_swarm = false\n")
         for site in consortium.sites:
             site.serve()
-        node = north.start("run")
-        node.until("started")
+        north.start("run", "--listen", "0.0.0.0:4002").until("started")
 
         east = consortium.add_site("east")
-        east("accept", re.search(r"swarmp2p accept (\S+)", north("invite", "--ticket", "east"))[1], given="y\n")
+        ticket = re.search(r"swarmp2p accept (\S+)", north("invite", "--ticket", "east"))[1]
+        accepting = east.start("accept", ticket, given="y\n")
+        log = south.folder / "me" / "node.log"
+        request = consortium.wait(lambda: re.search(r"vote sign (invite-\w+)", log.read_text()))[1]
+        south("vote", "sign", request, given="y\n")
+        accepting.ends()
         east.cd("heart")
         east.service = east.start("run")
         address = key_of(east.folder / "me").address.hex()

@@ -22,7 +22,8 @@ from swarmp2p.common.connection_limits import (
     UnauthenticatedConnectionLimiter,
     get_remote_ip_for_rate_limiting,
 )
-from swarmp2p.common.identity import Key, address_from_public_key, public_key_from_multiaddr
+from swarmp2p.common.identity import Key, address_from_public_key, parse_address, public_key_from_multiaddr
+from swarmp2p.common.liveness import running_since
 from swarmp2p.common.terminal import format_escaped_traceback
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable, SwarmError
@@ -37,6 +38,7 @@ from swarmp2p.dataplane.network.tcp import TLS_FIRST_BYTE, enable_keepalive
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, copy_both_ways
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth
+from swarmp2p.peer.status_file import read_status
 from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id
 from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.transport.channel import Channel
@@ -110,7 +112,7 @@ class SiteNetwork:
         self._dialer.neighbors = self
         self._dialer.puncher.is_enabled = store.site.first_swarm.settings.hole_punching
         self.standalone_relays = self._dialer.book.relays
-        self.listener = RelayListener(self._dialer, store.site.key.address, self._accept_relayed, takes_guests=True)
+        self._listener = RelayListener(self._dialer, store.site.key.address, self._accept_relayed, takes_guests=True)
         self.handlers: dict[str, Handler] = {}
         self.public_handlers: dict[str, Handler] = {}
         self.linked_sites: Callable[[], Collection[SiteId]] = tuple
@@ -125,7 +127,7 @@ class SiteNetwork:
             compute_relay_limits_for_bandwidth(PeerSettings().relay_rate),
         )
         nursery.start_soon(self.relay.run)
-        nursery.start_soon(self.listener.run)
+        nursery.start_soon(self._listener.run)
 
     def is_in_roster(self, site: SiteId) -> bool:
         """Return whether this site may exchange anything with `site`."""
@@ -136,6 +138,17 @@ class SiteNetwork:
         signed = self._store.by_author(SiteAddress).get(site)
         configured = () if signed and site == self._store.site.id else self._first_swarm_endpoints.get(site, ())
         return [*dict.fromkeys([*(signed.endpoints if signed else ()), *configured])]
+
+    def name_members_to_relays(self) -> None:
+        """At the founder, tell the relays whose calls to forward. The first swarm may have members outside the roster."""
+        site = self._store.site
+        if not any(relay.founder == site.key.address for relay in self.standalone_relays):
+            return
+        members = {*map(address_of, self._store.roster.sites)}
+        status = read_status(site.home, site.first_swarm.contract)
+        if status is not None and status["running"]:
+            members.update(map(parse_address, status["connected"]))
+        self._listener.set_members(members)
 
     # For the dialer
 
@@ -195,11 +208,11 @@ class SiteNetwork:
     def _accept_relayed(self, raw: socket.socket) -> None:
         async def accept() -> None:
             async with trio.SocketStream(trio.socket.from_stdlib_socket(raw)) as stream:
-                await self.accept(stream)
+                await self.accept(stream, is_relayed=True)
 
         self._nursery.start_soon(accept)
 
-    async def accept(self, stream: trio.SocketStream) -> None:
+    async def accept(self, stream: trio.SocketStream, *, is_relayed: bool = False) -> None:
         """Serve a connection to this site's port, which is either for the service or for the first swarm's node."""
         source, greeting = get_remote_ip_for_rate_limiting(stream.socket), b""
         with (
@@ -216,6 +229,25 @@ class SiteNetwork:
                 enable_keepalive(stream.socket)
                 async with await _connect_to_loopback_as(source, self.first_swarm_port) as node:
                     await copy_both_ways(stream, node)
+        elif greeting and is_relayed:
+            await self._forward_to_separate_node(stream)
+
+    async def _forward_to_separate_node(self, stream: trio.SocketStream) -> None:
+        """Pass a call on to a node that runs beside this service, because a relay knows both by the same key."""
+        site = self._store.site
+        if running_since(site.home) is None:
+            return
+        for endpoint in AddressBook(site.home, is_read_only=True).addresses(site.key.address):
+            with suppress(*CONNECTION_ERRORS):
+                with trio.fail_after(timeouts.adapt(timeouts.HANDSHAKE)):
+                    node = await trio.open_tcp_stream(*endpoint)
+                break
+        else:
+            return
+        with suppress(*CONNECTION_ERRORS):
+            enable_keepalive(stream.socket)
+            async with node:
+                await copy_both_ways(stream, node)
 
     async def _serve(self, raw: socket.socket, source: str) -> None:
         def handshake() -> tuple[SecureSocket, bytes | None]:
