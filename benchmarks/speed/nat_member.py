@@ -22,7 +22,7 @@ class RandomWalk:
 
     def __init__(self, seed: int, mib: float) -> None:
         self._rng = np.random.default_rng(seed)
-        self._values = self._rng.standard_normal(int(mib * 2**18), np.float32)
+        self._values: Any = self._rng.standard_normal(int(mib * 2**18), np.float32)
 
     def train(self, interval: int) -> None:
         self._values = self._values + self._rng.standard_normal(self._values.size, np.float32) / 25

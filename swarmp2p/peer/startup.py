@@ -114,7 +114,10 @@ async def open_resources(
     async with rpc, AsyncExitStack() as stack:
         contract = SwarmContract(rpc, manifest.contract, key.secret, home.journal)
         contract.scanner.folder = home.path / SCAN_CHECKPOINTS_FOLDER
-        verify = partial(verify_deployed_swarm_contracts, rpc, manifest, contract)
+
+        async def verify() -> Config:
+            return await verify_deployed_swarm_contracts(rpc, manifest, contract)
+
         verified = None
         if network is None and not rpc.own_nodes and (last_addresses := reach.last_addresses()):
             try:
@@ -123,7 +126,7 @@ async def open_resources(
                 network = await stack.enter_async_context(open_network(home, manifest, options, reach, last_addresses))
                 keys = filter(None, map(public_key_from_multiaddr, [*manifest.rpc, *fallbacks]))
                 network[0].set_members(frozenset(map(address_from_public_key, keys)))
-        config = verified or await retry_until_chain_reachable(verify)
+        config: Config = await retry_until_chain_reachable(verify) if verified is None else verified
         if network is None:
             recorded = await retry_until_chain_reachable(lambda: contract.addresses_of([key.address]))
             network = await stack.enter_async_context(
