@@ -50,7 +50,7 @@ SETUP_COMMANDS = (
 )
 SENTENCE_ENDS = re.compile(r"[.?!)](?= +[A-Z(`'\"]|$)")
 BOOKKEEPING_FILES = re.compile(
-    r"\.sqlite(-wal|-shm)?$|/(running\.)?lock$|/(status|manifest)\.json$|/content(/[a-z]+)?$|/record(/\w+\.jsonl)?$|__pycache__"
+    r"\.sqlite(-wal|-shm)?$|/(running\.)?lock$|/(status|manifest|addresses)\.json$|/content(/[a-z]+)?$|/record(/\w+\.jsonl)?$|__pycache__"
     r"|/models(/swarm\.json)?$"
 )
 """Files that opening a home may change, even if the command then fails."""

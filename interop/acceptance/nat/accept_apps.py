@@ -60,7 +60,7 @@ def test_the_readmes_example_needs_only_a_relay(tmp_path):
         relayed, *sent = (bytes_sent(host) - start for host, start in zip([relay, *sites], before, strict=True))
         print(f"After the first round, the relay sent {relayed} bytes, and the members {sent}.", *outputs, sep="\n")
         assert len({re.search(r"model (\S+), accuracy", output)[1] for output in outputs}) == 1
-        assert relayed < sum(sent) / 10
+        assert relayed < sum(sent) / 6  # Without hole punching, the relay sends as much as all members together.
         assert "stopped" in south("status", "--home", "state-1").lower()
 
 

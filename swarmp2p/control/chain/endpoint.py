@@ -6,7 +6,7 @@ import json
 import logging
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from email.utils import parsedate_to_datetime
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -344,12 +344,21 @@ class RpcProxyClientCredentials:
         return {MEMBER_INVITATION_HTTP_HEADER: base64.b64encode(compact_json.encode()).decode()}
 
 
+def group_addresses_by_key(urls: Iterable[str]) -> list[list[str]]:
+    """Put the multiaddrs of one member together, because it is one node and has one voice in a quorum. URLs stay apart."""
+    groups: dict[object, list[str]] = {}
+    for position, url in enumerate(urls):
+        key = public_key_from_multiaddr(url) if url.startswith("/") else None
+        groups.setdefault(key or position, []).append(url)
+    return [*groups.values()]
+
+
 class MemberRpcProxyTransport(httpx.AsyncBaseTransport):
     """An httpx transport to a JSON-RPC proxy that a swarm member or a relay server runs. It reaches the key in the
-    proxy's multiaddr, whose host and port are only a hint.
+    proxy's multiaddr, whose host and port are only a hint, as are those of its `other_addresses`.
     """
 
-    def __init__(self, address: str, identity: RpcProxyClientCredentials) -> None:
+    def __init__(self, address: str, identity: RpcProxyClientCredentials, other_addresses: Sequence[str] = ()) -> None:
         key = public_key_from_multiaddr(address)
         if key is None:
             raise ConfigError(
@@ -359,6 +368,7 @@ class MemberRpcProxyTransport(httpx.AsyncBaseTransport):
         self.url = f"https://{redact_url(address)}/"
         self._owner = address_from_public_key(key)
         self._identity = identity
+        self._urls = [f"https://{redact_url(item)}/" for item in (address, *other_addresses)]
         self._transport: httpx.AsyncBaseTransport | None = None
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -371,8 +381,8 @@ class MemberRpcProxyTransport(httpx.AsyncBaseTransport):
                 ) from None  # Another node may not require a key.
             from swarmp2p.dataplane.dialing.http_transport import KeyTransport
 
-            hint = request.url.raw_host.decode(), request.url.port or 443
-            self._transport = self._transport or KeyTransport(dialer, self._owner, [hint])
+            hints = [(url.raw_host.decode(), url.port or 443) for url in map(httpx.URL, self._urls)]
+            self._transport = self._transport or KeyTransport(dialer, self._owner, hints)
         if not self._identity.omits_invitation:
             request.headers.update(self._identity.headers)
         return await self._transport.handle_async_request(request)

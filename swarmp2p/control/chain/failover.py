@@ -45,6 +45,7 @@ _HINTS_BY_ERROR_TEXT = {
     "a file that contains its CA certificate.",
     TLS_CLIENT_AUTH_REQUIRED_MESSAGE: "Specify the peer's home directory with --home, or create a key with "
     "`swarmp2p key new`.",
+    "could not connect to the relay": "Check that the swarm's relay is running, and that this machine can reach it.",
     MEMBERS_ONLY_ERROR_TEXT: "Specify a member's home directory with --home, or join the swarm with `swarmp2p "
     "join --invitation`.",
 }

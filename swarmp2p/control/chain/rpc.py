@@ -28,6 +28,7 @@ from swarmp2p.control.chain.endpoint import (
     RpcProxyClientCredentials,
     SkewCorrectedClock,
     build_json_rpc_request,
+    group_addresses_by_key,
 )
 from swarmp2p.control.chain.failover import FAILBACK_TO_PREFERRED_NODE_SECONDS as FAILBACK_TO_PREFERRED_NODE_SECONDS
 from swarmp2p.control.chain.failover import (
@@ -141,7 +142,11 @@ class RpcClient:
         self._poll_interval = poll_interval
         identity = RpcProxyClientCredentials(key, invitation, dialer)
         http_transport = transport or ProxyAwareTransport()
-        proxies = [MemberRpcProxyTransport(url, identity) if url.startswith("/") else None for url in urls]
+        groups = group_addresses_by_key(urls)
+        urls = [url for url, *_ in groups]
+        proxies = [
+            MemberRpcProxyTransport(url, identity, more) if url.startswith("/") else None for url, *more in groups
+        ]
         self._transports = [http_transport, *filter(None, proxies)]
         # With fewer proxies, a quorum could not tolerate one that is down, so they are trusted individually like nodes.
         self._uses_quorum = None not in proxies and len(proxies) >= 2 * agree - 1 > 1
@@ -198,7 +203,9 @@ class RpcClient:
         fallbacks = [address for address in multiaddrs if address not in self.urls]
         if fallbacks == self._fallbacks:
             return
-        proxies = [MemberRpcProxyTransport(address, self._identity) for address in fallbacks]
+        proxies = [
+            MemberRpcProxyTransport(first, self._identity, more) for first, *more in group_addresses_by_key(fallbacks)
+        ]
         self._fallbacks = fallbacks
         self._transports += proxies
         self._uses_quorum = False

@@ -11,11 +11,12 @@ from click.testing import CliRunner, Result
 
 from swarmp2p.cli import cli
 from swarmp2p.common.home import KEY_FILE
-from swarmp2p.common.identity import load_key
+from swarmp2p.common.identity import Key, load_key
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.enrollment import is_member_or_has_valid_invitation
 from swarmp2p.control.chain.rpc import RpcClient, passing_on
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.relay.rpc_proxy import (
     MEMBER_INVITATION_HTTP_HEADER,
@@ -31,8 +32,8 @@ pytestmark = pytest.mark.integration
 
 
 @asynccontextmanager
-async def founders_port(swarm: LocalSwarm, *, lies: bool = False) -> AsyncIterator[PortServer]:
-    """The founder's RPC proxy for members and invitees. With `lies`, it falsifies `eth_call` results."""
+async def founders_port(swarm: LocalSwarm, key: Key | None = None, *, lies: bool = False) -> AsyncIterator[PortServer]:
+    """An RPC proxy, by default the founder's, for members and invitees. With `lies`, it falsifies `eth_call` results."""
     agreed, founder = load_manifest(swarm.manifest), load_key(swarm.home("alice") / KEY_FILE)
     async with RpcClient(agreed.rpc, chain_id=agreed.chain_id) as rpc:
         contract, forward = SwarmContract(rpc, agreed.contract, founder.secret), passing_on(rpc)
@@ -51,7 +52,7 @@ async def founders_port(swarm: LocalSwarm, *, lies: bool = False) -> AsyncIterat
                 answer = answer.replace(b"00000001", b"00000002")
             return status, more, answer
 
-        async with port_server(founder, serve) as port:
+        async with port_server(key or founder, serve) as port:
             yield port
 
 
@@ -66,7 +67,10 @@ def test_invitee_joins_through_rpc_proxies(
 
         invitation = "--invitation", swarm.invitation("bob")
         async with AsyncExitStack() as stack:
-            opened = [await stack.enter_async_context(founders_port(swarm, lies=at == 1)) for at in range(ports)]
+            opened = [
+                await stack.enter_async_context(founders_port(swarm, Key.from_seed(f"port {at}"), lies=at == 1))
+                for at in range(ports)
+            ]
             monkeypatch.setenv("SWARMP2P_RPC", " ".join(port.multiaddr for port in opened))
             assert "only members of the swarm are answered here" in str((await run("status")).exception)
             looked = await run("terms", *invitation)
@@ -83,3 +87,11 @@ def test_invitee_joins_through_rpc_proxies(
 
     with local_swarm({"mean": np.zeros(3, np.float32)}, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
         trio.run(use, swarm)
+
+
+async def test_the_addresses_of_one_member_are_one_node_and_no_quorum():
+    addresses = [f"/ip4/127.0.0.1/tcp/{port}/p2p/{Key.from_seed('one').peer_id}" for port in (1, 2, 3)]
+    async with RpcClient(addresses, key=Key.from_seed("client")) as rpc:
+        with pytest.raises(ChainUnreachable, match=r"127\.0\.0\.1:1.*127\.0\.0\.1:2.*127\.0\.0\.1:3") as caught:
+            await rpc.block_number()
+    assert "must return the same response" not in str(caught.value)

@@ -347,7 +347,7 @@ async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None
         ({}, {"share_results": "all"}, 'Pass "votes", "numbers" or "table"'),
         ({}, {"share_results": "votes"}, "record that value on the blockchain"),
         ({}, {"share_local_model": True}, "Only a member that trains and shares its test results"),
-        ({}, {"local_model": "nowhere.safetensors"}, r"The model file nowhere\.safetensors does not exist"),
+        ({}, {"local_model": "nowhere.safetensors"}, r"The model file .*nowhere\.safetensors does not exist"),
         (
             {"metric": Metric("accuracy", True, None, 0.0, "votes")},
             {"share_results": "votes", "share_local_model": True},
