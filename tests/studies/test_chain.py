@@ -153,9 +153,8 @@ async def test_configured_address_is_tried_although_another_key_answers_at_the_s
         replace(sites["north"], first_swarm=replace(sites["north"].first_swarm, bootstrap=(address,)))
     )
     store.add(signed(store.site, SiteAddress(endpoints=(("127.0.0.1", await listen("east")),)), KEYS["south"]))
-    network = SiteNetwork(store, nursery)
     with pytest.raises(PeerUnreachable, match="another key"):
-        await network.request(SOUTH, type="name")
-    channel, reply = await network.request(SOUTH, type="name")
+        await SiteNetwork(DocumentStore(sites["north"]), nursery).request(SOUTH, type="name")
+    channel, reply = await SiteNetwork(store, nursery).request(SOUTH, type="name")
     async with channel:
         assert reply == {"name": "south"}
