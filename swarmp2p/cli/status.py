@@ -58,8 +58,9 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     and a hint. If that peer trains with differential privacy, the output also shows how much of its privacy budget is
     spent. If its training script runs as a cluster job, the output says whether that job is queued or running. If it is
     connected to members that run another version of swarmp2p, the output names them. If it runs a validator, the output
-    says which validators vote. Each member to which it is connected is marked as direct or relayed. The exit code is 1 if
-    the peer waits in vain for the blockchain or for a block.
+    says which validators vote. Each member to which it is connected is marked as direct or relayed. One line gives the
+    time that it spent training, transferring and waiting in its last round. The exit code is 1 if the peer
+    waits in vain for the blockchain or for a block.
 
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
     """
@@ -69,6 +70,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     from swarmp2p.control.validator.health import read_chain_health
     from swarmp2p.peer.member_versions import describe_version_differences
     from swarmp2p.peer.status_file import read_connection_paths, wait_for_fresh_status
+    from swarmp2p.peer.status_text import describe_round_seconds
     from swarmp2p.reporting.missing_members import MissingMembers
 
     condition = _WaitCondition(**wait_options)
@@ -93,6 +95,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     status["privacy"] = privacy = peer_status.get("privacy")
     status["unreached"] = unreached = peer_status.get("unreached", []) if peer_status.get("running") else []
     status["versions"] = versions = peer_status.get("versions", {}) if peer_status.get("running") else {}
+    status["round_seconds"] = round_seconds = peer_status.get("round_seconds") if peer_status.get("running") else None
     paths = read_connection_paths(peer_status)
     for member in status["members"]:
         member["path"] = paths.get(member["address"])
@@ -107,6 +110,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         *([f"The first round is waiting for {missing.phrase}."] if missing.count else []),
         f"latest model {status['head']}",
         f"best model   {status['best']}",
+        *([describe_round_seconds(round_seconds)] if round_seconds else []),
         describe_update_visibility(terms),
         *filter(None, [describe_privacy_budget(terms)]),
     ]

@@ -13,7 +13,7 @@ _OTHER_NAMES = (
     "lock", "*.lock", "*.tmp", "*.sqlite", "*.sqlite-*", "status.*", "events.jsonl", "job.txt", "purpose*",
     "swarm.toml", "swarm.names.toml", "first_model.safetensors", "residual*.safetensors",
     "accepted.json", "device.json", "invitation.json", "manifest.json", "metrics.json", "node.json", "orders.json",
-    "privacy_share.json", "reviews.json", "seats.json", "study_run.json", "table_codes.json",
+    "privacy_share.json", "reviews.json", "seats.json", "study_run.json", "table_codes.json", "codec_advice.json",
     "bytecode", "content", "evidence", "models", "output", "packages", "papers", "pretrained", "programs", "record",
     "addresses.json", "scans", "swarms", "scratch", "sites", "studies",
 )  # fmt: skip

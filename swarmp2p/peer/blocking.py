@@ -125,8 +125,8 @@ class BlockingSwarmPeer:
         Args:
             learner: The model to train, whose current weights become the initial model, or None.
             timeout: Seconds after which starting raises `SwarmWaiting`. None waits indefinitely.
-            **options: The swarm's settings, such as `members` (required), `rounds`, `every` and `validators`, and the
-                peer's options, such as `home`, `listen` and `announce`.
+            **options: The swarm's settings, such as `members` (required), `rounds`, `every`, `codec` and `validators`,
+                and the peer's options, such as `home`, `listen` and `announce`.
 
         Returns:
             A peer that starts in a `with` block, or with `start`.

@@ -165,6 +165,11 @@ class Status(_CidReprMixin, _JsonMixin):
     """At the founder, the names on the tickets that nobody has joined with, while `awaited_members` is not 0."""
     relayed_members: tuple[str, ...] = ()
     """Those of the `connected` members whose traffic passes through a relay. The others are connected directly."""
+    round_seconds: Mapping[str, float] | None = field(default=None, hash=False)
+    """The seconds that this member spent "training", "transferring" and "waiting" in the last finished round, or None.
+
+    They add up to the round's duration. Training includes validation, and any transfers that overlap with it.
+    """
 
     __setstate__ = _restore_with_defaults
 

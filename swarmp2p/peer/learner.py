@@ -257,6 +257,8 @@ class LearnerThread:
         """The seconds per batch in the most recent call of `train`."""
         self.training_seconds = 0.0
         """The total seconds spent in `train`."""
+        self._busy: tuple[float, float | None] = 0.0, None
+        """The seconds spent in finished calls, and the start of the running one. One value, so that it needs no lock."""
         self.metrics: Mapping[str, float] = {}
         """The learner's metrics for the model that was last loaded into it."""
         self.cases: ClassificationResults | None = None
@@ -265,6 +267,11 @@ class LearnerThread:
         """A function that logs each distinct warning about the learner's metrics once."""
         self._current_training: tuple[int, float] | None = None
         """The batch count and start time of the running call of `train`, or None."""
+
+    def busy_seconds(self) -> float:
+        """Return the total seconds spent in all calls, such as training and validation, including a running one."""
+        seconds, started_at = self._busy
+        return seconds if started_at is None else seconds + time.monotonic() - started_at
 
     def privacy_spent(self) -> Mapping[str, Any] | None:
         """Return how much of the learner's privacy budget is spent, or None if it has none. This may take a second."""
@@ -350,7 +357,11 @@ class LearnerThread:
 
         def call_locked() -> LearnerResultT:
             with self._mutex:
-                return method(self._learner)
+                self._busy = self.busy_seconds(), time.monotonic()
+                try:
+                    return method(self._learner)
+                finally:
+                    self._busy = self.busy_seconds(), None
 
         try:
             return await run_abandonable(call_locked, self._limiter)

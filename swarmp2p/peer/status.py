@@ -20,6 +20,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
 from swarmp2p.peer.member_versions import MemberVersions
 from swarmp2p.peer.round_log import membership_expiry_message
+from swarmp2p.peer.round_times import RoundTimes
 from swarmp2p.peer.status_file import (
     STATUS_FILE_HEARTBEAT_INTERVAL,
     STATUS_POLL_INTERVAL,
@@ -42,7 +43,12 @@ def best_global_model_cid(context: Context) -> CID:
     return cid(best_model(context.view, context.config.contracts), context.config.size)
 
 
-def build_status(ctx: Context, reconciler: ActionTaskReconciler | None, isolation_reasons: tuple[str, ...]) -> Status:
+def build_status(
+    ctx: Context,
+    reconciler: ActionTaskReconciler | None,
+    isolation_reasons: tuple[str, ...],
+    last_round: RoundTimes | None,
+) -> Status:
     """Return a snapshot of what a peer is doing and which members the round is waiting for.
 
     `isolation_reasons` is the latest explanation of why no other member could be reached.
@@ -78,6 +84,7 @@ def build_status(ctx: Context, reconciler: ActionTaskReconciler | None, isolatio
             f"0x{a.hex()}" for a in sorted(network.connected) if ctx.tls and ctx.tls.path_to(a) == "relayed"
         ),
         unused_tickets=tuple(ctx.unused_tickets()),
+        round_seconds=None if last_round is None else last_round.to_dict(),
     )
 
 

@@ -156,6 +156,13 @@ async def log_long_waits(
         await trio.sleep(timeouts.scale_for_load(FIRST_WAIT_REMINDER_DELAY / 4))
 
 
+def describe_round_seconds(seconds: Mapping[str, float]) -> str:
+    """Format `Status.round_seconds` as a line of `swarmp2p status`."""
+    return "this member's last round: " + ", ".join(
+        f"{name} {format_duration(value)}" for name, value in seconds.items()
+    )
+
+
 def format_duration(seconds: float) -> str:
     """Format a duration in seconds for display, such as "5 min"."""
     for unit, size in (("h", 3600), ("min", 60)):

@@ -42,6 +42,7 @@ from swarmp2p.peer.asyncio_bridge import (
     runs_in_peer_thread,
 )
 from swarmp2p.peer.chain_watcher import publish_own_multiaddr_changes
+from swarmp2p.peer.codec_advice import CodecAdvisor
 from swarmp2p.peer.connectivity import IsolationMonitor
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.service import EvaluationService
@@ -62,6 +63,7 @@ from swarmp2p.peer.options import (
 )
 from swarmp2p.peer.path_arguments import anchor_path_arguments, anchor_ticket
 from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
+from swarmp2p.peer.round_times import RoundTimer
 from swarmp2p.peer.saved_models import parse_model_kind, require_array_framework
 from swarmp2p.peer.status import build_status, maintain_status_file
 from swarmp2p.peer.status_text import describe_awaited_members, list_first_names, log_long_waits
@@ -105,6 +107,8 @@ class SwarmPeer:
         self._evaluation = EvaluationService(context)
         self._applied_at, self._trained_before = trio.current_time(), 0.0
         self._last_round = 0
+        self._timer = RoundTimer(context)
+        self._codec_advisor = CodecAdvisor(context)
         self._models = MergedModels(context, self._is_over)
         self._hosted: HostedMember | None = None
         self._bridge: AsyncioBridge | None = None
@@ -227,6 +231,7 @@ class SwarmPeer:
                 follows the swarm, and needs `initial_model`.
             **options: The swarm's settings, such as `members` (required), `rounds`, `every` and `validators`, and the
                 options of `open` other than `invitation` and `network`, such as `home` and `listen`.
+                `codec`, such as "int8", compresses the updates, which are lossless by default.
                 docs/guides/training/embedding.md lists them all.
 
         Returns:
@@ -367,6 +372,8 @@ class SwarmPeer:
             nursery.start_soon(self._driver.run)
             nursery.start_soon(self._reports.run)
             nursery.start_soon(self._evaluation.run)
+            nursery.start_soon(self._timer.run)
+            nursery.start_soon(self._codec_advisor.run)
             while True:
                 await self._driver.finished.wait()
                 await self._reports.read_final_reports()
@@ -423,6 +430,8 @@ class SwarmPeer:
         ctx, now = self._ctx, trio.current_time()
         seconds, training = now - self._applied_at, ctx.learner.training_seconds - self._trained_before
         self._last_round, self._applied_at, self._trained_before = number, now, ctx.learner.training_seconds
+        if (times := self._timer.finish_round(number)) is not None:
+            self._codec_advisor.add(times)
         self._rounds.add(
             Round(
                 number=number,
@@ -601,7 +610,7 @@ class SwarmPeer:
         """
         if bridge := bridge_for_caller(self):
             return bridge.snapshot.status
-        return build_status(self._ctx, self._driver.reconciler, self._connectivity.reasons)
+        return build_status(self._ctx, self._driver.reconciler, self._connectivity.reasons, self._timer.last_round)
 
     def proposals(self) -> dict[str, Ballot | Invitation]:
         """List the pending proposals: ballots (proposed governance decisions) and invitations that await signatures or

@@ -61,6 +61,7 @@ class CreateKeywords(_HostingKeywords, total=False):
     target: float
     patience: int
     rule: str
+    codec: str | None
     apply: str
     leaders: int
     colluders: int

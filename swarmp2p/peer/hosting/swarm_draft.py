@@ -16,7 +16,8 @@ from swarmp2p.control.terms.manifest_file import build_draft
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id
+from swarmp2p.ml.merge.codec_choice import codec_of_rule, require_known_codec, rule_with_codec
+from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, legacy_rules_for_unversioned_id
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 
 _KEY_BY_ARGUMENT = {
@@ -88,6 +89,11 @@ class SwarmDraft:
             ):
                 self._stated[key] = _to_toml_value(argument, value)
                 self._labels[key] = f"`{argument}`"
+        self._codec = arguments.get("codec")
+        if self._codec is not None:
+            require_known_codec(self._codec)
+            if (rule := self._stated.get(("merge", "rule"))) is not None:
+                self._stated["merge", "rule"] = rule_with_codec(rule, self._codec, self._labels["merge", "rule"])
         if ("members", "founders") in self._stated:
             raise ConfigError(
                 f"{self._source} lists `founders`, but the only founder is the key in your home directory.",
@@ -120,6 +126,8 @@ class SwarmDraft:
         if stored is not None:
             values |= {("members", "initial"): stored.initial_members, ("merge", "rule"): stored.rule}
             values["metric", "direction"] = "maximize" if stored.metric.maximize else "minimize"
+        elif self._codec is not None:
+            values["merge", "rule"] = rule_with_codec(DEFAULT_RULE_ID, self._codec)
         values |= self._stated
         if ("members", "initial") not in values:
             raise ConfigError(
@@ -139,6 +147,9 @@ class SwarmDraft:
 
     def differences_from(self, stored: Manifest, model: Path) -> Iterator[str]:
         """Describe each stated setting that a founded swarm does not have. `model` is its initial model. This blocks."""
+        stored_codec = codec_of_rule(stored.rule) or "plain"
+        if self._codec not in (None, stored_codec):
+            yield f"`codec` is {self._codec}, but the swarm has {stored_codec}"
         if self._stated.keys() <= {("chain", "rpc")}:
             return
         draft = self.build(stored.founders[0], stored)

@@ -1,0 +1,247 @@
+"""The division of a round's time, and the advice that follows from it."""
+
+import json
+import logging
+import math
+from contextlib import AsyncExitStack
+from types import SimpleNamespace as Fake
+
+import numpy as np
+import pytest
+import trio
+import trio.testing
+
+from swarmp2p import PeerSettings
+from swarmp2p.core.types import CHUNK_SIZE, Phase
+from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.tied_tensors import write_initial_model
+from swarmp2p.peer.codec_advice import CODEC_ADVICE_FILE, CodecAdvisor
+from swarmp2p.peer.learner import LearnerThread
+from swarmp2p.peer.round_times import RoundTimer, RoundTimes
+from swarmp2p.peer.status import status_to_json
+from swarmp2p.peer.status_text import describe_round_seconds
+from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.peer.swarm_support import Average
+from tests.peer.virtual_swarm import draft_of
+
+
+class ScriptedPeer:
+    """The parts of a `Context` that the timer reads."""
+
+    stall_timeout = 5.0
+
+    def __init__(self):
+        self.view = Fake(phase=Phase.COLLECTING, head_round=1)
+        self.live = Fake(bytes_sent=0)
+        self.fetcher = Fake(arrivals=Fake(bytes_transferred=0))
+        self.activity = Fake(is_idle=False)
+        self.learner = self
+        self.training = (0.0, 0.0)
+        self._changed = trio.Event()
+
+    def busy_seconds(self):
+        start, end = self.training
+        return min(max(trio.current_time(), start), end) - start
+
+    def next_change_event(self):
+        return self._changed
+
+    def enter(self, phase):
+        self.view.phase = phase
+        self._changed.set()
+        self._changed = trio.Event()
+
+    async def transfer(self, seconds, per_chunk=0.05, *, upload=False):
+        for _ in range(round(seconds / per_chunk)):
+            await trio.sleep(per_chunk)
+            if upload:
+                self.live.bytes_sent += CHUNK_SIZE
+            else:
+                self.fetcher.arrivals.bytes_transferred += CHUNK_SIZE
+
+
+async def overlap(peer):
+    peer.training = (0, 20)
+    await peer.transfer(30)
+
+
+async def only_upload_and_download(peer):
+    peer.enter(Phase.MERGING)
+    await peer.transfer(10, upload=True)
+    await peer.transfer(10)
+
+
+async def slow_link(peer):
+    peer.enter(Phase.MERGING)
+    await peer.transfer(0.1)
+    await peer.transfer(30, per_chunk=3)
+
+
+async def stragglers(peer):
+    for pause in (4, 60, 0):
+        await peer.transfer(5)
+        await trio.sleep(pause)
+
+
+async def dead_leader(peer):
+    peer.enter(Phase.MERGING)
+    await peer.transfer(5)
+    await trio.sleep(30)
+
+
+async def wait_for_block(peer):
+    await peer.transfer(5)
+    await trio.sleep(3)
+    peer.enter(Phase.MERGING)
+    await peer.transfer(5)
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        (overlap, (20, 10, 0)),
+        (only_upload_and_download, (0, 20, 0)),
+        (slow_link, (0, 30, 0)),
+        (stragglers, (0, 15, 64)),
+        (dead_leader, (0, 5, 30)),
+        (wait_for_block, (0, 10, 3)),
+    ],
+)
+def test_each_moment_of_a_round_counts_once(script, expected):
+    async def measure():
+        peer = ScriptedPeer()
+        timer = RoundTimer(peer)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(timer.run)
+            await script(peer)
+            nursery.cancel_scope.cancel()
+        times = timer.finish_round(2)
+        assert times.total == pytest.approx(trio.current_time())
+        assert (times.training, times.transferring, times.waiting) == pytest.approx(expected, abs=0.7)
+        assert timer.finish_round(3) == RoundTimes()
+
+    trio.run(measure, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_quiet_peer_has_no_timer_and_a_model_from_before_the_start_is_no_round():
+    async def measure():
+        timer = RoundTimer(ScriptedPeer())
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(timer.run)
+            await trio.sleep(15)
+            assert trio.lowlevel.current_statistics().seconds_to_next_deadline == math.inf
+            nursery.cancel_scope.cancel()
+        assert timer.finish_round(1) is None
+        assert timer.last_round is None
+
+    trio.run(measure, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+async def test_a_running_call_of_the_learner_counts_as_busy(monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr("swarmp2p.peer.learner.time", Fake(monotonic=lambda: now[0]))
+    thread = LearnerThread(Average(1.0))
+
+    def work(_):
+        now[0] += 2
+        return thread.busy_seconds()
+
+    assert await thread.call(work) == 2
+    now[0] += 100
+    assert await thread.call(work) == thread.busy_seconds() == 4
+
+
+@pytest.mark.integration
+async def test_the_status_counts_a_pause_as_waiting(tmp_path, virtual_time):
+    draft = draft_of(every=300)
+    timing = {key: getattr(draft, key) for key in ("every", "grace", "collect_timeout", "abandon_after")}
+    weights = Average(1.0).get_weights()
+    async with (
+        open_memory_swarm(weights, "ab", rounds=9, folder=tmp_path, settings=PeerSettings(), **timing) as swarm,
+        AsyncExitStack() as stack,
+    ):
+        peer = await stack.enter_async_context(swarm.peer("a", Average(1.0)))
+        assert peer.status().round_seconds is None
+        await stack.enter_async_context(swarm.peer("b", Average(2.0)))
+        rounds = peer.rounds()
+        await anext(rounds)
+        second = await anext(rounds)
+        seconds = json.loads(json.dumps(status_to_json(peer.status(), b"", b"", None)))["round_seconds"]
+        assert sum(seconds.values()) == pytest.approx(second.seconds, abs=0.01)
+        assert seconds["waiting"] > 280
+        assert peer._ctx.fetcher.arrivals.bytes_transferred + peer._ctx.live.bytes_sent
+
+
+def test_the_line_of_the_status_command():
+    line = describe_round_seconds({"training": 12.2, "transferring": 0.31, "waiting": 300})
+    assert line == "this member's last round: training 12 s, transferring 0.3 s, waiting 5 min"
+
+
+SLOW, FAST = RoundTimes(5, 30, 5), RoundTimes(30, 5, 5)
+
+
+async def advice_for(
+    home, caplog, rounds=(SLOW,) * 6, rule="weighted_mean", size=1_000_000, dtype=np.float32, **differences
+):
+    """Run a new advisor, as after a restart, and return its warnings."""
+    facts = Fake(**{"is_remote": True, "me": b"f", "shares_statistics": False} | differences)
+    write_initial_model({"weight": np.zeros(size, dtype)}, home / "model.safetensors")
+
+    async def run_inline(work):
+        return work()
+
+    advisor = CodecAdvisor(
+        Fake(
+            home=Fake(path=home),
+            contract=Fake(address=b"c"),
+            manifest=Fake(founders=(b"f",)),
+            store=Fake(me=facts.me),
+            view=Fake(member=lambda me: Fake(address=me, owner=me)),
+            tls=Fake(server=Fake(has_remote_client=facts.is_remote)),
+            learner=Fake(capabilities=facts),
+            is_nested=False,
+            rule=rule_from_draft(rule),
+            models=Fake(schema=lambda: run_inline(lambda: read_schema(home / "model.safetensors"))),
+            run_in_thread=run_inline,
+        )
+    )
+    caplog.clear()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(advisor.run)
+        for times in rounds:
+            advisor.add(times)
+            await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+
+
+@pytest.mark.parametrize("rule", ["weighted_mean", "coordinate_median"])
+async def test_the_founder_is_told_once(tmp_path, caplog, rule):
+    (tmp_path / CODEC_ADVICE_FILE).write_text("damaged")
+    (advice,) = await advice_for(tmp_path, caplog, [RoundTimes(0, 1, 0)] * 3 + [FAST] + [SLOW] * 6, rule)
+    for part in ("30 s of 40 s", "0.5 MB instead of 4.0 MB", "up to 26 s", 'codec="int4"'):
+        assert part in advice
+    assert await advice_for(tmp_path, caplog) == []
+
+
+@pytest.mark.parametrize(
+    "differences",
+    [
+        {"rounds": [SLOW, SLOW, FAST] * 3},
+        {"rounds": [RoundTimes(5, 30, 3600)] * 4},
+        {"rounds": [RoundTimes(0.1, 3, 0.1)] * 4},
+        {"is_remote": False},
+        {"me": b"m"},
+        {"shares_statistics": True},
+        {"size": 1000},
+        {"dtype": np.int32},
+        {"rule": "weighted_mean;wire=masked"},
+        {"rule": "weighted_mean;wire=int8"},
+        {"rule": "weighted_mean;down=int8"},
+    ],
+    ids=str,
+)
+async def test_no_false_alarm(tmp_path, caplog, differences):
+    assert await advice_for(tmp_path, caplog, **differences) == []
+    assert not (tmp_path / CODEC_ADVICE_FILE).exists()
