@@ -29,8 +29,10 @@ bench-startup: $(VENV) ## Compare the CPU time of commands and of a first merge 
 bench-age: $(VENV) ## Compare the start of peers after 1,000 and 10,000 rounds, in about 15 minutes at first (has bounds)
 	$(BIN)/python -m benchmarks.speed.age $(ARGS)
 
-bench-nat: $(VENV) ## Time rounds and count the founder's traffic behind NATs, e.g. ARGS="open nat --delay 20" (has bounds)
-	$(BIN)/python -m benchmarks.speed.nat $(ARGS)
+NETWORK_BASELINES = $(if $(findstring --against,$(ARGS)),$(ARGS),flower hivemind)
+
+bench-networks: $(VENV) $(if $(findstring flower,$(NETWORK_BASELINES)),$(MIGRATION)) $(if $(findstring hivemind,$(NETWORK_BASELINES)),$(HIVEMIND)) ## Compare round times behind NATs and on unequal links with Flower and hivemind, e.g. ARGS="open nat --against none" (has bounds)
+	$(BIN)/python -m benchmarks.speed.networks $(ARGS)
 
 bench-demo: $(VENV) $(NODE) ## Measure the demo's accuracy, duration and latency on five seeds (has bounds)
 	$(BIN)/python -m interop.acceptance.endurance --goals $(or $(ARGS),accuracy anvil)

@@ -3,10 +3,11 @@
 import contextlib
 import json
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from benchmarks.support.links import Links, on_host
 from benchmarks.support.peers import Setting
@@ -67,13 +68,19 @@ class Hivemind(Processes):
             "compression": COMPRESSION[setting.wire],
         }
 
-    def start_all(self) -> None:
-        """Start the peers one at a time, with the first as the bootstrap peer of the others."""
+    def start_all(self, options_by_peer: Sequence[Mapping[str, Any]] = ()) -> None:
+        """Start the peers one at a time, with the first as the bootstrap peer of the others.
+
+        Args:
+            options_by_peer: Each peer's `bandwidth` in Mbit/s and `client_mode`, if the peers are not all alike.
+        """
         initial: list[str] = []
         for seed in range(1, self._group + 1):
             within, address = on_host(self._links, seed - 1)
             name = f"hivemind{seed}"
             options = {**self._options, "seed": seed, "initial": initial, "address": address}
+            if options_by_peer:
+                options.update(options_by_peer[seed - 1])
             self.start(name, [*within, str(PYTHON), "-W", "ignore", str(PROGRAM), json.dumps(options)])
             self.wait("start of hivemind", partial(self.has_messages, name))
             initial = initial or self.messages()[name][0]["address"]

@@ -92,7 +92,7 @@ def start_dht(options: dict[str, Any]) -> Any:
     """Start a DHT node, and report its addresses to the parent."""
     dht = hivemind.DHT(
         initial_peers=options["initial"], host_maddrs=[f"/ip4/{options['address']}/tcp/0"], start=True, auto_nat=False,
-        nat_port_map=False, use_relay=False,
+        nat_port_map=False, use_relay=False, client_mode=options.get("client_mode", False),
     )  # fmt: skip
     send_message(address=[str(each) for each in dht.get_visible_maddrs()])
     return dht
@@ -114,6 +114,8 @@ def main() -> None:
         part_size_bytes=options["part"],
         compression=getattr(hivemind.compression, options["compression"])(),
         allow_state_sharing=False,
+        bandwidth=options.get("bandwidth"),
+        client_mode=options.get("client_mode", False),
     )
     try:
         serve(averager, options)

@@ -62,13 +62,13 @@ def measure_rounds(system: type[Deployment], codec: str, scenario: Scenario, lin
         before = links.bytes_in()
         times = [time.monotonic()]
         deployment.workload.resume(0)
-        times += [_wait_for_round(deployment, number + 1) for number in range(scenario.rounds)]
+        times += [wait_for_round(deployment, number + 1) for number in range(scenario.rounds)]
         received = max(after - earlier for after, earlier in zip(links.bytes_in(), before, strict=True))
         peak_memory = deployment.peak_memory
         other_load = background_load.share()
         seconds = [end - start for start, end in pairwise(times)]
         models = received / scenario.rounds / (scenario.mib * 2**20)
-        return Rounds(system.name, codec, seconds, peak_memory, models, _verify(deployment), other_load)
+        return Rounds(system.name, codec, seconds, peak_memory, models, verify_final_models(deployment), other_load)
 
 
 def measure_restart(system: type[Deployment], scenario: Scenario, links: Links) -> Restart:
@@ -80,7 +80,7 @@ def measure_restart(system: type[Deployment], scenario: Scenario, links: Links) 
     with _running(system, "float32", scenario, links, 2, durable=True) as deployment:
         deployment.workload.pause(1)
         deployment.workload.resume(0)
-        _wait_for_round(deployment, 1)
+        wait_for_round(deployment, 1)
         _limit_links(scenario, links)
         background_load = BackgroundLoad()
         killed_at = time.monotonic()
@@ -90,9 +90,9 @@ def measure_restart(system: type[Deployment], scenario: Scenario, links: Links) 
         failure, waited = _wait_for_outcome(deployment)
         if failure is not None:
             deployment.submit()
-        seconds = _wait_for_round(deployment, 2) - killed_at - (0 if failure is None else waited)
+        seconds = wait_for_round(deployment, 2) - killed_at - (0 if failure is None else waited)
         other_load = background_load.share()
-        _verify(deployment)
+        verify_final_models(deployment)
         return Restart(system.name, seconds, failure, other_load)
 
 
@@ -125,7 +125,7 @@ def _running(
             for host, mbit in enumerate(scenario.rates):
                 links.rate(host, max(mbit, SETUP_MBIT))
             deployment.start()
-            _wait_for_round(deployment, 0)
+            wait_for_round(deployment, 0)
             yield deployment
 
 
@@ -134,14 +134,14 @@ def _limit_links(scenario: Scenario, links: Links) -> None:
         links.rate(host, mbit)
 
 
-def _wait_for_round(deployment: Deployment, number: int) -> float:
+def wait_for_round(deployment: Deployment, number: int) -> float:
     deployment.wait(f"the model of round {number}", lambda: deployment.workload.completed_at(number))
     completed_at = deployment.workload.completed_at(number)
     assert completed_at is not None
     return completed_at
 
 
-def _verify(deployment: Deployment) -> float:
+def verify_final_models(deployment: Deployment) -> float:
     deployment.wait("the saving of the final models", deployment.workload.is_saved)
     try:
         return deployment.workload.verify(TOLERANCES.get(deployment.codec, QUANTIZED_TOLERANCE))

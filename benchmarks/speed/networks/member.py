@@ -1,0 +1,71 @@
+"""One member of the benchmark's swarm. Its argument is a JSON object, and it reports events as JSON lines.
+
+It also runs with `--revision`, so it uses only the API of release 0.3.0 and imports nothing from the benchmarks.
+"""
+
+import hashlib
+import json
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from swarmp2p import BlockingSwarmPeer
+
+
+class RandomWalk:
+    """A learner whose updates cannot be compressed."""
+
+    weight = 1
+
+    def __init__(self, seed: int, mib: float) -> None:
+        self._rng = np.random.default_rng(seed)
+        self._values: Any = self._rng.standard_normal(int(mib * 2**18), np.float32)
+
+    def train(self, interval: int) -> None:
+        self._values = self._values + self._rng.standard_normal(self._values.size, np.float32) / 25
+
+    def evaluate(self) -> None:
+        return None
+
+    def get_weights(self) -> dict[str, Any]:
+        return {"values": self._values}
+
+    def set_weights(self, weights: Mapping[str, Any]) -> None:
+        self._values = np.array(weights["values"])
+
+
+def report(event: str, **fields: Any) -> None:
+    print(json.dumps({"event": event, **fields}), flush=True)
+
+
+def read_number(path: str, label: str, column: int) -> int:
+    return int(Path(path).read_text().partition(label)[2].split()[column])
+
+
+def main() -> None:
+    options = json.loads(sys.argv[1])
+    learner = RandomWalk(options["seed"], options["mib"])
+    is_founder = "create" in options
+    if is_founder:
+        opening = BlockingSwarmPeer.create(home=options["home"], learner=learner, **options["create"])
+    else:
+        opening = BlockingSwarmPeer.join(options["ticket"], home=options["home"], learner=learner)
+    with opening as peer:
+        if is_founder:
+            others = range(1, options["create"]["members"])
+            report("tickets", tickets=[peer.ticket(f"member-{index}") for index in others])
+        for round_ in peer.rounds():
+            sent = read_number("/proc/net/dev", "eth0:", column=8)
+            report("round", number=round_.number, included=round_.included, at=time.monotonic(), sent=sent)
+    peak_memory = read_number("/proc/self/status", "VmHWM:", column=0) * 1024
+    model = hashlib.sha256(learner.get_weights()["values"]).hexdigest()[:16]
+    report("end", model=model, peak_memory=peak_memory)
+    sys.stdin.read()  # The benchmark treats an exit as a failure.
+
+
+if __name__ == "__main__":
+    main()
