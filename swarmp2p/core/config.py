@@ -127,6 +127,7 @@ class PeerSettings:
         limit_updates: Whether to scale down this member's oversized updates, or None to do so in a swarm without an end.
         hole_punching: Whether to try a direct connection to a member that was reached through a relay.
         mdns: Whether to find members on the local network by multicast DNS, after their addresses have changed.
+        merge: Whether this member takes part in merging. If not, it only trains.
     """
 
     leader_timeout: float = 10.0
@@ -185,6 +186,8 @@ class PeerSettings:
     """Whether to try a direct connection through both sides' NATs to a member that was reached through a relay."""
     mdns: bool = field(default=False, kw_only=True)
     """Whether to announce this member on the local network by multicast DNS, and to find the others there."""
+    merge: bool = field(default=True, kw_only=True)
+    """Whether this member takes part in merging. If not, it only trains, and no round waits for it to merge."""
 
     def in_force(self) -> "PeerSettings":
         """Return the effective settings, with each time lengthened to suit `round_trip`.

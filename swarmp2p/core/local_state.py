@@ -11,6 +11,7 @@ from itertools import chain, zip_longest
 from typing import Any
 
 from swarmp2p.core.best_model import ScoreComparison
+from swarmp2p.core.capacity import CapacityAnnouncement
 from swarmp2p.core.chain_view import Member, View, find_member_by_index
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.mask_groups import SecureAggregationGroup, groups_with_all_members_present
@@ -137,7 +138,7 @@ class RoundMergeState:
     roots: dict[tuple[Bitmap, tuple[Digest, ...]], Digest] = field(default_factory=dict)
     """The merged model digests that this peer built from leaf lists, by (exclusion mask, slice digests)."""
     download_progress_at: float | None = None
-    """The time at which data last arrived while this peer was downloading the updates for its own slices."""
+    """The time at which data last arrived for this peer's own slices, or for the merged model before any failover."""
 
     def matches_view(self, view: View) -> bool:
         """Return whether the snapshot `view` of the contract's state shows this round in its merging phase."""
@@ -341,6 +342,8 @@ class LocalState:
     """The time on the monotonic clock at which to look for new data again, or None if the learner last had some."""
     comparisons: dict[Address, ScoreComparison] = field(default_factory=dict)
     """Each member's latest comparison of a merged model with the best one, including this member's."""
+    capacities: dict[Address, CapacityAnnouncement] = field(default_factory=dict)
+    """Each member's latest announcement of its capacity, including this member's."""
     last_denial: tuple[int, int, int] | None = None
     """The `head_round`, `best_round` and `stale` of the view at this member's latest vote against a model."""
 

@@ -28,7 +28,6 @@ STOPPED     no report on the final head was sent        SendReport              
 """
 
 from dataclasses import dataclass
-from functools import partial
 
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
@@ -41,14 +40,14 @@ from swarmp2p.core.local_state_updates import (
     recomputed_slices_by_signer,
     unusable_model_updates_bitmap,
 )
+from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round
 from swarmp2p.core.messages import Attestation, Claim, Objection
 from swarmp2p.core.model_slices import (
     aggregator_count_per_slice,
     count_recomputations_per_slice,
-    member_rank_among_slice_aggregators,
     shuffle_members,
 )
-from swarmp2p.core.pacing import failover_timer_start, offline_members, ready_members, slow_member_aggregation_delay
+from swarmp2p.core.pacing import failover_timer_start, offline_members, ready_members
 from swarmp2p.core.round_rules import (
     count_consecutive_missed_rounds,
     min_updates_in_merge,
@@ -120,7 +119,8 @@ def decide_aggregation_actions(
     if current is None or not current.matches_view(view):
         return []
     order = shuffle_members(view.roster, view.seed, keccak)
-    return _AggregationActionPlanner(view, store, config, settings, me, now, order, current).actions()
+    plan = plan_round(view, store, config, keccak)
+    return _AggregationActionPlanner(view, store, config, settings, me, now, order, plan, current).actions()
 
 
 @dataclass
@@ -137,6 +137,7 @@ class _AggregationActionPlanner:
     me: Member
     now: float
     order: tuple[int, ...]
+    plan: MergePlan
     current: RoundMergeState
 
     def __post_init__(self) -> None:
@@ -288,7 +289,7 @@ class _AggregationActionPlanner:
                 continue
             on_duty, widens_at = self.duty(slice_, covered[slice_])
             if on_duty and ready:
-                initially_assigned = self.rank(slice_) < self.config.q
+                initially_assigned = (self.rank(slice_) or 0) < self.config.q
                 wanted.append(act.Merge(self.view.round, self.view.inputs, self.excluded, slice_, initially_assigned))
             elif not on_duty and widens_at is not None:
                 wanted.append(act.Wake(widens_at))
@@ -325,11 +326,11 @@ class _AggregationActionPlanner:
         merged model). See docs/reference/protocol.md, section 5.
         """
         rank, q = self.rank(slice_), self.config.q
+        if rank is None:
+            return False, None
         if self.quorum_digests[slice_] is None:
             since: float | None = failover_timer_start(self.current, self.config, self.leader_timeout)
-            backoff_until = self.current.seal_seen_at + slow_member_aggregation_delay(
-                self.store, self.view.round, len(self.order), q
-            )
+            backoff_until = self.current.seal_seen_at + merge_backoff(self.store, self.view.round, self.plan)
             if self.now < backoff_until:
                 return False, backoff_until
         elif attested_by < q:
@@ -347,11 +348,9 @@ class _AggregationActionPlanner:
             return True, None
         return False, next_doubling_at
 
-    def rank(self, slice_: int) -> int:
-        """Return this member's place in the line for a slice, in which offline members do not count."""
-        rank_at = partial(member_rank_among_slice_aggregators, slice_=slice_, k=self.view.k, members=len(self.order))
-        own = rank_at(self.position)
-        return own - sum(rank_at(self.order.index(index)) < own for index in iter_bits(self.skipped & self.view.roster))
+    def rank(self, slice_: int) -> int | None:
+        """Return this member's place in the line for a slice, without offline members, or None if it only trains."""
+        return self.plan.rank(self.me.index, slice_, self.skipped) if self.settings.merge else None
 
     def attest(self) -> list[Action]:
         """Return the action that computes the merged model's root digest or signs it (an attestation), if either is

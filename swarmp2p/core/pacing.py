@@ -141,17 +141,22 @@ FAILOVER_MARGIN = 1.5
 """The factor by which other members may take longer for their slices than this member, before it helps them."""
 
 
+def longest_wait_for_planned_transfers(config: Config) -> float:
+    """Return the seconds for which slow progress can keep a member from turning to other mergers or sources."""
+    return MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * config.merge_timeout / 2
+
+
 def failover_timer_start(current: RoundMergeState, config: Config, leader_timeout: float) -> float:
     """Return the time from which `leader_timeout` counts for a slice that lacks a quorum of claims.
 
-    This is the seal, unless this member's own slices show that the updates take longer than `leader_timeout` to arrive.
+    This is the seal, unless this member's own downloads show that the transfers take longer than `leader_timeout` to arrive.
     Merging more slices would then add downloads to links that are already full. The delay is limited, so that a member
     that sends its update slowly cannot prevent a failover.
     """
     sealed_at = current.seal_seen_at
     if current.download_progress_at is None:
         return sealed_at
-    longest_wait = MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * config.merge_timeout / 2
+    longest_wait = longest_wait_for_planned_transfers(config)
     wait = min(FAILOVER_MARGIN * (current.download_progress_at - sealed_at), longest_wait)
     return sealed_at + max(0.0, wait - leader_timeout)
 

@@ -6,6 +6,7 @@ for messages.
 """
 
 from swarmp2p.core.actions import Merge
+from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import (
     LocalState,
     ModelValidationReport,
@@ -15,7 +16,7 @@ from swarmp2p.core.local_state import (
 )
 from swarmp2p.core.local_state_updates import model_slice_digest_with_quorum
 from swarmp2p.core.mask_groups import groups_with_all_members_present, members_blamed_for_invalid_sum
-from swarmp2p.core.pacing import clear_aggregation_backoff, record_others_aggregated_first
+from swarmp2p.core.pacing import clear_aggregation_backoff, failover_timer_start, record_others_aggregated_first
 from swarmp2p.core.types import Bitmap, Digest, UpdateObjectionReason, bitmap_of
 
 # The learner
@@ -131,6 +132,15 @@ def record_invalid_secure_aggregation_sum(current: RoundMergeState, included: Bi
 def record_download_progress(current: RoundMergeState, action: Merge, at: float) -> None:
     """Record that the downloads for a merge were still receiving data at the time `at` on the monotonic clock."""
     if action.own:
+        current.download_progress_at = at
+
+
+def record_merged_chunks_arriving(current: RoundMergeState, config: Config, leader_timeout: float, at: float) -> None:
+    """Record that a leader was still streaming merged chunks at the time `at`, so that the links are merely full.
+
+    This postpones a failover, but does not revoke one that has begun.
+    """
+    if at < failover_timer_start(current, config, leader_timeout) + leader_timeout:
         current.download_progress_at = at
 
 

@@ -3,7 +3,7 @@
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,16 +20,9 @@ from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round
 from swarmp2p.core.messages import Hint
-from swarmp2p.core.model_slices import (
-    chunk_range_of_slice,
-    first_aggregator_of_each_slice,
-    members_aggregating_from_the_start,
-    shuffle_members,
-    slice_count,
-    slices_assigned_to_member,
-)
-from swarmp2p.core.pacing import slow_member_aggregation_delay
+from swarmp2p.core.model_slices import chunk_range_of_slice, first_aggregator_of_each_slice, shuffle_members
 from swarmp2p.core.types import CHUNK_SIZE, Address, Bitmap, Digest, Phase
 from swarmp2p.dataplane.content.exchange import Fetcher
 from swarmp2p.dataplane.content.exchange.delta import DeltaBaseRef, DeltaEncodingBaseFile
@@ -366,24 +359,30 @@ class Context:
         return list(shuffle_members(self.view.roster, self.view.seed, keccak256))
 
     def leaders(self) -> tuple[Address, ...]:
-        """Return, for each slice of the model, the member that is first in line to merge it in the current round (its
-        leader).
-        """
+        """Return the leader that the contract has elected for each slice of the model in the current round."""
         return self.addresses(first_aggregator_of_each_slice(self.worker_order(), self.view.k))
 
-    def order_and_slices(self, roster: Bitmap) -> tuple[tuple[int, ...], int]:
-        """Return how the merging would be divided if the round merged the updates of the members in `roster`: their
-        shuffled order, which assigns them slices of the model, and the number of slices.
-        """
-        order = shuffle_members(roster, self.view.seed, keccak256)
-        return order, slice_count(self.config.k_max, len(order), self.config.chunks)
+    def merge_plan(self, roster: Bitmap | None = None) -> MergePlan:
+        """Return the duties in the sealed round, or in an open one if it is sealed with the updates of `roster`."""
+        return plan_round(self.view, self.store, self.config, keccak256, roster)
+
+    def expected_roster(self) -> Bitmap:
+        """Return the members whose updates the round merges, or will merge if every awaited member submits one."""
+        view = self.view
+        return view.roster if view.phase is Phase.MERGING else view.wait_for | view.submitted
+
+    def expected_plan(self) -> MergePlan:
+        return self.merge_plan(self.expected_roster())
 
     def workers(self, roster: Bitmap) -> tuple[Address, ...]:
-        """Return the members that are assigned slices of the model to merge from the outset, assuming that the round
-        merges the updates of the members in `roster`.
-        """
-        order, k = self.order_and_slices(roster)
-        return self.addresses(members_aggregating_from_the_start(order, k, self.config.q))
+        """Return the members that merge from the outset if the round merges the updates of the members in `roster`."""
+        return self.addresses(self.merge_plan(roster).all_mergers())
+
+    def forwarder(self, plan: MergePlan, author: int, slice_: int) -> Address | None:
+        """Return the member from which this one gets a slice of an update, or None if it asks the update's author."""
+        me = self.view.member(self.store.me)
+        index = None if me is None else plan.forwarder(author, slice_, me.index)
+        return None if index is None else next(iter(self.addresses([index])), None)
 
     def addresses(self, indexes: Iterable[int]) -> tuple[Address, ...]:
         """Return the addresses of the members at `indexes`, skipping members that have left."""
@@ -398,7 +397,13 @@ class Context:
         )
 
     def transfer_turn(
-        self, index: int | None, chunks: int, roster: Bitmap | None = None, *, low_priority: bool = False
+        self,
+        index: int | None,
+        chunks: int,
+        roster: Bitmap | None = None,
+        *,
+        low_priority: bool = False,
+        first_chunk: int = 0,
     ) -> AbstractAsyncContextManager[None]:
         """Return a context manager that waits for and holds a download slot for fetching file chunks from a member. See
         `peer.transfers`.
@@ -409,6 +414,7 @@ class Context:
             roster: The members whose updates the round merges. Defaults to those that the contract has fixed for the
                 current round.
             low_priority: Whether transfers that other members are waiting for go first.
+            first_chunk: Where the download starts. Among those from one member, the earliest goes first.
         """
         if self.is_large_swarm and chunks <= SMALL_TRANSFER_MAX_CHUNKS and not low_priority:
             return self._small_transfer_limiter
@@ -422,34 +428,37 @@ class Context:
             lambda: self.fetcher.arrivals.bytes_transferred / CHUNK_SIZE,
         )
         return self.transfers.turn(
-            position, progress, self.stall_timeout, low_priority=low_priority, measures_speed=measures_speed
+            position,
+            progress,
+            self.stall_timeout,
+            low_priority=low_priority,
+            measures_speed=measures_speed,
+            first_chunk=first_chunk,
         )
 
-    def assigned_slices(self, round_: int, order: Sequence[int], k: int) -> list[int]:
-        """Return which of the model's `k` slices this member will merge in a round, given `order`, the shuffled order
-        of members that assigns the slices.
-        """
-        me, q = self.view.member(self.store.me), self.config.q
-        if me is None or slow_member_aggregation_delay(self.store, round_, len(order), q):
+    def assigned_slices(self, round_: int, plan: MergePlan) -> list[int]:
+        """Return the slices of the model that this member merges from the start of a round."""
+        me = self.view.member(self.store.me)
+        if me is None or not self.settings.merge or merge_backoff(self.store, round_, plan):
             return []
-        return slices_assigned_to_member(order, me.index, k, q)
+        return plan.slices_of(me.index)
 
     async def direct_fetch_chunks(self, index: int, roster: Bitmap | None = None) -> set[int]:
         """Return the chunks of member `index`'s model update that this member downloads from that member itself, rather
         than from others, if that member's network link is slow.
         """
-        view, me, config, model = self.view, self.view.member(self.store.me), self.config, await self.models.schema()
-        order = shuffle_members(view.roster if roster is None else roster, view.seed, keccak256)
+        model = await self.models.schema()
+        me, plan = (
+            self.view.member(self.store.me),
+            self.merge_plan(self.expected_roster() if roster is None else roster),
+        )
         if me is None:
             return set()
-        k = slice_count(config.k_max, len(order), config.chunks)
 
         def needed(slice_: int) -> set[int]:
-            return self.rule.update_chunks(model, chunk_range_of_slice(slice_, k, config.chunks))
+            return self.rule.update_chunks(model, chunk_range_of_slice(slice_, len(plan.lines), self.config.chunks))
 
-        return await self.run_in_thread(
-            partial(select_chunks_to_fetch_from_author, order, k, config.q, me.index, index, needed)
-        )
+        return await self.run_in_thread(partial(select_chunks_to_fetch_from_author, plan, me.index, index, needed))
 
     def rank(self) -> int | None:
         """Return this member's position in the line of members that may merge the model's first slice, where 0 is

@@ -18,6 +18,7 @@ from swarmp2p.core.actions import Action
 from swarmp2p.core.errors import LearnerFailed, NotAMember, SchemaMismatch, SwarmError
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Digest
+from swarmp2p.peer.capacity_exchange import CapacityExchange
 from swarmp2p.peer.chain_watcher import ChainWatcher, keep_verifying_invitations, update_network_allowlist
 from swarmp2p.peer.completion import TrainingCompletionTracker
 from swarmp2p.peer.context import CLOCK_JUMP_THRESHOLD_SECONDS, Context
@@ -43,6 +44,7 @@ from swarmp2p.peer.round_log import log_round_outcomes
 from swarmp2p.peer.score_exchange import ScoreExchange
 from swarmp2p.peer.stragglers import StragglerTracker
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
+from swarmp2p.peer.update_forwarding import forward_updates
 
 
 class TrioActionTaskManager(ActionTaskReconciler):
@@ -130,6 +132,7 @@ class PeerMainLoop:
         self.proposals = ProposalService(ctx)
         self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals)
         self._stragglers = StragglerTracker(ctx, self._delivery)
+        self._capacities = CapacityExchange(ctx, self._delivery)
         self._scores = ScoreExchange(ctx, self._delivery)
         loader = ModelLoader(ctx, self._overlap_trainer, self._scores, applied, self._training.step_ahead_residual)
         self._handlers: dict[type[Action], Callable[[Any], Awaitable[None]]] = {
@@ -187,6 +190,9 @@ class PeerMainLoop:
             nursery.start_soon(self._completion.run)
             nursery.start_soon(self._stragglers.run)
             nursery.start_soon(self._scores.run)
+            nursery.start_soon(self._capacities.receive)
+            nursery.start_soon(self._capacities.announce)
+            nursery.start_soon(forward_updates, self._ctx)
             nursery.start_soon(self._prefetcher.run)
             nursery.start_soon(self._slice_streamer.run)
             nursery.start_soon(TransferReceiptExchange(self._ctx, self._delivery).run)

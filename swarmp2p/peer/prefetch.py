@@ -12,11 +12,13 @@ from typing import TypeAlias
 import trio
 
 from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap
+from swarmp2p.core.merge_plan import MergePlan
 from swarmp2p.core.messages import Hint
-from swarmp2p.core.model_slices import chunk_range_of_slice, contiguous_ranges, first_aggregator_of_each_slice
+from swarmp2p.core.model_slices import chunk_range_of_slice, contiguous_ranges
 from swarmp2p.core.types import CHUNK_SIZE, NO_DIGEST, Address, Bitmap, Digest, Phase, iter_bits
 from swarmp2p.dataplane.content.interface import PartialFileWithOptionalMethods, Target
 from swarmp2p.dataplane.content.unixfs import chunk_count
@@ -24,11 +26,15 @@ from swarmp2p.dataplane.network.messages import decode_change_notification, enco
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.message_delivery import MessageDelivery
 from swarmp2p.peer.model_files import in_progress_merge_slice_id, incomplete_merged_model_name
+from swarmp2p.peer.update_forwarding import fetch_from_forwarder
 
 _log = logging.getLogger(__name__)
 
 DOWNLOAD_STALL_TIMEOUT = 1.0
 """Seconds without a new chunk after which a claimed slice is fetched from other members."""
+
+MIN_PROGRESS_INTERVAL = 0.1
+"""The shortest time in seconds between two checks of whether merged chunks are arriving."""
 
 MAX_REQUESTS_WITHOUT_NEW_CHUNK = 4
 """The maximum number of consecutive requests to a leader that yield no new chunk.
@@ -45,6 +51,8 @@ class _ModelSliceDownload:
     """The progress of downloading one slice of the merged model from the member that is computing it (its leader)."""
 
     leader: Address
+    predecessor: "_ModelSliceDownload | None" = None
+    """The download of the same leader's previous slice, which the leader merges first."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     ended: trio.Event = field(default_factory=trio.Event)
     chunks_received: int = 0
@@ -73,6 +81,7 @@ class ModelSliceStreamer:
         if self._ctx.tls is None:
             return
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._report_progress)
             while True:
                 changed, current = self._ctx.next_change_event(), self._ctx.store.round
                 for key, download in list(self._downloads.items()):
@@ -81,11 +90,38 @@ class ModelSliceStreamer:
                         del self._downloads[key]
                     elif current is not None and _was_overtaken(download.leader, current, key, self._ctx.config.q):
                         download.scope.cancel()
-                for key, leader in self._slices_to_stream().items():
-                    if key not in self._downloads and current is not None:
-                        self._downloads[key] = _ModelSliceDownload(leader)
-                        nursery.start_soon(self._stream_slice, key, current, self._downloads[key])
+                self._start_downloads(nursery)
                 await changed.wait()
+
+    def _start_downloads(self, nursery: trio.Nursery) -> None:
+        current = self._ctx.store.round
+        latest_by_leader: dict[Address, _ModelSliceDownload] = {}
+        for key, leader in self._slices_to_stream().items():
+            previous = self._downloads.get(key)
+            if current is not None and (previous is None or previous.leader != leader):
+                if previous is not None:  # A late announcement has changed the plan.
+                    previous.scope.cancel()
+                self._downloads[key] = _ModelSliceDownload(leader, latest_by_leader.get(leader))
+                nursery.start_soon(self._stream_slice, key, current, self._downloads[key])
+            latest_by_leader[leader] = self._downloads[key]
+
+    async def _report_progress(self) -> None:
+        """Record that merged chunks keep arriving, which postpones a failover, until cancelled."""
+        ctx = self._ctx
+        while True:
+            await ctx.wait_for_new_view()
+            while ctx.view.phase is Phase.MERGING:
+                before = self._chunks_received()
+                await trio.sleep(max(MIN_PROGRESS_INTERVAL, ctx.settings.leader_timeout / 10))
+                if ctx.store.round is not None and self._chunks_received() > before:
+                    outcome = peer_action_outcomes.record_merged_chunks_arriving
+                    ctx.record_outcome(
+                        outcome, ctx.store.round, ctx.config, ctx.settings.leader_timeout, ctx.monotonic_time()
+                    )
+
+    def _chunks_received(self, leader: Address | None = None) -> int:
+        """Return the number of this round's merged chunks that have arrived from one leader, or from all."""
+        return sum(item.chunks_received for item in self._downloads.values() if leader in (None, item.leader))
 
     def _is_still_needed(self, inputs: Digest) -> bool:
         """Return whether the model that results from the merge inputs with the hash `inputs` is still being merged or
@@ -107,9 +143,10 @@ class ModelSliceStreamer:
         if view.phase is not Phase.MERGING or current is None or current.inputs != view.inputs or me is None:
             return {}
         excluded, own_slices = excluded_updates_bitmap(view, current, config), self._assigned_slices(current)
-        leader_by_slice = {}
-        for slice_, index in enumerate(first_aggregator_of_each_slice(self._ctx.worker_order(), view.k)):
-            leader = view.member_at(index)
+        plan, leader_by_slice = self._ctx.merge_plan(), {}
+        for slice_ in range(view.k):
+            index = plan.leader(slice_)
+            leader = None if index is None else view.member_at(index)
             if leader is not None and slice_ not in own_slices and leader is not me:
                 leader_by_slice[view.inputs, excluded, slice_] = leader.address
         return leader_by_slice
@@ -124,6 +161,8 @@ class ModelSliceStreamer:
         try:
             chunks = chunk_range_of_slice(slice_, current.k, ctx.config.chunks)
             with download.scope, unwrapped():
+                if download.predecessor is not None:
+                    await download.predecessor.ended.wait()
                 name = incomplete_merged_model_name(current, excluded)
                 # All slices start at the same time, so the lock ensures that the store is queried only once.
                 async with self._assembly_lock:
@@ -152,11 +191,11 @@ class ModelSliceStreamer:
                     # The leader may itself be receiving its inputs slowly.
                     while received < len(chunks) and empty_attempts < MAX_REQUESTS_WITHOUT_NEW_CHUNK:
                         received_before, delta_base = received, ctx.delta_base(current.head, chunks.start)
-                        wanted = range(received_before, len(chunks))
+                        wanted, from_leader = range(received_before, len(chunks)), ctx.fetcher.received[leader]
                         received = await ctx.fetcher.stream_live(
                             stream_name, len(chunks), leader, write_chunks, wanted, delta_base
                         )
-                        empty_attempts = 0 if received > received_before else empty_attempts + 1
+                        empty_attempts = 0 if ctx.fetcher.received[leader] > from_leader else empty_attempts + 1
         except SwarmError as error:
             _log.info(
                 "Could not download part %d of the aggregated model from the member that aggregates that part: %s",
@@ -183,16 +222,17 @@ class ModelSliceStreamer:
                 return
 
     def _assigned_slices(self, current: RoundMergeState) -> list[int]:
-        return self._ctx.assigned_slices(current.round, self._ctx.worker_order(), current.k)
+        ctx = self._ctx
+        return ctx.assigned_slices(current.round, ctx.merge_plan()) if current.matches_view(ctx.view) else []
 
     async def wait_until_idle(self, key: MergedModelSliceKey) -> None:
         """Wait until the download of the slice `key` has ended or stalled."""
         download = self._downloads.get(key)
         while download is not None and not download.ended.is_set():
-            before = download.chunks_received
+            before = self._chunks_received(download.leader)
             with trio.move_on_after(max(DOWNLOAD_STALL_TIMEOUT, self._ctx.stall_timeout)):
                 await download.ended.wait()
-            if download.chunks_received == before:
+            if self._chunks_received(download.leader) == before:
                 return
 
 
@@ -270,7 +310,7 @@ class ModelUpdatePrefetcher:
         # space.
         if collecting is None or self._nursery is None or ctx.is_mask_setup_round or ctx.last_gc_head != ctx.view.head:
             return
-        if ctx.is_large_swarm and ctx.store.me not in ctx.workers(self._expected_roster()):
+        if ctx.is_large_swarm and ctx.store.me not in ctx.workers(ctx.expected_roster()):
             return
         for address, digest in self._known_updates():
             if digest not in self._started_digests and address != ctx.store.me:
@@ -296,7 +336,7 @@ class ModelUpdatePrefetcher:
         if hint == self._last_announcement:
             return
         self._last_announcement = hint
-        recipients = self._ctx.workers(self._expected_roster()) if self._ctx.is_large_swarm else None
+        recipients = self._ctx.workers(self._ctx.expected_roster()) if self._ctx.is_large_swarm else None
         self._delivery.send_direct(MODEL_UPDATE_ANNOUNCEMENT_TOPIC, encode_change_notification(hint), recipients)
 
     def _is_valid_announcement(self, author: Address, data: bytes) -> bool:
@@ -330,33 +370,32 @@ class ModelUpdatePrefetcher:
         try:
             with unwrapped():
                 leaf_list = await self.get_leaf_list(member, digest)
-                schema, likely_chunks = await ctx.models.schema(), self._likely_chunks()
+                schema, roster = await ctx.models.schema(), ctx.expected_roster()
+                author = ctx.view.member(member)
+                index = None if author is None else author.index
+                likely_chunks = self._likely_chunks_by_forwarder(ctx.merge_plan(roster), index)
 
-                def prepare() -> tuple[Target, set[int]]:
-                    part, needed = (
-                        ctx.content.begin(digest, size, leaf_list),
-                        ctx.rule.update_chunks(schema, likely_chunks),
-                    )
+                def prepare() -> tuple[Target, dict[Address | None, set[int]]]:
+                    part = ctx.content.begin(digest, size, leaf_list)
+                    needed = {source: ctx.rule.update_chunks(schema, item) for source, item in likely_chunks.items()}
                     return part.target(0, leaf_list, digest), needed
 
                 target, needed = await trio.to_thread.run_sync(prepare)
-                chunks = self._quota.grant(member, needed, self.max_chunks())
-                member_info, roster = ctx.view.member(member), self._expected_roster()
-                index = None if member_info is None else member_info.index
+                granted = {*self._quota.grant(member, set().union(*needed.values()), self.max_chunks())}
+                direct = needed.get(None, set()) & granted
                 share = None if index is None else partial(ctx.direct_fetch_chunks, index, roster)
-                async with ctx.transfer_turn(index, len(chunks), roster):
-                    for first, end in contiguous_ranges(chunks):
-                        await ctx.fetcher.fetch_chunks(
-                            target, first, end, prefer=[member], get_share=share, padded=ctx.rule.wire.padded
-                        )
+                async with trio.open_nursery() as nursery:
+                    for forwarder in filter(None, needed):
+                        chunks = needed[forwarder] & granted - direct
+                        nursery.start_soon(fetch_from_forwarder, ctx, target, chunks, forwarder, ctx.monotonic_time())
+                    if direct:
+                        async with ctx.transfer_turn(index, len(direct), roster):
+                            for first, end in contiguous_ranges(direct):
+                                await ctx.fetcher.fetch_chunks(
+                                    target, first, end, prefer=[member], get_share=share, padded=ctx.rule.wire.padded
+                                )
         except SwarmError as error:
             _log.info("Could not prefetch another member's model update: %s", error)
-
-    def _expected_roster(self) -> Bitmap:
-        """Return the members whose updates the round will merge (its roster) if every awaited member submits one. The
-        actual roster is known only when the round is closed to further updates.
-        """
-        return self._ctx.view.wait_for | self._ctx.view.submitted
 
     def max_chunks(self) -> int:
         """Return how many chunks of other members' model updates may be downloaded before the round's set of updates is
@@ -368,15 +407,14 @@ class ModelUpdatePrefetcher:
         an update rather than that of a model.
         """
         view, config = self._ctx.view, self._ctx.config
-        others = self._expected_roster().bit_count() - 1
+        others = self._ctx.expected_roster().bit_count() - 1
         return (others + 1 - len({view.head, view.best})) * config.update_size // CHUNK_SIZE
 
-    def _likely_chunks(self) -> list[int]:
-        """Return the chunks of the merged model in the slices that this member will probably merge."""
-        ctx, config = self._ctx, self._ctx.config
-        order, k = ctx.order_and_slices(self._expected_roster())
-        return [
-            chunk
-            for slice_ in ctx.assigned_slices(ctx.view.round, order, k)
-            for chunk in chunk_range_of_slice(slice_, k, config.chunks)
-        ]
+    def _likely_chunks_by_forwarder(self, plan: MergePlan, author: int | None) -> dict[Address | None, list[int]]:
+        """Return the merged model's chunks that this member will probably merge, by the forwarder of an author's update."""
+        ctx = self._ctx
+        chunks: dict[Address | None, list[int]] = {}
+        for slice_ in ctx.assigned_slices(ctx.view.round, plan):
+            forwarder = None if author is None else ctx.forwarder(plan, author, slice_)
+            chunks.setdefault(forwarder, []).extend(chunk_range_of_slice(slice_, len(plan.lines), ctx.config.chunks))
+        return chunks

@@ -28,6 +28,7 @@ from swarmp2p.peer.status_file import (
     wait_for_fresh_status,
     write_status_file,
 )
+from swarmp2p.peer.status_text import describe_lack_of_mergers
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler
 
 
@@ -90,7 +91,17 @@ def build_status(
 
 def _current_peer_error_message(ctx: Context, reconciler: ActionTaskReconciler | None) -> str | None:
     expiry_message = membership_expiry_message(ctx.view.member(ctx.store.me), ctx.clock())
-    return expiry_message or (str(reconciler.last_error) if reconciler and reconciler.last_error else None)
+    return (
+        expiry_message
+        or _describe_lack_of_mergers(ctx)
+        or (str(reconciler.last_error) if reconciler and reconciler.last_error else None)
+    )
+
+
+def _describe_lack_of_mergers(ctx: Context) -> str | None:
+    if ctx.view.phase is Phase.STOPPED:
+        return None
+    return describe_lack_of_mergers(ctx.view, ctx.config, ctx.expected_roster(), ctx.expected_plan()) or None
 
 
 def status_to_json(status: Status, contract: Address, me: Address, round_: RoundMergeState | None) -> dict[str, Any]:

@@ -8,8 +8,9 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
+from swarmp2p.core.merge_plan import MergePlan
 from swarmp2p.core.round_rules import count_awaited_members
-from swarmp2p.core.types import Address, Bitmap, Phase, iter_bits
+from swarmp2p.core.types import Address, Bitmap, Phase, bitmap_of, iter_bits
 
 ACTION_DESCRIPTIONS: Mapping[str, str] = {
     "Train": "training",
@@ -102,6 +103,17 @@ def describe_awaited_members(
     if shortfall > 0:
         return f"{shortfall} more update{'s' * (shortfall > 1)}, because too few members are active"
     return ""
+
+
+def describe_lack_of_mergers(view: View, config: Config, roster: Bitmap, plan: MergePlan) -> str:
+    """Say that too many members of the `roster` only train for the round to finish, or return ""."""
+    only_training = roster & ~bitmap_of(plan.all_mergers())
+    if not plan.lines or plan.merger_count >= config.q or not only_training or count_awaited_members(view, config):
+        return ""
+    return (
+        f"Round {view.round} needs {config.q} of its members to merge, but has {plan.merger_count}. These members only "
+        f"train: {format_members(view, only_training)}. Restart enough of them without `merge = false`."
+    )
 
 
 def format_members(view: View, members: Bitmap, connected: frozenset[Address] | None = None) -> str:

@@ -5,12 +5,12 @@ member among them.
 """
 
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 
 import trio
 
-from swarmp2p.core.model_slices import slice_aggregator_at_rank, slices_assigned_to_member
+from swarmp2p.core.merge_plan import MergePlan
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.exchange.fetcher import striped_chunks_for_receiver
 
@@ -46,7 +46,7 @@ class TransferScheduler:
     """
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[bool, int, int, trio.Event]] = []
+        self._waiting: list[tuple[bool, int, tuple[int, int], trio.Event]] = []
         self._active_by_position: Counter[int] = Counter()
         self._active_normal_by_position: Counter[int] = Counter()
         """The transfers in `_active_by_position` that have normal priority."""
@@ -71,6 +71,7 @@ class TransferScheduler:
         *,
         low_priority: bool = False,
         measures_speed: bool = True,
+        first_chunk: int = 0,
     ) -> AsyncIterator[None]:
         """Wait for a turn to transfer, and hold it for the duration of the block.
 
@@ -80,8 +81,9 @@ class TransferScheduler:
             stall_timeout: Seconds without a new chunk after which the turn passes to another transfer.
             low_priority: Whether all transfers of normal priority go first, even those that arrive during this one.
             measures_speed: Whether the rate at which chunks arrive reflects the speed of the link.
+            first_chunk: Where the transfer starts. Among those at one position, the earliest goes first.
         """
-        await self._acquire(position, low_priority)
+        await self._acquire(position, low_priority, first_chunk)
         initial_progress, started_at, held = progress(), trio.current_time(), True
 
         async def release_when_stalled() -> None:
@@ -114,14 +116,14 @@ class TransferScheduler:
             if held:
                 self._release(position, low_priority)
 
-    async def _acquire(self, position: int, low_priority: bool) -> None:
+    async def _acquire(self, position: int, low_priority: bool, first_chunk: int) -> None:
         # Checkpoint before taking the turn. After a cancellation here, nothing would release it.
         await trio.lowlevel.checkpoint()
         if self._is_free(position, low_priority):
             self._count_active(position, low_priority, 1)
             return
         self._sequence_number += 1
-        entry = low_priority, position, self._sequence_number, trio.Event()
+        entry = low_priority, position, (first_chunk, self._sequence_number), trio.Event()
         self._waiting.append(entry)
         try:
             await entry[3].wait()
@@ -164,26 +166,25 @@ def ring_distance(own: int | None, other: int | None, count: int) -> int:
 
 
 def select_chunks_to_fetch_from_author(
-    order: Sequence[int], k: int, q: int, me: int, source: int, needed: Callable[[int], Collection[int]]
+    plan: MergePlan, me: int, source: int, needed: Callable[[int], Collection[int]]
 ) -> set[int]:
     """Return the chunks of a model update that this member fetches directly from the member that trained it.
 
     The other members that merge the same slices (ranges of the model's chunks) fetch the remaining chunks.
 
     Args:
-        order: The indices of the round's participants, in the order in which they are assigned slices to merge.
-        k: The number of slices.
-        q: The number of members that merge each slice.
+        plan: The round's duties.
         me: The index of this member.
         source: The index of the update's author.
         needed: A function that returns the chunks of an update that a slice needs.
     """
-    chunks = {slice_: needed(slice_) for slice_ in range(k)}
+    chunks = {slice_: needed(slice_) for slice_ in range(len(plan.lines))}
+    if plan.forwarded >> source & 1:  # The other members wait for this one to forward the chunks.
+        return set().union(*chunks.values())
     slice_counts = Counter(chunk for slice_chunks in chunks.values() for chunk in slice_chunks)
     own_chunks: set[int] = set()
-    for slice_ in slices_assigned_to_member(order, me, k, q):
-        workers = {slice_aggregator_at_rank(order, slice_, rank, k) for rank in range(min(q, len(order)))}
-        receivers = sorted(workers - {source})
+    for slice_ in plan.slices_of(me):
+        receivers = sorted({*plan.mergers(slice_)} - {source})
         own_chunks.update(striped_chunks_for_receiver(chunks[slice_], receivers.index(me), len(receivers)))
         # Several slices need these chunks, so other members divide them within different groups.
         own_chunks.update(chunk for chunk in chunks[slice_] if slice_counts[chunk] > 1)

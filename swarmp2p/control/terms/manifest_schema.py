@@ -601,6 +601,8 @@ If unset, this is enabled in a swarm without a round limit.""", newer=True, exam
         "mdns": _make_local_setting_toml_key_spec(BOOL_FORMAT, "mdns",
             "Whether to find members on the local network by multicast DNS, after their addresses have changed.",
             newer=True),
+        "merge": _make_local_setting_toml_key_spec(BOOL_FORMAT, "merge",
+            "Whether this member takes part in merging. With false, it only trains.", newer=True),
     },
 }
 # fmt: on

@@ -159,6 +159,8 @@ class Dialer:
         self._preferred: dict[Address, tuple[str, float]] = {}
         """For each key, the description of the last route that worked, and until when it is tried first."""
         self._paths: dict[Address, Path] = {}
+        self._last_relays: dict[Address, Relay] = {}
+        """For each key, the relay of the latest call to or from it."""
         self._cannot_relay_until: dict[Address, float] = {}
         self._punching: Counter[Address] = Counter()
         self._opened_by: WeakKeyDictionary[socket.socket, Route] = WeakKeyDictionary()
@@ -240,6 +242,11 @@ class Dialer:
     def path_to(self, key: Address) -> Path | None:
         """Return how the latest connection with a key was made, if this dialer has had a part in one."""
         return "direct" if self.puncher.works(key) else self._paths.get(key)
+
+    def relay_to(self, key: Address) -> Address | None:
+        """Return the node that relays the connections with a key, or None if they are direct or use a standalone relay."""
+        relay = self._last_relays.get(key) if self.path_to(key) == "relayed" else None
+        return None if isinstance(relay, RelayPass) else relay
 
     def is_relayed(self, secure: SecureSocket) -> bool:
         return secure.raw in self._relayed
@@ -374,6 +381,7 @@ class Dialer:
         started_at = trio.current_time()
         is_due = self.puncher.is_due(key)
         call = await self._request_call(relay, f"0x{key.hex()}", is_due)
+        self._last_relays[key] = relay
         self._relayed[call.sock] = call.remote is not None or (self.puncher.has_tried(key) and not is_due)
         if call.remote is None:
             if call.has_offered and self.puncher.has_tried(key):
@@ -420,6 +428,7 @@ class Dialer:
         caller = call.caller if call.caller in self._paths or len(self._paths) < _MAX_TRACKED_CALLERS else None
         if caller is not None:
             self._paths.setdefault(caller, "relayed")
+            self._last_relays[caller] = relay
         if call.remote is not None:
             direct = await self.puncher.punch(call.local, call.remote)
             if direct is not None:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import cbor2
 
 from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison
+from swarmp2p.core.capacity import MAX_RATE_CLASS, Capacity, CapacityAnnouncement
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
 from swarmp2p.core.types import NO_DIGEST, Digest, UpdateObjectionReason, VoteKind
@@ -276,6 +277,33 @@ def decode_score_comparison(data: bytes) -> ScoreComparison:
                 rounds = _ROUND_NUMBER_CODEC.read(round_), _ROUND_NUMBER_CODEC.read(best_round)
                 return ScoreComparison(*rounds, gain, _WEIGHT_CODEC.read(weight))
     raise MessageRefused("The peer's message is not a valid comparison of validation scores.")
+
+
+def encode_capacity_announcement(announcement: CapacityAnnouncement) -> bytes:
+    """Encode a member's capacity in one round and in the next."""
+    capacities = [
+        [0 if item.rate_class is None else item.rate_class + 1, item.relayed_paths, item.relay, int(item.merges)]
+        for item in (announcement.current, announcement.next)
+    ]
+    return encode_cbor_list(["capacity", announcement.round, *capacities])
+
+
+def decode_capacity_announcement(data: bytes) -> CapacityAnnouncement:
+    """Decode a member's capacity in one round and in the next. Raise `MessageRefused` for any other data."""
+    match decode_cbor_list(data):
+        case ["capacity", round_, [_, _, _, _] as current, [_, _, _, _] as next_]:
+            return CapacityAnnouncement(
+                _ROUND_NUMBER_CODEC.read(round_), _read_capacity(current), _read_capacity(next_)
+            )
+    raise MessageRefused("The peer's message is not a valid announcement of its capacity.")
+
+
+def _read_capacity(fields: Sequence[object]) -> Capacity:
+    limits = MAX_RATE_CLASS + 1, 255, 255, 1
+    rate, paths, relay, merges = (
+        _int_field_codec(limit).read(item) for limit, item in zip(limits, fields, strict=True)
+    )
+    return Capacity(rate - 1 if rate else None, paths, relay, bool(merges))
 
 
 def encode_invitation_or_vote(body: Invite | Vote, signature: bytes) -> bytes:

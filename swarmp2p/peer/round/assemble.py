@@ -15,7 +15,7 @@ from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import BuildRoot, FetchFile, FetchSlice
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state import RoundMergeState
-from swarmp2p.core.types import Address, Bitmap, Digest, Phase
+from swarmp2p.core.types import Address, Bitmap, Digest, Phase, iter_bits
 from swarmp2p.dataplane.content.exchange.delta import DeltaEncodingBaseFile
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, root
 from swarmp2p.peer.connectivity import explain_unreachable_members
@@ -41,12 +41,6 @@ class _MergedModelLayout:
     excluded: Bitmap
     slices: tuple[tuple[int, bytes, Digest], ...]
     """The first chunk index, the leaf list and the digest of each slice."""
-
-
-def _members_that_signed_slice_digest(
-    current: RoundMergeState, excluded: Bitmap, slice_: int, digest: Digest
-) -> list[Address]:
-    return sorted(current.claims(excluded, slice_).get(digest, ()))
 
 
 class ModelAssembler:
@@ -76,7 +70,7 @@ class ModelAssembler:
         Its chunk hashes are fetched first, so that the model's root hash can be computed while the chunks arrive.
         """
         ctx, current = self._ctx, self._ctx.store.sealed_round(action.round)
-        claimants = _members_that_signed_slice_digest(current, action.excluded, action.slice, action.digest)
+        claimants = self._sorted_claimants(current, action.excluded, action.slice, action.digest)
         leaf_list = current.slice_lists.get(action.digest)  # The leaf list usually arrives with a claim.
         if not leaf_list:
             leaf_list = ctx.content.leaf_list(action.digest)
@@ -209,7 +203,8 @@ class ModelAssembler:
         async def fetch_one_slice(slice_: int, first: int, leaf_list: bytes, slice_digest: Digest) -> None:
             await self._wait_until_idle((layout.inputs, layout.excluded, slice_))
             target = await ctx.run_in_thread(partial(part.target, first, leaf_list, slice_digest))
-            prefer = self._claimants(layout, slice_, slice_digest) if ctx.is_large_swarm else []
+            is_uneven = bool(self._poorly_connected())
+            prefer = self._claimants(layout, slice_, slice_digest) if ctx.is_large_swarm or is_uneven else []
             try:
                 await ctx.fetcher.fetch_chunks(target, prefer=prefer, delta_base=ctx.delta_base(layout.head, first))
             except ContentUnavailable:
@@ -230,7 +225,18 @@ class ModelAssembler:
         current = self._ctx.store.round
         if current is None or current.inputs != layout.inputs:
             return []
-        return _members_that_signed_slice_digest(current, layout.excluded, slice_, slice_digest)
+        return self._sorted_claimants(current, layout.excluded, slice_, slice_digest)
+
+    def _sorted_claimants(
+        self, current: RoundMergeState, excluded: Bitmap, slice_: int, digest: Digest
+    ) -> list[Address]:
+        """Return the members that signed a slice's digest, with the poorly connected ones last."""
+        poor = self._poorly_connected()
+        return sorted(current.claims(excluded, slice_).get(digest, ()), key=lambda address: (address in poor, address))
+
+    def _poorly_connected(self) -> tuple[Address, ...]:
+        ctx = self._ctx
+        return ctx.addresses(iter_bits(ctx.expected_plan().forwarded)) if ctx.store.capacities else ()
 
     def forget_dropped(self) -> None:
         """Forget how a partly downloaded model is divided into slices (ranges of chunks), for each such model that the

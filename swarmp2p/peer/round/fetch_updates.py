@@ -15,9 +15,11 @@ from swarmp2p.core.errors import ContentUnavailable, InvalidUpdate, NobodyAnswer
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.model_slices import contiguous_ranges
 from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS
+from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.interface import Target
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.update_forwarding import fetch_from_forwarder
 
 
 class ModelUpdateFetcher:
@@ -76,10 +78,11 @@ class ModelUpdateFetcher:
         member: Member,
         chunks: Collection[int],
         on_start: Callable[[], object] = lambda: None,
+        forwarder: Address | None = None,
     ) -> None:
         """Fetch those of the given chunks of a member's update that are not stored locally yet.
 
-        `on_start` is called when the download leaves the queue of transfers.
+        `on_start` is called when the download leaves the queue of transfers. A `forwarder` is asked before the author.
         """
         ctx = self._ctx
         leaf_list = await self._get_leaf_list(current, member)
@@ -92,8 +95,13 @@ class ModelUpdateFetcher:
             return part.target(0, leaf_list, member.digest)
 
         target = await ctx.run_in_thread(begin)
+        if forwarder is not None:
+            await fetch_from_forwarder(ctx, target, chunks, forwarder, current.seal_seen_at)
         missing = [run for run in contiguous_ranges(chunks) if target.missing(*run)]
-        async with ctx.transfer_turn(member.index, sum(end - first for first, end in missing)):
+        if not missing:
+            return
+        count = sum(end - first for first, end in missing)
+        async with ctx.transfer_turn(member.index, count, first_chunk=missing[-1][0]):
             on_start()
             for first, end in missing:
                 await self._fetch_range(current, member, target, first, end)

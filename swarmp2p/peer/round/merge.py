@@ -305,7 +305,9 @@ class ModelSliceMerger:
 
         async def fetch(member: Member) -> None:
             with queued[member.index]:
-                await self._updates.fetch_chunks(current, member, wanted, on_start=partial(queued.pop, member.index))
+                is_planned = ctx.store.round is current and current.matches_view(ctx.view)
+                forwarder = ctx.forwarder(ctx.merge_plan(), member.index, action.slice) if is_planned else None
+                await self._updates.fetch_chunks(current, member, wanted, partial(queued.pop, member.index), forwarder)
 
         def work() -> None:
             merge_chunks(ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged)

@@ -91,6 +91,7 @@ gossip = true
 limit_updates = false
 hole_punching = false
 mdns = true
+merge = false
 """
 
 MASKED = '[merge]\nrule = "weighted_mean;top=10;wire=masked"\n'

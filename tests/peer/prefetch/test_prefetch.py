@@ -70,6 +70,7 @@ class Peer:
             pinned_digests=frozenset(),
             record=RecordProgress(),
             is_large_swarm=False,
+            expected_roster=lambda: context.view.wait_for | context.view.submitted,
         )
         self.context = context
         delivery: Any = SimpleNamespace(subscribe=AsyncMock())

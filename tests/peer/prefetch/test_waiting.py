@@ -20,7 +20,7 @@ pytestmark = [
 async def test_a_slice_is_claimed_while_its_downloads_are_still_queued(tmp_path, monkeypatch):
     fetch_chunks, canceled = ModelUpdateFetcher.fetch_chunks, []
 
-    async def prefetch_and_stay_queued(self, current, member, chunks, on_start):
+    async def prefetch_and_stay_queued(self, current, member, chunks, *_):
         await fetch_chunks(self, current, member, chunks)
         try:
             await trio.sleep_forever()

@@ -39,7 +39,7 @@ class Source:
 
 
 @asynccontextmanager
-async def at_once(*_: Any) -> AsyncIterator[None]:
+async def at_once(*_: Any, **__: Any) -> AsyncIterator[None]:
     yield
 
 

@@ -5,6 +5,7 @@ from itertools import product
 
 import pytest
 
+from swarmp2p.core.merge_plan import plan_merge
 from swarmp2p.core.model_slices import slices_assigned_to_member
 from swarmp2p.peer.transfer_scheduling import select_chunks_to_fetch_from_author
 
@@ -25,7 +26,10 @@ def test_each_chunk_is_fetched_from_its_author_by_one_member_that_needs_it(membe
     order = tuple(reversed(range(members)))
     for source in order:
         others = [each for each in order if each != source]
-        taken = {me: select_chunks_to_fetch_from_author(order, K, q, me, source, plain) for me in others}
+        taken = {
+            me: select_chunks_to_fetch_from_author(plan_merge(order, K, q, (None,) * members), me, source, plain)
+            for me in others
+        }
         for me, chunks in taken.items():
             assert chunks <= {chunk for slice_ in slices_assigned_to_member(order, me, K, q) for chunk in plain(slice_)}
         wanted = {
@@ -44,4 +48,4 @@ def test_chunks_shared_by_slices_are_always_fetched_from_the_author() -> None:
             2 * CHUNKS_PER_SLICE,
             3 * CHUNKS_PER_SLICE,
             100,
-        } <= select_chunks_to_fetch_from_author(order, K, 2, me, 0, overlapping)
+        } <= select_chunks_to_fetch_from_author(plan_merge(order, K, 2, (None,) * 5), me, 0, overlapping)

@@ -192,6 +192,8 @@ _REQUEST_PIPELINE_DEPTH = 2
 """The number of outstanding requests for a live object, so that the server always has one to answer."""
 _MIN_BYTES_TO_COUNT_AS_PROGRESS = 16 * 1024
 """The number of bytes that even a congested link delivers within the stall timeout."""
+_MAX_BATCHING_DELAY = 0.5
+"""Seconds after which received chunks are stored without waiting for a full batch. Others may be waiting for them."""
 ChunkWriter: TypeAlias = Callable[[int, memoryview], Awaitable[None]]
 """An async function that stores consecutive chunks, given the index of the first and their bytes."""
 
@@ -396,6 +398,7 @@ class _ChunkReader:
     async def _read_plain(self, first: int, data: memoryview, write: ChunkWriter) -> None:
         """Fill `data` with unencoded chunks, and store them in batches of the size that hashes fastest."""
         received = stored = 0
+        stored_at = self._clock()
         if not data:  # An empty file has one empty chunk.
             await write(first, data)
         while stored < len(data):
@@ -407,16 +410,20 @@ class _ChunkReader:
                     await write(first + stored // CHUNK_SIZE, data[stored : received - received % CHUNK_SIZE])
                 raise
             complete_end = received if received == len(data) else received - received % CHUNK_SIZE
-            if received == len(data) or complete_end - stored >= CHUNKS_PER_HASH_BATCH * CHUNK_SIZE:
+            batch_size = 1 if self._clock() - stored_at > _MAX_BATCHING_DELAY else CHUNKS_PER_HASH_BATCH
+            if received == len(data) or complete_end - stored >= batch_size * CHUNK_SIZE:
                 self._count_bytes(complete_end - stored)
                 await write(first + stored // CHUNK_SIZE, data[stored:complete_end])
                 stored = complete_end
+                stored_at = self._clock()
 
     async def _read_encoded(
         self, run: range, write: ChunkWriter, delta_base: DeltaEncodingBaseFile | None, response: ResponseHead
     ) -> None:
         """Read, decode and store chunks that arrive compressed, as deltas against `delta_base`, or both."""
-        received, compressed = 0, response.is_compressed
+        first, compressed = run.start, response.is_compressed
+        received = 0
+        stored_at = self._clock()
         try:
             for index in run:
                 data = await self._read_piece(
@@ -428,11 +435,16 @@ class _ChunkReader:
                 if size < (CHUNK_SIZE if index + 1 < response.total else min(index, 1)):
                     raise BadMessage(f"chunk {index} of {response.total} is too short ({size} bytes)")
                 received += size
+                if index == run[-1] or self._clock() - stored_at > _MAX_BATCHING_DELAY:
+                    batch = self._buffer[:received]
+                    received = 0
+                    await write(first, batch)
+                    first = index + 1
+                    stored_at = self._clock()
         except Exception:
             if received:
-                await write(run.start, self._buffer[:received])
+                await write(first, self._buffer[:received])
             raise
-        await write(run.start, self._buffer[:received])
 
     async def _read_piece(self, length: int | None) -> memoryview:
         """Read `length` bytes, or a compressed chunk with its own length prefix if `length` is None."""

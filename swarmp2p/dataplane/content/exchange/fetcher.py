@@ -17,6 +17,7 @@ from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, NobodyAnswers, PeerUnreachable, SwarmError
+from swarmp2p.core.model_slices import contiguous_ranges
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.exchange.client import (
     ChunkDownloadScheduler,
@@ -28,6 +29,7 @@ from swarmp2p.dataplane.content.exchange.client import (
 )
 from swarmp2p.dataplane.content.exchange.compression import ZSTD_ENCODING, ZSTD_ZEROS_ONLY_ENCODING
 from swarmp2p.dataplane.content.exchange.delta import DeltaEncodingBaseFile
+from swarmp2p.dataplane.content.exchange.forwarding import forwarded_file_id
 from swarmp2p.dataplane.content.exchange.io import (
     CONNECTION_ERRORS,
     BadMessage,
@@ -38,7 +40,7 @@ from swarmp2p.dataplane.content.exchange.io import (
 from swarmp2p.dataplane.content.exchange.server import ArrivalTracker
 from swarmp2p.dataplane.content.exchange.tls_client import TlsConnection, TlsConnectionPool
 from swarmp2p.dataplane.content.interface import Carrier, ContentStore, Target
-from swarmp2p.dataplane.content.unixfs import chunk_count, root, slice_digest
+from swarmp2p.dataplane.content.unixfs import HASH_SIZE, chunk_count, root, slice_digest
 
 MIN_SPEED_SAMPLE_BYTES = 2 * CHUNK_SIZE
 """The minimum size of a transfer that is used to measure a source's speed."""
@@ -94,6 +96,8 @@ MAX_FALLBACK_SOURCES = 2
 """The number of members that a large swarm tries after the preferred sources. Others rarely have what those lack."""
 MIN_INTERVALS_LEFT_TO_ADD_SOURCES = 5
 """The estimated remaining time, in multiples of `FetchLimits.fan_out_interval`, above which more sources are added."""
+MAX_UNANSWERED_FORWARDING_REQUESTS = 3
+"""The number of consecutive requests during which a forwarder may send nothing at all. Each waits for a chunk."""
 
 
 class Fetcher:
@@ -247,6 +251,36 @@ class Fetcher:
             if not other_fetches:
                 return
 
+    async def fetch_forwarded(
+        self, target: Target, first: int, end: int, forwarder: Address, *, padded: bool = False
+    ) -> bool:
+        """Fetch the missing chunks in [first, end) from a member that is still downloading them itself.
+
+        Unlike the other methods, this tries no other source, and returns whether all chunks have arrived.
+        """
+        await trio.lowlevel.checkpoint()
+        name, total = forwarded_file_id(target.object), len(target.leaf_list) // HASH_SIZE
+
+        def write_chunks(index: int, data: memoryview) -> None:
+            target.write_chunks(index, data)
+            self.received[forwarder] += len(data)
+            self.arrivals.mark_arrived(target.object, range(index, index + chunk_count(len(data))))
+
+        unanswered = 0
+        while missing := target.missing(first, end):
+            if unanswered >= MAX_UNANSWERED_FORWARDING_REQUESTS or forwarder in self.banned_peers():
+                return False
+            unclaimed = [index for index in missing if (target.object, index) not in self._in_flight]
+            if not unclaimed:
+                await self._in_flight[target.object, missing[0]].wait()
+                continue
+            wanted, received_before = range(*next(contiguous_ranges(unclaimed))), self.received[forwarder]
+            with self._claim_chunks([(target.object, index) for index in wanted]):
+                await self.stream_live(name, total, forwarder, write_chunks, wanted, padded=padded)
+            # A forwarder that is sending other chunks has not reached these yet.
+            unanswered = 0 if self.received[forwarder] > received_before else unanswered + 1
+        return True
+
     @contextmanager
     def _claim_chunks(self, chunks: Collection[tuple[Digest, int]]) -> Iterator[None]:
         """Make concurrent downloads that need any of `chunks` wait until the `with` block ends, to avoid duplicates."""
@@ -273,6 +307,8 @@ class Fetcher:
         write_chunks: Callable[[int, memoryview], object],
         wanted: range,
         delta_base: DeltaEncodingBaseFile | None = None,
+        *,
+        padded: bool = False,
     ) -> int:
         """Stream the chunks of an object, such as a model slice, from the peer that is still producing it (a
         `LiveObject`).
@@ -288,6 +324,7 @@ class Fetcher:
                 chunks, in ascending order. It is responsible for counting them in `received`.
             wanted: The chunks to receive.
             delta_base: A local file against which chunks may be sent as deltas.
+            padded: Whether the data is largely zeros, which are worth compressing on any link.
 
         Returns:
             The index of the first chunk that did not arrive, or `wanted.stop` if all did.
@@ -303,7 +340,7 @@ class Fetcher:
             stream = partial(
                 receive_chunks_as_produced,
                 delta_base=delta_base,
-                accept_encoding=self._accept_encoding(delta_base),
+                accept_encoding=self._accept_encoding(delta_base, padded=padded),
                 count_bytes=self.arrivals.count_bytes,
             )
             reached = await connection.run(lambda pipe: stream(pipe, name, total, write_and_advance, wanted, timeout))

@@ -3,6 +3,7 @@
 import logging
 import socket
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -29,12 +30,15 @@ from swarmp2p.dataplane.content.exchange.tls import (
     set_send_buffers,
     tune_socket,
 )
+from swarmp2p.dataplane.content.exchange.upload_meter import CAN_MEASURE, SAMPLE_INTERVAL, UploadMeter
 from swarmp2p.dataplane.content.interface import ContentStore
 
 _log = logging.getLogger(__name__)
 
 FAST_LINK_CHUNKS_PER_SEND = 2
 """The number of chunks read and sent at once on fast links. Larger batches need new memory from the OS each time."""
+MIN_METERED_SEND_BYTES = 16 * 1024
+"""The size of a send from which the upload rate is measured. Lists of hashes and bitmaps are smaller."""
 BASE_CONCURRENT_HANDSHAKE_LIMIT = 32
 """The base limit on simultaneous TLS handshakes.
 
@@ -73,6 +77,9 @@ class TlsServer:
         """Whether the network links are considered slow."""
         self.has_remote_client = False
         """Whether a member has ever connected from another machine."""
+        self.upload_meter = UploadMeter()
+        self._metering = threading.Lock()
+        """A lock that is held while a thread samples for `upload_meter`."""
 
     def start(
         self, store: ContentStore, live: LiveRegistry | None = None, on_message: MemberMessageHandler | None = None
@@ -82,9 +89,26 @@ class TlsServer:
         Messages from members are passed to `on_message`.
         """
         self._on_message = on_message
-        self._responder = ContentResponseBuilder(
-            store, live or LiveRegistry(), 1 if self._links_slow else FAST_LINK_CHUNKS_PER_SEND
-        )
+        live = live or LiveRegistry()
+        self._responder = ContentResponseBuilder(store, live, 1 if self._links_slow else FAST_LINK_CHUNKS_PER_SEND)
+        self._responder.count_sent = partial(self._count_sent, live)
+
+    def _count_sent(self, live: LiveRegistry, size: int) -> None:
+        live.count_sent(size)
+        should_measure = CAN_MEASURE and self.has_remote_client and size >= MIN_METERED_SEND_BYTES
+        if should_measure and self._metering.acquire(blocking=False) and not self._spawn(self._sample_uploads):
+            self._metering.release()
+
+    def _sample_uploads(self) -> None:
+        try:
+            while not self._closing:
+                with self._lock:
+                    sockets = [sock for sock, member in self._sockets.items() if member is not None]
+                if not self.upload_meter.sample(sockets, time.monotonic()):
+                    return
+                time.sleep(SAMPLE_INTERVAL)
+        finally:
+            self._metering.release()
 
     def handle_connection(self, sock: socket.socket, *, relayed: bool = False) -> None:
         """Take ownership of a socket whose client is starting a TLS handshake, and serve it in a new thread.

@@ -1,0 +1,46 @@
+"""What members announce about their links, from which each derives the merge plan (docs/reference/protocol.md, section 5)."""
+
+import math
+from dataclasses import dataclass
+
+MAX_RATE_CLASS = 40
+"""The largest rate class in an announcement. It stands for 8 Tbit/s."""
+RATE_CLASS_HYSTERESIS = 0.75
+"""How far the binary logarithm of a measured rate may be from the announced class before the class changes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """One member's own account of its link. The default is that of a member that has nothing to report."""
+
+    rate_class: int | None = None
+    """The binary logarithm of its peak upload rate in bytes per second, or None if it has no measurement."""
+    relayed_paths: int = 0
+    """The number of members that it reaches only through the member `relay`."""
+    relay: int = 0
+    """The index of the member that relays most of its connections."""
+    merges: bool = True
+    """False if it only trains."""
+
+
+@dataclass(frozen=True, slots=True)
+class CapacityAnnouncement:
+    """A member's capacity in one round, and in the next. Announcing it ahead lets all members change plans together."""
+
+    round: int
+    current: Capacity
+    next: Capacity
+
+    def capacity_in(self, round_: int) -> Capacity | None:
+        """Return the capacity that holds in a round, or None if this announcement is too old."""
+        if round_ <= self.round:
+            return self.current
+        return self.next if round_ == self.round + 1 else None
+
+
+def classify_rate(bytes_per_second: float, previous: int | None) -> int:
+    """Return the class of a measured rate. It stays `previous` for a rate near the boundary between two classes."""
+    exponent = min(math.log2(max(bytes_per_second, 1.0)), MAX_RATE_CLASS)
+    if previous is not None and abs(exponent - previous) <= RATE_CLASS_HYSTERESIS:
+        return previous
+    return round(exponent)

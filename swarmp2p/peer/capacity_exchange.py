@@ -1,0 +1,88 @@
+"""The measurement and announcement of this member's capacity, and the record of the others' (`core.merge_plan`).
+
+A member announces once per round. It stays silent while no member has anything to report, as on a single machine.
+"""
+
+from collections import Counter, deque
+from dataclasses import replace
+
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate
+from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.pacing import ready_members
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.dataplane.network.messages import decode_capacity_announcement, encode_capacity_announcement
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.message_delivery import MessageDelivery
+
+CAPACITY_TOPIC = "capacity"
+ROUNDS_PER_PEAK_RATE = 4
+"""The number of recent measurements whose highest counts. Other traffic on a link only ever lowers a measurement."""
+
+
+class CapacityExchange:
+    """The service that announces this member's capacity, and stores the announcements in the local state."""
+
+    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
+        self._ctx = context
+        self._delivery = delivery
+        self._peak_rates: deque[float] = deque(maxlen=ROUNDS_PER_PEAK_RATE)
+        unmeasured = Capacity(merges=context.settings.merge)
+        self._latest = CapacityAnnouncement(0, unmeasured, unmeasured)
+        self._sent: CapacityAnnouncement | None = None
+
+    async def receive(self) -> None:
+        """Record the other members' announcements until cancelled."""
+        await self._delivery.subscribe(CAPACITY_TOPIC, self._is_valid, self._on_announcement, wakes=False)
+
+    def _is_valid(self, author: Address, data: bytes) -> bool:
+        try:
+            announcement = decode_capacity_announcement(data)
+        except MessageRefused:
+            return False
+        return abs(announcement.round - self._ctx.view.round) <= 1 and self._ctx.view.member(author) is not None
+
+    def _on_announcement(self, author: Address, data: bytes) -> None:
+        store, announcement = self._ctx.store, decode_capacity_announcement(data)
+        known = store.capacities.get(author)
+        if author != store.me and (known is None or known.round <= announcement.round):
+            store.capacities[author] = announcement
+            if known is None or known.capacity_in(announcement.round) != announcement.current:
+                self._ctx.notify_change()
+
+    async def announce(self) -> None:
+        """Announce this member's capacity in each round for which it has an update, until cancelled."""
+        ctx = self._ctx
+        while True:
+            changed = ctx.next_change_event()
+            me = ctx.view.member(ctx.store.me)
+            is_ready = me is not None and ready_members(ctx.view, ctx.store) >> me.index & 1
+            if is_ready and ctx.view.phase is not Phase.STOPPED:
+                if self._latest.round != ctx.view.round:
+                    self._latest = CapacityAnnouncement(ctx.view.round, self._latest.next, self._measure())
+                if self._sent != self._latest and self._should_speak():
+                    self._sent = ctx.store.capacities[ctx.store.me] = self._latest
+                    ctx.notify_change()
+                    self._delivery.send_transient(CAPACITY_TOPIC, encode_capacity_announcement(self._latest))
+            await changed.wait()
+
+    def _should_speak(self) -> bool:
+        """Return whether any member has something to report. The others then show that they follow the plan too."""
+        ctx = self._ctx
+        if ctx.is_large_swarm:  # A message from each member to every other would cost more than a plan saves.
+            return not ctx.settings.merge
+        rounds = ctx.view.round, ctx.view.round + 1
+        announcements = self._latest, *ctx.store.capacities.values()
+        return any(item.capacity_in(round_) not in (None, Capacity()) for item in announcements for round_ in rounds)
+
+    def _measure(self) -> Capacity:
+        ctx, capacity = self._ctx, self._latest.next
+        if ctx.tls is None:
+            return capacity
+        if (rate := ctx.tls.server.upload_meter.take_peak()) is not None:
+            self._peak_rates.append(rate)
+            capacity = replace(capacity, rate_class=classify_rate(max(self._peak_rates), capacity.rate_class))
+        # A relay without an update in the round cannot merge, so no plan would relieve it.
+        trainers = {member.address: member.index for member in ctx.view.members if not member.is_observer}
+        relays = Counter(ctx.tls.dialer.relay_to(address) for address in trainers.keys() & ctx.host.connected())
+        paths, relay = max(((relays[address], index) for address, index in trainers.items()), default=(0, 0))
+        return replace(capacity, relayed_paths=paths, relay=relay if paths else 0)

@@ -1,0 +1,146 @@
+"""Who merges, given the members' capacities (docs/reference/protocol.md, section 5)."""
+
+from collections import Counter
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from swarmp2p.core.actions import Merge
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate
+from swarmp2p.core.merge_plan import plan_merge
+from swarmp2p.core.model_slices import slice_aggregator_at_rank
+from swarmp2p.core.pacing import record_others_aggregated_first
+from swarmp2p.core.peer_action_outcomes import record_merged_chunks_arriving
+from tests.core.builders import CONFIG, PEER_SETTINGS, T0, TIMEOUT, a_store, at_position, in_round, merging, of, wanted
+
+ORDER = (3, 0, 5, 1, 4, 2)
+
+
+def link(mbit, **fields):
+    return Capacity(classify_rate(mbit * 1e6 / 8, None), **fields)
+
+
+def plan_for(capacities, q=2, order=ORDER):
+    return plan_merge(order, len(order), q, tuple(capacities[member] for member in order))
+
+
+def duties(plan):
+    return Counter(member for slice_ in range(len(plan.lines)) for member in plan.mergers(slice_))
+
+
+ELECTED = plan_for([None] * 6)
+BEHIND_FOUNDER = {"relayed_paths": 4, "relay": 0}
+
+
+@pytest.mark.parametrize("k", [1, 4, 6])
+def test_without_announcements_the_plan_is_the_contracts_election(k):
+    lines = tuple(tuple(slice_aggregator_at_rank(ORDER, j, rank, k) for rank in range(6)) for j in range(k))
+    assert plan_merge(ORDER, k, 2, (None,) * 6).lines == lines
+
+
+@pytest.mark.parametrize(
+    "capacities",
+    [
+        [link(20)] * 6,
+        [link(mbit) for mbit in (14, 20, 28, 17, 20, 24)],
+        [link(mbit) for mbit in (200, 9000, 1000, 4000, 1000, 1000)],
+        [link(20), *[Capacity()] * 5],
+        [link(20), *[link(4)] * 5],  # This is what equal links measure while the first member leads every slice.
+        [link(20), *[link(20, relayed_paths=1)] * 2, *[link(20)] * 3],
+        [link(1000), *[link(5, **BEHIND_FOUNDER)] * 4, None],
+    ],
+    ids=["equal", "noisy", "fast", "unmeasured", "after a hub", "one relayed pair", "earlier release"],
+)
+def test_election_stands_where_no_other_plan_promises_much(capacities):
+    assert plan_for(capacities) == ELECTED
+
+
+@pytest.mark.parametrize(
+    "capacities",
+    [[link(20), *[link(20, **BEHIND_FOUNDER)] * 5], [link(1000), *[link(5)] * 5]],
+    ids=["relay", "fast link"],
+)
+def test_hub_leads_every_slice_and_the_others_share_the_second_attestation(capacities):
+    plan = plan_for(capacities)
+    assert {plan.leader(slice_) for slice_ in range(6)} == {0}
+    assert sorted(duties(plan).values()) == [1, 1, 1, 1, 2, 6]
+    verifier = plan.mergers(0)[1]
+    assert plan.forwarder(5, 0, verifier) == 0
+    assert plan.forwarder(0, 0, verifier) is plan.forwarder(5, 0, 0) is None
+
+
+@pytest.mark.parametrize("poor", [link(4), link(100, **BEHIND_FOUNDER)], ids=["slow", "relayed"])
+def test_one_poorly_connected_member_merges_only_as_a_last_resort(poor):
+    plan = plan_for([*[link(100)] * 5, poor])
+    assert plan.forwarded == 1 << 5
+    assert {line[-1] for line in plan.lines} == {5}
+    assert set(duties(plan)) == {0, 1, 2, 3, 4}
+
+
+def test_member_of_an_earlier_release_keeps_its_duty_and_gets_no_other():
+    for silent in range(1, 6):
+        plan = plan_for([Capacity(merges=False), *(None if member == silent else Capacity() for member in range(1, 6))])
+        assert plan.slices_of(silent) == ELECTED.slices_of(silent)
+        assert all(0 not in line for line in plan.lines)
+
+
+def test_any_announcements_leave_every_willing_member_once_in_every_line():
+    rng = Random(0)
+    for _ in range(3000):
+        count = rng.randint(1, 9)
+        order = tuple(rng.sample(range(12), count))
+        capacities = tuple(
+            Capacity(
+                rng.choice([None, 0, 17, 21, 27, 40]), rng.choice([0, 0, 3, 255]), rng.randrange(13), rng.random() < 0.8
+            )
+            if rng.random() < 0.97
+            else None
+            for _ in order
+        )
+        k = rng.randint(1, count)
+        plan = plan_merge(order, k, rng.randint(1, 4), capacities)
+        willing = sorted(member for member, item in zip(order, capacities, strict=True) if item is None or item.merges)
+        assert [sorted(line) for line in plan.lines] == [willing] * k
+
+
+def test_rate_near_a_boundary_keeps_its_class():
+    assert [classify_rate(2**exponent, 20) for exponent in (19.3, 20.7, 20.8, 18)] == [20, 20, 21, 18]
+
+
+def announce(view, store, capacities, round_):
+    for index, capacity in enumerate(capacities):
+        store.capacities[view.member_at(index).address] = CapacityAnnouncement(round_, Capacity(), capacity)
+
+
+@pytest.mark.parametrize(("age", "is_followed"), [(0, False), (1, True), (2, False)])
+def test_capacity_holds_from_the_next_round_until_it_is_stale(age, is_followed):
+    view, store = merging(), a_store(0)
+    in_round(view, store)
+    announce(view, store, [link(1000), *[link(5)] * 3], view.round - age)
+    assert (len(of(Merge, wanted(view, store))) == view.k) == is_followed
+
+
+def test_hub_does_not_back_off_after_being_outpaced():
+    view, store = merging(), a_store(0)
+    in_round(view, store)
+    announce(view, store, [link(1000), *[link(5)] * 3], view.round - 1)
+    record_others_aggregated_first(store, view.round - 1, 5.0)
+    assert len(of(Merge, wanted(view, store))) == view.k
+
+
+def test_member_that_only_trains_never_merges():
+    view, store = merging(), a_store(0)
+    in_round(view, store)
+    assert of(Merge, wanted(view, store, T0 + 5 * TIMEOUT))
+    assert not of(Merge, wanted(view, store, T0 + 5 * TIMEOUT, settings=replace(PEER_SETTINGS, merge=False)))
+
+
+def test_arriving_merged_chunks_postpone_a_failover_but_do_not_revoke_one():
+    view = merging()
+    store = a_store(at_position(view, 0))
+    current = in_round(view, store)
+    record_merged_chunks_arriving(current, CONFIG, TIMEOUT, T0 + 0.9 * TIMEOUT)
+    assert len(of(Merge, wanted(view, store, T0 + 1.3 * TIMEOUT))) == 1
+    record_merged_chunks_arriving(current, CONFIG, TIMEOUT, T0 + 1.4 * TIMEOUT)
+    assert len(of(Merge, wanted(view, store, T0 + 1.4 * TIMEOUT))) == 2
