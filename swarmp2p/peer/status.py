@@ -143,6 +143,9 @@ async def maintain_status_file(context: Context, status: Callable[[], Status]) -
             "listens": context.host.multiaddrs(),
             "versions": versions.to_json(),
         }
+        if context.view.phase is Phase.MERGING:
+            plan = context.merge_plan()
+            extra["mergers"] = [[*plan.mergers(slice_)] for slice_ in range(len(plan.lines))]
         if context.tls is not None:
             extra["dialled_by"] = [
                 f"0x{member.hex()}" for member in filter(context.tls.host.can_dial_us, context.host.connected())

@@ -164,7 +164,14 @@ def _aggregators_per_model_slice_json(state: DashboardState, view: View) -> list
     q = min(state.manifest.q, len(order))
     initial_ranks = range(aggregator_count_per_slice(q, 0, len(order)))
     local_status = state.own or {}
-    merged = local_status["merged"] if local_status.get("round") == view.round else {}
+    is_current = local_status.get("round") == view.round
+    merged = local_status["merged"] if is_current else {}
+    mergers = local_status.get("mergers", []) if is_current else []
+    if len(mergers) != view.k:  # Only a running peer knows the merge plan, so show the election.
+        mergers = [
+            [slice_aggregator_at_rank(order, slice_, rank, view.k) for rank in initial_ranks]
+            for slice_ in range(view.k)
+        ]
 
     def owner(index: int) -> str | None:
         member = view.member_at(index)
@@ -173,7 +180,7 @@ def _aggregators_per_model_slice_json(state: DashboardState, view: View) -> list
     return [
         {
             "slice": slice_,
-            "by": [owner(slice_aggregator_at_rank(order, slice_, rank, view.k)) for rank in initial_ranks],
+            "by": [owner(index) for index in mergers[slice_]],
             "done": [to_hex(_owner_of_node_key(view, key)) for key in merged.get(str(slice_), [])],
         }
         for slice_ in range(view.k)

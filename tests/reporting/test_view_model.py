@@ -14,6 +14,7 @@ from swarmp2p.reporting.rounds_table import plot_rounds, rounds_json
 from swarmp2p.reporting.state import DashboardState
 from swarmp2p.reporting.view_model import (
     MAX_CURVE_POINTS,
+    _aggregators_per_model_slice_json,
     build_events_page,
     build_metric_curves,
     build_models_page,
@@ -103,6 +104,9 @@ def test_overview_describes_collecting_and_merging_rounds() -> None:
     slices = build_swarm_overview(merging(board, 4))["round"]["slices"]
     assert [len(set(each["by"])) for each in slices] == [2] * 4, "f + 1 begin with each"
     assert {each["by"][0] for each in slices} == {"0x" + swarm.address(i).hex() for i in range(4)}
+    board = merging(board, 4)
+    own = {"round": board.view.round, "merged": {}, "mergers": [[0, 1], [0, 2], [0, 3], [0, 1]]}
+    assert {each["by"][0] for each in _aggregators_per_model_slice_json(replace(board, own=own), board.view)} == {first}
 
 
 def test_overview_warns_about_secure_aggregation_with_a_single_founder() -> None:
