@@ -6,6 +6,7 @@ import sys
 import tempfile
 from contextlib import closing
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -62,18 +63,28 @@ def _summarize(logs: list[list[dict[str, Any]]], trial: Trial) -> Measurement:
     if len(set(models)) > 1:
         sys.exit(f"The members ended with different models, whose hashes are {', '.join(models)}.")
     # The end of the last round of the warm-up is the start of the measurement.
-    timed = [[each for each in _select(log, "round") if each["number"] >= WARM_UP_ROUNDS] for log in logs]
+    timed = [_select(log, "round")[WARM_UP_ROUNDS - 1 :] for log in logs]
     if any(len(rounds) < 2 for rounds in timed):
         sys.exit("A member loaded too few merged models to time a round. Raise --rounds.")
-    expected = [(number, trial.members) for number in range(WARM_UP_ROUNDS, trial.rounds + 1)]
-    is_regular = all([(each["number"], each["included"]) for each in rounds] == expected for rounds in timed)
     return Measurement(
         seconds=statistics.median(_increase_per_round(rounds, "at") for rounds in timed),
         bytes_sent=[_increase_per_round(rounds, "sent") for rounds in timed],
         peak_memory=max(end["peak_memory"] for end in ends),
-        irregularity=None if is_regular else "a round lacked an update, or a member did not load every round's model",
+        irregularity=_find_irregularity(timed, trial),
     )
 
 
+def _find_irregularity(timed: list[list[dict[str, Any]]], trial: Trial) -> str | None:
+    """Describe the first timed round that lacked an update, was aborted, or was skipped by a member."""
+    numbers_per_merge = 2 if trial.secure_aggregation else 1  # Members join in one round, and mask in the next.
+    for index, rounds in enumerate(timed):
+        for earlier, later in pairwise(rounds):
+            if later["number"] != earlier["number"] + numbers_per_merge:
+                return f"member {index} loaded no model between rounds {earlier['number']} and {later['number']}"
+            if later["included"] != trial.members:
+                return f"round {later['number']} merged {later['included']} of {trial.members} updates"
+    return None
+
+
 def _increase_per_round(rounds: list[dict[str, Any]], counter: str) -> float:
-    return float((rounds[-1][counter] - rounds[0][counter]) / (rounds[-1]["number"] - rounds[0]["number"]))
+    return float((rounds[-1][counter] - rounds[0][counter]) / (len(rounds) - 1))
