@@ -114,7 +114,7 @@ def _describe_failure(error: SwarmError) -> str:
 
 
 class _Seat(Protocol):
-    """What the commands need to know about a member's seat, whoever has granted it."""
+    """What the commands need to know about a member's seat, no matter who has granted it."""
 
     def should_run(self) -> bool:
         """Return whether the member is meant to run a validator now."""

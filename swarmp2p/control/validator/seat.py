@@ -1,4 +1,4 @@
-"""The life cycle of a site's validator, which is the same whoever grants the seats and whatever connects them."""
+"""The life cycle of a site's validator, which does not depend on who grants the seats or on how they connect."""
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager

@@ -74,7 +74,7 @@ class RelayPass:
 
 @dataclass(frozen=True, slots=True)
 class RelayString:
-    """A relay's key, addresses and secret. Whoever holds its text can found swarms that use the relay."""
+    """A relay's key, addresses and secret. Anyone with its text can found swarms that use the relay."""
 
     relay: Address
     endpoints: tuple[HostAndPort, ...]
