@@ -9,6 +9,7 @@ from itertools import pairwise
 
 from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY
 from swarmp2p.core.contract_model import MAX_MEMBERS
+from swarmp2p.testing.protocol_sim.capacities import planned_scenario
 from swarmp2p.testing.protocol_sim.masking_invariants import SECURE_AGGREGATION_MUTANTS
 from swarmp2p.testing.protocol_sim.mutants import MUTANTS
 from swarmp2p.testing.protocol_sim.scenario import Outcome, make_scenario_with_member_count
@@ -28,6 +29,8 @@ def main(arguments: list[str] | None = None) -> int:
     """Run the simulator's command line, and return 0 if all invariants hold and enough rounds finalize, or else 1."""
     options = _parse_arguments(arguments)
     make_scenario = partial(scored_scenario, masked=options.masked) if options.scores else None
+    if options.capacities:
+        make_scenario = partial(planned_scenario, masked=options.masked)
     if options.members:
         conditions = {"away": options.away, "distance": options.delay, "faults": options.faults}
         make_scenario = partial(
@@ -75,7 +78,11 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--secure-aggregation", dest="masked", action="store_true", help="simulate swarms that use secure aggregation"
     )
-    parser.add_argument("--scores", action="store_true", help="let members exchange scores, and some lie about them")
+    exchanges = parser.add_mutually_exclusive_group()
+    exchanges.add_argument("--scores", action="store_true", help="let members exchange scores, and some lie about them")
+    exchanges.add_argument(
+        "--capacities", action="store_true", help="let members plan merges by capacity, and some attack the plan"
+    )
     parser.add_argument("--masked", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
         "--plant", metavar="FAULT", help="inject the named protocol bug to confirm that the simulator detects it"
@@ -106,6 +113,8 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     if options.members is None:
         if options.away or options.delay or options.faults or options.rounds != DEFAULT_SIMULATED_ROUND_COUNT:
             parser.error("--rounds, --away, --delay and --faults require --members")
+    elif options.capacities:
+        parser.error("--members cannot be used with --capacities")
     elif not 2 <= options.members <= MAX_MEMBERS or options.rounds < 1 or options.masked or options.scores:
         parser.error(
             f"--members must be between 2 and {MAX_MEMBERS}, requires --rounds of at least 1, and cannot be "
@@ -154,6 +163,7 @@ def _print_summary(totals: Totals, options: argparse.Namespace) -> None:
         f"{100 * MIN_FINALIZED_ROUND_FRACTION:.0f}% of them complete."
     )
     replay_flags = " --scores" if options.scores else ""
+    replay_flags += " --capacities" if options.capacities else ""
     replay_flags += (" --secure-aggregation" if options.masked else "") + (
         f" --plant {options.plant}" if options.plant else ""
     )

@@ -22,7 +22,7 @@ from swarmp2p.core.model_slices import chunk_range_of_slice, slice_of_chunk
 from swarmp2p.core.pacing import prorated_update_weight
 from swarmp2p.core.types import Bitmap, Digest, ValidationReportFlag, bitmap_of
 from swarmp2p.peer.round.masking import masking_group_public_keys, require_enough_owners_in_masking_group
-from swarmp2p.testing.protocol_sim import byzantine, scores
+from swarmp2p.testing.protocol_sim import byzantine, capacities, scores
 from swarmp2p.testing.protocol_sim.chain import ContractCall, SimulatedSleep, Transaction
 from swarmp2p.testing.protocol_sim.content import (
     ContentPieceId,
@@ -220,6 +220,7 @@ async def merge_model_slice(peer: SimPeer, action: act.Merge) -> None:
     members = [member for member in current.members if not action.excluded >> member.index & 1]
     try:
         await SimulatedSleep(peer.rng.uniform(0.05, 0.3))
+        await capacities.fetch_from_forwarder(peer, current, action, members)
         await peer.fetch_distant_pieces(
             *(update_slice_piece_id(member.digest, action.slice, current.k) for member in members)
         )

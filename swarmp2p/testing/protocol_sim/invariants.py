@@ -234,7 +234,7 @@ class InvariantChecker:
             # The members that cannot reach an update may be too few to exclude it, and those that can too few to merge
             # it.
             return False
-        return len(live) >= max(self._config.q, -(-record.count // 2))
+        return sum(p.plan.merges for p in live) >= self._config.q and len(live) >= -(-record.count // 2)
 
     def _was_reachable(self, peer: SimPeer, record: ObservedRoundRecord) -> bool:
         return peer.live_since <= (record.sealed or 0.0) and self._is_dialable(peer, record)
@@ -333,6 +333,8 @@ class InvariantChecker:
                 "Protocol section 7: an honest member was about to sign a message that contradicts its earlier one",
                 peer.id,
             )
+        if isinstance(body, Claim) and not peer.plan.merges:
+            self._world.record_violation("Protocol section 5: a member that only trains claimed a slice", peer.id)
         if isinstance(body, Claim) and current.computed.get((body.excluded, body.slice)) != body.digest:
             self._world.record_violation(
                 "Protocol section 7: an honest member announced a merged model slice that it did not compute", peer.id

@@ -198,6 +198,9 @@ class SimEnvironment:
     def on_signing(self, peer: "SimPeer", body: RoundMessage) -> None:
         """Handle a message that an honest peer is about to sign. The default does nothing."""
 
+    def on_deciding(self, peer: "SimPeer") -> None:
+        """Handle a peer that is about to decide its next actions. The default does nothing."""
+
     def is_better(self, head: Digest) -> bool:
         """Return whether honest validation finds that the merged model `head` improves on the best model so far."""
         return self._better.setdefault(head, self.rng.random() < self.plan.improvement_rate)
@@ -233,7 +236,7 @@ class SimPeer:
         self.id, self.plan, self.world, self.rng, self._handlers = id_, plan, world, rng, handlers
         self.config = world.plan.config
         self.address = plan.address
-        self.settings = replace(world.plan.settings, speculative=plan.speculative)
+        self.settings = replace(world.plan.settings, speculative=plan.speculative, merge=plan.merges)
         self.chain_latency = world.plan.distance * plan.distant
         """The one-way latency to the chain in seconds."""
         self.disk: set[ContentPieceId] = {whole_file_piece_id(world.plan.config.genesis)}
@@ -454,6 +457,12 @@ class SimPeer:
         self.disk.add(piece)
         return True
 
+    def try_fetch_from(self, source: "SimPeer", piece: ContentPieceId) -> bool:
+        """Ask only `source` for a piece of a model file, and return whether it is now on the disk."""
+        if self.online and source.holds(piece) and self._request_succeeds(source, piece):
+            self.disk.add(piece)
+        return self.holds(piece)
+
     def _find_source(self, piece: ContentPieceId, *, near: bool) -> bool:
         """Return whether a nearby or a distant peer, as selected by `near`, serves a piece of a model file. The peer
         that created the piece is asked first.
@@ -526,6 +535,7 @@ class SimPeer:
             self.store.offline = frozenset(
                 peer.address for peer in self.world.peers if peer is not self and not peer.live
             )
+        self.world.on_deciding(self)
         wanted = update_state_and_decide_actions(self, self.inbox, hash_with_sha256_instead_of_keccak)
         self.decisions += 1
         if (

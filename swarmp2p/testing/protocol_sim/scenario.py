@@ -16,6 +16,7 @@ from swarmp2p.control.terms.manifest_schema import (
     colluders_by_default,
     default_min_updates_to_merge,
 )
+from swarmp2p.core.capacity import Capacity
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, Config, PeerSettings
 from swarmp2p.core.next_peer_actions import MIN_FINAL_MODEL_DOWNLOAD_RATE
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
@@ -54,6 +55,11 @@ class ByzantineBehavior(Enum):
     FALSE_SCORES = "sends a huge score that points the wrong way"
     MIXED_SCORES = "sends different scores to different members"
     NO_SCORES = "withholds most of its scores"
+    OVERSTATE = "announces the fastest possible link"
+    MIXED_CAPACITIES = "announces different capacities to different members"
+    FLAPPING_CAPACITY = "keeps announcing other capacities while a round merges"
+    WITHHOLD_FORWARDED = "forwards no updates"
+    TRICKLE_FORWARDED = "forwards updates so slowly that the others wait for as long as they may"
 
 
 SECURE_AGGREGATION_ATTACKS = frozenset(
@@ -62,6 +68,16 @@ SECURE_AGGREGATION_ATTACKS = frozenset(
 """The Byzantine behaviors that apply only to swarms with secure aggregation."""
 SCORE_ATTACKS = frozenset({ByzantineBehavior.FALSE_SCORES, ByzantineBehavior.MIXED_SCORES, ByzantineBehavior.NO_SCORES})
 """The Byzantine behaviors that apply only to swarms that exchange scores."""
+PLAN_ATTACKS = frozenset(
+    {
+        ByzantineBehavior.OVERSTATE,
+        ByzantineBehavior.MIXED_CAPACITIES,
+        ByzantineBehavior.FLAPPING_CAPACITY,
+        ByzantineBehavior.WITHHOLD_FORWARDED,
+        ByzantineBehavior.TRICKLE_FORWARDED,
+    }
+)
+"""The Byzantine behaviors that apply only to swarms whose members announce capacities."""
 UNMASKED_SWARM_SIZE_CHOICES, MASKED_SWARM_SIZE_CHOICES = (
     (2, 3, 3, 4, 4, 4, 5, 6, 7, 8, 10, 12, 16),
     (4, 4, 5, 6, 7, 8, 8, 9),
@@ -115,6 +131,10 @@ class PeerScenario:
     """Whether the peer trains from merged models before they are final."""
     distant: bool = False
     """Whether the peer is at the scenario's `distance` from the chain and from all peers that are not distant."""
+    merges: bool = True
+    """False if the peer only trains."""
+    capacities: tuple[Capacity, ...] = ()
+    """The capacities that the peer has in turn, one per round. Without any, it announces nothing."""
 
 
 @dataclass(slots=True)
@@ -149,6 +169,8 @@ class Scenario:
     """The one-way latency to the distant peers in seconds."""
     score_spread: int | None = None
     """How far the members' scores of one model differ, or None if members exchange no scores."""
+    announcement_trouble: float = 0.0
+    """The fraction of capacity announcements that are lost, and the fraction of the others that are late."""
 
 
 def fake_digest(*parts: object) -> Digest:
@@ -355,7 +377,7 @@ def _add_byzantine_members(
     # A majority of the founders stays honest, so that the swarm can still function.
     count = min(rng.randint(1, f), (len(founders) - 1) // 2)
     colluding = rng.random() < 0.3
-    behaviors = [behavior for behavior in behaviors if behavior not in SCORE_ATTACKS]
+    behaviors = [behavior for behavior in behaviors if behavior not in SCORE_ATTACKS | PLAN_ATTACKS]
     for attacker in rng.sample(founders, count):
         chosen = set(rng.sample(behaviors, rng.randint(1, 3)))
         attacker.misbehaviors = frozenset(chosen | {ByzantineBehavior.COLLUDE} if colluding else chosen)

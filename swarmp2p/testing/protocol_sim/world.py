@@ -17,6 +17,7 @@ from swarmp2p.core.messages import Invite, RoundMessage
 from swarmp2p.core.types import Phase
 from swarmp2p.testing.protocol_sim.actions import ACTION_HANDLERS
 from swarmp2p.testing.protocol_sim.byzantine import ByzantinePeer
+from swarmp2p.testing.protocol_sim.capacities import announce
 from swarmp2p.testing.protocol_sim.chain import RegisterNodeKeyCall, SimChain, Transaction
 from swarmp2p.testing.protocol_sim.invariants import InvariantChecker
 from swarmp2p.testing.protocol_sim.masking_invariants import SECURE_AGGREGATION_MUTANTS, MaskingInvariantChecker
@@ -83,6 +84,7 @@ class SwarmSimulation(SimEnvironment):
             self.loop.call_at(self.start + jump.at_time, peer.set_clock_error, jump.ahead)
             self.loop.call_at(self.start + jump.at_time + jump.duration, peer.set_clock_error, 0.0)
         self.faults["joiner"] += plan.joins_at > 0
+        self.faults["member that only trains"] += not plan.merges
         self.faults["liar"] += bool(plan.misbehaviors)
         for behavior in plan.misbehaviors:
             self.faults[f"liar: {behavior.name.lower().replace('_', ' ')}"] += 1
@@ -103,6 +105,9 @@ class SwarmSimulation(SimEnvironment):
     def _on_chain_changed(self) -> None:
         for peer in self.peers:
             peer.poll()
+
+    def on_deciding(self, peer: SimPeer) -> None:
+        announce(peer)
 
     def on_signing(self, peer: SimPeer, body: RoundMessage) -> None:
         self.checker.check_signing(peer, body)
