@@ -176,6 +176,23 @@ def test_members_that_exchange_scores_choose_the_best_model_with_members_of_a552
     assert not any("Traceback" in node.said for node in nodes)
 
 
+def test_members_of_a5528a94_do_not_wait_for_a_member_that_only_trains(swarm):
+    """A failover would take an hour. The two other current members stand in, because only they know the plan."""
+    swarm.found("a5528a94", 5, f=1, merge_timeout=3600)
+    text, count = re.subn(
+        r"(?m)^leader_timeout = .*", "leader_timeout = 3600.0", (swarm.folder / "swarm.toml").read_text()
+    )
+    assert count == 1
+    (swarm.folder / "patient.toml").write_text(text)
+    (swarm.folder / "training.toml").write_text(text)
+    edit(swarm.folder / "training.toml", "\n[local]\n", "\n[local]\nmerge = false\n")
+    releases = "a5528a94", CURRENT, "a5528a94", CURRENT
+    nodes = [swarm.start(index, release, manifest="patient.toml") for index, release in enumerate(releases)]
+    nodes.append(swarm.start(len(releases), CURRENT, manifest="training.toml"))
+    swarm.check_result(nodes)
+    assert not any("Traceback" in node.said for node in nodes)
+
+
 @pytest.mark.long
 def test_gossip_does_not_disturb_a_member_of_f080f565(swarm):
     swarm.found("f080f565", 3)
