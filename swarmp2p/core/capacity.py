@@ -38,6 +38,17 @@ class CapacityAnnouncement:
         return self.next if round_ == self.round + 1 else None
 
 
+def may_replace(known: CapacityAnnouncement | None, new: CapacityAnnouncement, round_: int, *, is_sealed: bool) -> bool:
+    """Return whether a member's `new` announcement counts during a round.
+
+    A known capacity is final once the round is sealed, because each change of the plan can cancel merges.
+    """
+    if known is None:
+        return True
+    is_final = is_sealed and known.capacity_in(round_) is not None
+    return known.round <= new.round and not (is_final and known.capacity_in(round_) != new.capacity_in(round_))
+
+
 def classify_rate(bytes_per_second: float, previous: int | None) -> int:
     """Return the class of a measured rate. It stays `previous` for a rate near the boundary between two classes."""
     exponent = min(math.log2(max(bytes_per_second, 1.0)), MAX_RATE_CLASS)

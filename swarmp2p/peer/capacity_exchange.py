@@ -1,12 +1,13 @@
 """The measurement and announcement of this member's capacity, and the record of the others' (`core.merge_plan`).
 
-A member announces once per round. It stays silent while no member has anything to report, as on a single machine.
+A member announces with its update and at the seal. It stays silent while no member has anything to report, as on a
+single machine.
 """
 
 from collections import Counter, deque
 from dataclasses import replace
 
-from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate, may_replace
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.types import Address, Phase
@@ -28,7 +29,7 @@ class CapacityExchange:
         self._peak_rates: deque[float] = deque(maxlen=ROUNDS_PER_PEAK_RATE)
         unmeasured = Capacity(merges=context.settings.merge)
         self._latest = CapacityAnnouncement(0, unmeasured, unmeasured)
-        self._sent: CapacityAnnouncement | None = None
+        self._sent: tuple[CapacityAnnouncement, Phase] | None = None
 
     async def receive(self) -> None:
         """Record the other members' announcements until cancelled."""
@@ -42,12 +43,14 @@ class CapacityExchange:
         return abs(announcement.round - self._ctx.view.round) <= 1 and self._ctx.view.member(author) is not None
 
     def _on_announcement(self, author: Address, data: bytes) -> None:
-        store, announcement = self._ctx.store, decode_capacity_announcement(data)
-        known = store.capacities.get(author)
-        if author != store.me and (known is None or known.round <= announcement.round):
-            store.capacities[author] = announcement
-            if known is None or known.capacity_in(announcement.round) != announcement.current:
-                self._ctx.notify_change()
+        ctx, announcement = self._ctx, decode_capacity_announcement(data)
+        known = ctx.store.capacities.get(author)
+        if author != ctx.store.me and may_replace(
+            known, announcement, ctx.view.round, is_sealed=ctx.view.phase is Phase.MERGING
+        ):
+            ctx.store.capacities[author] = announcement
+            if known is None or known.capacity_in(ctx.view.round) != announcement.capacity_in(ctx.view.round):
+                ctx.notify_change()
 
     async def announce(self) -> None:
         """Announce this member's capacity in each round for which it has an update, until cancelled."""
@@ -59,8 +62,10 @@ class CapacityExchange:
             if is_ready and ctx.view.phase is not Phase.STOPPED:
                 if self._latest.round != ctx.view.round:
                     self._latest = CapacityAnnouncement(ctx.view.round, self._latest.next, self._measure())
-                if self._sent != self._latest and self._should_speak():
-                    self._sent = ctx.store.capacities[ctx.store.me] = self._latest
+                # It is repeated at the seal, for the members that have joined or connected in the meantime.
+                if self._sent != (self._latest, ctx.view.phase) and self._should_speak():
+                    self._sent = self._latest, ctx.view.phase
+                    ctx.store.capacities[ctx.store.me] = self._latest
                     ctx.notify_change()
                     self._delivery.send_transient(CAPACITY_TOPIC, encode_capacity_announcement(self._latest))
             await changed.wait()

@@ -2,7 +2,9 @@
 
 import logging
 import math
+import threading
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
@@ -195,6 +197,8 @@ class Context:
     broadcast: EventBroadcaster = field(default_factory=EventBroadcaster)
     own_update_lock: trio.Lock = field(default_factory=trio.Lock)
     """A lock that blocks garbage collection from when this peer's update is stored until `store.update` names it."""
+    slice_write_locks: defaultdict[int, threading.Lock] = field(default_factory=lambda: defaultdict(threading.Lock))
+    """For each slice, the lock that keeps a leader's unverified chunks from replacing those that this peer merges."""
     invited: Mapping[Address, Address] = field(default_factory=dict)
     """The owners of the accounts whose invitation signatures have been verified so far, by account."""
     revoked: frozenset[Address] = frozenset()

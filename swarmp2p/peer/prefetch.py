@@ -174,11 +174,16 @@ class ModelSliceStreamer:
                 missing = part.missing(chunks.start, chunks.stop)
                 received = missing[0] - chunks.start if missing else len(chunks)
                 stream_name = in_progress_merge_slice_id(*key)
+                write_lock = ctx.slice_write_locks[slice_]
 
                 def write_chunks(first: int, data: memoryview) -> None:
-                    part.write_chunks(chunks.start + first, data)
+                    start, count = chunks.start + first, chunk_count(len(data))
+                    # These bytes are unverified, and this member may have merged the slice itself in the meantime.
+                    with write_lock:
+                        if len(part.missing(start, start + count)) == count:
+                            part.write_chunks(start, data)
                     ctx.fetcher.received[leader] += len(data)
-                    written = range(first, first + chunk_count(len(data)))
+                    written = range(first, first + count)
                     download.chunks_received += len(written)
                     ctx.fetcher.arrivals.mark_arrived(stream_name, written)
 

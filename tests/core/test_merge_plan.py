@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from swarmp2p.core.actions import Merge
-from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate, may_replace
 from swarmp2p.core.merge_plan import plan_merge
 from swarmp2p.core.model_slices import slice_aggregator_at_rank
 from swarmp2p.core.pacing import record_others_aggregated_first
@@ -106,6 +106,16 @@ def test_any_announcements_leave_every_willing_member_once_in_every_line():
 
 def test_rate_near_a_boundary_keeps_its_class():
     assert [classify_rate(2**exponent, 20) for exponent in (19.3, 20.7, 20.8, 18)] == [20, 20, 21, 18]
+
+
+@pytest.mark.parametrize("announced_in", [4, 5, 6])
+def test_capacity_is_final_once_the_round_is_sealed(announced_in):
+    known = CapacityAnnouncement(4, Capacity(), link(20))
+    changed = CapacityAnnouncement(announced_in, link(1000), link(1000))
+    assert may_replace(known, changed, 5, is_sealed=False)
+    assert not may_replace(known, changed, 5, is_sealed=True)
+    assert may_replace(None, changed, 5, is_sealed=True)
+    assert may_replace(known, CapacityAnnouncement(5, link(20), link(1000)), 5, is_sealed=True)
 
 
 def announce(view, store, capacities, round_):

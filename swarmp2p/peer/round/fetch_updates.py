@@ -14,7 +14,7 @@ from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import ContentUnavailable, InvalidUpdate, NobodyAnswers
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.model_slices import contiguous_ranges
-from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS
+from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS, longest_wait_for_planned_transfers
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.interface import Target
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
@@ -141,8 +141,11 @@ class ModelUpdateFetcher:
         """Limit the time for downloading a model update, so that a slow download is aborted while the round still has
         time to merge without that update.
         """
-        timeout = MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * self._ctx.config.merge_timeout
-        with trio.move_on_after(max(0.0, current.seal_seen_at + timeout - self._ctx.monotonic_time())) as scope:
+        ctx = self._ctx
+        timeout = MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * ctx.config.merge_timeout
+        if ctx.store.capacities and ctx.expected_plan().forwarded:  # An author must not pay for a leader's delay.
+            timeout += longest_wait_for_planned_transfers(ctx.config)
+        with trio.move_on_after(max(0.0, current.seal_seen_at + timeout - ctx.monotonic_time())) as scope:
             yield
         if scope.cancelled_caught:
             raise ContentUnavailable(

@@ -103,6 +103,7 @@ def merge_chunks(
     chunks: Sequence[int],
     is_claimed: Callable[[int], bool],
     on_merged: Callable[[range], None],
+    write_lock: contextlib.AbstractContextManager[object] | None = None,
 ) -> None:
     """Compute and write chunks of the merged model. This call blocks and must run in a trio worker thread.
 
@@ -114,6 +115,7 @@ def merge_chunks(
         is_claimed: A function that returns whether the stored data of a chunk is confirmed by enough members' signed
             merge results (claims).
         on_merged: A callback that receives each range of chunks once it is written.
+        write_lock: A lock to hold during each write.
 
     Raises:
         SwarmError: If a result differs from a stored chunk that enough members have confirmed.
@@ -126,7 +128,9 @@ def merge_chunks(
         size = 0
         for chunk in batch:
             size += len(merge.chunk(chunk, buffer[size:]))
-        _write_chunks_or_verify_stored_ones(part, batch.start, buffer[:size], [is_claimed(chunk) for chunk in batch])
+        claimed = [is_claimed(chunk) for chunk in batch]
+        with write_lock or contextlib.nullcontext():
+            _write_chunks_or_verify_stored_ones(part, batch.start, buffer[:size], claimed)
         on_merged(batch)
 
 
@@ -309,8 +313,10 @@ class ModelSliceMerger:
                 forwarder = ctx.forwarder(ctx.merge_plan(), member.index, action.slice) if is_planned else None
                 await self._updates.fetch_chunks(current, member, wanted, partial(queued.pop, member.index), forwarder)
 
+        write_lock = ctx.slice_write_locks[action.slice]
+
         def work() -> None:
-            merge_chunks(ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged)
+            merge_chunks(ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged, write_lock)
             inspect_merged_updates(ctx, current, members, model_schema, job.pending)
 
         async def merge(scope: trio.CancelScope) -> None:
