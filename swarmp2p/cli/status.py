@@ -96,6 +96,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     status["unreached"] = unreached = peer_status.get("unreached", []) if peer_status.get("running") else []
     status["versions"] = versions = peer_status.get("versions", {}) if peer_status.get("running") else {}
     status["round_seconds"] = round_seconds = peer_status.get("round_seconds") if peer_status.get("running") else None
+    status["lack_of_mergers"] = peer_status.get("lack_of_mergers") if peer_status.get("running") else None
     paths = read_connection_paths(peer_status)
     for member in status["members"]:
         member["path"] = paths.get(member["address"])
@@ -105,7 +106,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     lines = [
         *unreached,
         *(health.describe() if health else ()),
-        *filter(None, [job]),
+        *filter(None, [job, status["lack_of_mergers"]]),
         f"{status['name']}: round {status['round']}, {status['phase']}; {status['merged_rounds']} rounds merged",
         *([f"The first round is waiting for {missing.phrase}."] if missing.count else []),
         f"latest model {status['head']}",

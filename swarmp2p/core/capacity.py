@@ -11,7 +11,7 @@ RATE_CLASS_HYSTERESIS = 0.75
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """One member's own account of its link. The default is that of a member that has nothing to report."""
+    """A member's own description of its link. The default values mean that it has nothing to report."""
 
     rate_class: int | None = None
     """The binary logarithm of its peak upload rate in bytes per second, or None if it has no measurement."""

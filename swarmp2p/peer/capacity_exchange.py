@@ -29,6 +29,7 @@ class CapacityExchange:
         self._peak_rates: deque[float] = deque(maxlen=ROUNDS_PER_PEAK_RATE)
         unmeasured = Capacity(merges=context.settings.merge)
         self._latest = CapacityAnnouncement(0, unmeasured, unmeasured)
+        self._first_round = context.view.round
         self._sent: tuple[CapacityAnnouncement, Phase] | None = None
 
     async def receive(self) -> None:
@@ -75,6 +76,8 @@ class CapacityExchange:
         ctx = self._ctx
         if ctx.is_large_swarm:  # A message from each member to every other would cost more than a plan saves.
             return not ctx.settings.merge
+        if ctx.store.capacities and ctx.view.round <= self._first_round + 1:
+            return True  # The others may still hold what this member announced before a restart.
         rounds = ctx.view.round, ctx.view.round + 1
         announcements = self._latest, *ctx.store.capacities.values()
         return any(item.capacity_in(round_) not in (None, Capacity()) for item in announcements for round_ in rounds)

@@ -19,7 +19,7 @@ from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
 from swarmp2p.peer.member_versions import MemberVersions
-from swarmp2p.peer.round_log import membership_expiry_message
+from swarmp2p.peer.round_log import lack_of_mergers_message, membership_expiry_message
 from swarmp2p.peer.round_times import RoundTimes
 from swarmp2p.peer.status_file import (
     STATUS_FILE_HEARTBEAT_INTERVAL,
@@ -28,7 +28,6 @@ from swarmp2p.peer.status_file import (
     wait_for_fresh_status,
     write_status_file,
 )
-from swarmp2p.peer.status_text import describe_lack_of_mergers
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler
 
 
@@ -93,15 +92,9 @@ def _current_peer_error_message(ctx: Context, reconciler: ActionTaskReconciler |
     expiry_message = membership_expiry_message(ctx.view.member(ctx.store.me), ctx.clock())
     return (
         expiry_message
-        or _describe_lack_of_mergers(ctx)
+        or lack_of_mergers_message(ctx)
         or (str(reconciler.last_error) if reconciler and reconciler.last_error else None)
     )
-
-
-def _describe_lack_of_mergers(ctx: Context) -> str | None:
-    if ctx.view.phase is Phase.STOPPED:
-        return None
-    return describe_lack_of_mergers(ctx.view, ctx.config, ctx.expected_roster(), ctx.expected_plan()) or None
 
 
 def status_to_json(status: Status, contract: Address, me: Address, round_: RoundMergeState | None) -> dict[str, Any]:
@@ -142,6 +135,7 @@ async def maintain_status_file(context: Context, status: Callable[[], Status]) -
             "privacy": privacy,
             "listens": context.host.multiaddrs(),
             "versions": versions.to_json(),
+            "lack_of_mergers": lack_of_mergers_message(context),
         }
         if context.view.phase is Phase.MERGING:
             plan = context.merge_plan()
@@ -157,8 +151,9 @@ async def maintain_status_file(context: Context, status: Callable[[], Status]) -
         async with trio.open_nursery() as nursery:
             while True:
                 versions.forget_disconnected()
+                is_requested = is_status_requested(home)
                 # The file is always written once at startup, so that readers know that there is a peer to wait for.
-                if not last_text or is_status_requested(home):
+                if not last_text or is_requested:
                     if last_text:
                         await versions.refresh(nursery)
                     document = snapshot(await trio.to_thread.run_sync(context.learner.privacy_spent))
@@ -166,6 +161,8 @@ async def maintain_status_file(context: Context, status: Callable[[], Status]) -
                     if text != last_text or trio.current_time() >= heartbeat_at:
                         await trio.to_thread.run_sync(write_status_file, home, document, True)
                         last_text, heartbeat_at = text, trio.current_time() + STATUS_FILE_HEARTBEAT_INTERVAL
+                if not is_requested:
+                    heartbeat_at = -math.inf  # The next reader waits for a new file.
                 await trio.sleep(STATUS_POLL_INTERVAL)
     finally:
         write_status_file(home, snapshot(context.learner.privacy_spent()), False)

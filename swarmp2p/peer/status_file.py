@@ -74,13 +74,13 @@ def read_last_phase(home: Path) -> str | None:
 
 def wait_for_fresh_status(home: Path, contract: Address) -> dict[str, Any] | None:
     """Return the status like `read_status`, but give a running peer a moment to bring it up to date."""
+    # A peer rewrites an unchanged status only now and then, and does not update one that nobody has asked for.
+    max_age = STATUS_FILE_HEARTBEAT_INTERVAL + STATUS_POLL_INTERVAL if is_status_requested(home) else 0.0
+    fresh_from = time.time() - max_age
     document = read_status(home, contract)
     deadline = time.monotonic() + STATUS_RESPONSE_TIMEOUT
     while (
-        document is not None
-        and not document["ended"]
-        and time.time() - document["time"] > STATUS_FILE_HEARTBEAT_INTERVAL + STATUS_POLL_INTERVAL
-        and time.monotonic() < deadline
+        document is not None and not document["ended"] and document["time"] < fresh_from and time.monotonic() < deadline
     ):
         time.sleep(STATUS_POLL_INTERVAL / 10)
         document = read_status(home, contract)

@@ -105,13 +105,13 @@ def describe_awaited_members(
     return ""
 
 
-def describe_lack_of_mergers(view: View, config: Config, roster: Bitmap, plan: MergePlan) -> str:
-    """Say that too many members of the `roster` only train for the round to finish, or return ""."""
-    only_training = roster & ~bitmap_of(plan.all_mergers())
-    if not plan.lines or plan.merger_count >= config.q or not only_training or count_awaited_members(view, config):
+def describe_lack_of_mergers(view: View, plan: MergePlan) -> str:
+    """Say that too many members of a sealed round only train for it to finish, or return ""."""
+    only_training = view.roster & ~bitmap_of(plan.all_mergers())
+    if plan.merger_count >= plan.q or not only_training:
         return ""
     return (
-        f"Round {view.round} needs {config.q} of its members to merge, but has {plan.merger_count}. These members only "
+        f"Round {view.round} needs {plan.q} of its members to merge, but has {plan.merger_count}. These members only "
         f"train: {format_members(view, only_training)}. Restart enough of them without `merge = false`."
     )
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p.peer import status
+from swarmp2p.peer import status, status_file
 from swarmp2p.peer.status_file import STATUS_FILE, read_status
 from swarmp2p.testing.fake_control_plane import MEMORY_CONTRACT_ADDRESS
 from swarmp2p.testing.memory_swarm import open_memory_swarm
@@ -47,6 +47,18 @@ async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, mo
     assert list(after["merged"]) == ["0"], "one slice"
     assert set(after["merged"]["0"]) <= {alice, bob}
     assert read_status(home, bytes(20)) is None, "another swarm's"
+
+
+def test_first_reader_waits_for_a_newer_status_than_that_from_the_start(tmp_path, monkeypatch):
+    def write(*connected):
+        document = {"contract": f"0x{MEMORY_CONTRACT_ADDRESS.hex()}", "connected": connected}
+        status_file.write_status_file(tmp_path, document, running=True)
+
+    write()
+    monkeypatch.setattr(status_file.time, "sleep", lambda _: write("bob"))
+    assert status_file.wait_for_fresh_status(tmp_path, MEMORY_CONTRACT_ADDRESS)["connected"] == ["bob"]
+    write("carol")
+    assert status_file.wait_for_fresh_status(tmp_path, MEMORY_CONTRACT_ADDRESS)["connected"] == ["carol"]
 
 
 def test_stale_or_corrupt_status_is_not_reported_as_running(tmp_path: Path) -> None:
