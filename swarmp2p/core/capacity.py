@@ -5,6 +5,8 @@ from dataclasses import dataclass
 
 MAX_RATE_CLASS = 40
 """The largest rate class in an announcement. It stands for 8 Tbit/s."""
+ROUNDS_ANNOUNCED_AHEAD = 2
+"""The number of later rounds for which an announcement holds. With secure aggregation, each merge takes two."""
 RATE_CLASS_HYSTERESIS = 0.75
 """How far the binary logarithm of a measured rate may be from the announced class before the class changes."""
 
@@ -25,7 +27,7 @@ class Capacity:
 
 @dataclass(frozen=True, slots=True)
 class CapacityAnnouncement:
-    """A member's capacity in one round, and in the next. Announcing it ahead lets all members change plans together."""
+    """A member's capacity in one round, and in the next two. Announcing it ahead lets all members change plans together."""
 
     round: int
     current: Capacity
@@ -35,7 +37,7 @@ class CapacityAnnouncement:
         """Return the capacity that holds in a round, or None if this announcement is too old."""
         if round_ <= self.round:
             return self.current
-        return self.next if round_ == self.round + 1 else None
+        return self.next if round_ <= self.round + ROUNDS_ANNOUNCED_AHEAD else None
 
 
 def may_replace(known: CapacityAnnouncement | None, new: CapacityAnnouncement, round_: int, *, is_sealed: bool) -> bool:

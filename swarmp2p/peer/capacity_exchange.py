@@ -7,7 +7,7 @@ single machine.
 from collections import Counter, deque
 from dataclasses import replace
 
-from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate, may_replace
+from swarmp2p.core.capacity import ROUNDS_ANNOUNCED_AHEAD, Capacity, CapacityAnnouncement, classify_rate, may_replace
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.types import Address, Phase
@@ -60,7 +60,7 @@ class CapacityExchange:
             changed = ctx.next_change_event()
             me = ctx.view.member(ctx.store.me)
             is_ready = me is not None and ready_members(ctx.view, ctx.store) >> me.index & 1
-            if is_ready and ctx.view.phase is not Phase.STOPPED:
+            if is_ready and ctx.view.phase is not Phase.STOPPED and not ctx.is_mask_setup_round:
                 if self._latest.round != ctx.view.round:
                     self._latest = CapacityAnnouncement(ctx.view.round, self._latest.next, self._measure())
                 # It is repeated at the seal, for the members that have joined or connected in the meantime.
@@ -76,7 +76,7 @@ class CapacityExchange:
         ctx = self._ctx
         if ctx.is_large_swarm:  # A message from each member to every other would cost more than a plan saves.
             return not ctx.settings.merge
-        if ctx.store.capacities and ctx.view.round <= self._first_round + 1:
+        if ctx.store.capacities and ctx.view.round <= self._first_round + ROUNDS_ANNOUNCED_AHEAD:
             return True  # The others may still hold what this member announced before a restart.
         rounds = ctx.view.round, ctx.view.round + 1
         announcements = self._latest, *ctx.store.capacities.values()

@@ -123,7 +123,7 @@ def announce(view, store, capacities, round_):
         store.capacities[view.member_at(index).address] = CapacityAnnouncement(round_, Capacity(), capacity)
 
 
-@pytest.mark.parametrize(("age", "is_followed"), [(0, False), (1, True), (2, False)])
+@pytest.mark.parametrize(("age", "is_followed"), [(0, False), (1, True), (2, True), (3, False)])
 def test_capacity_holds_from_the_next_round_until_it_is_stale(age, is_followed):
     view, store = merging(), a_store(0)
     in_round(view, store)
