@@ -1,7 +1,7 @@
 """The measurement and announcement of this member's capacity, and the record of the others' (`core.merge_plan`).
 
-A member announces with its update and at the seal. It stays silent while no member has anything to report, as on a
-single machine.
+A member announces with its update and at the seal, and in a new swarm whenever its connections change.
+It stays silent while no member has anything to report, as on a single machine.
 """
 
 from collections import Counter, deque
@@ -18,6 +18,8 @@ from swarmp2p.peer.message_delivery import MessageDelivery
 CAPACITY_TOPIC = "capacity"
 ROUNDS_PER_PEAK_RATE = 4
 """The number of recent measurements whose highest counts. Other traffic on a link only ever lowers a measurement."""
+SETTLING_MERGES = 2
+"""The number of a swarm's first merges for which measurements are not announced ahead."""
 
 
 class CapacityExchange:
@@ -60,9 +62,9 @@ class CapacityExchange:
             changed = ctx.next_change_event()
             me = ctx.view.member(ctx.store.me)
             is_ready = me is not None and ready_members(ctx.view, ctx.store) >> me.index & 1
-            if is_ready and ctx.view.phase is not Phase.STOPPED and not ctx.is_mask_setup_round:
-                if self._latest.round != ctx.view.round:
-                    self._latest = CapacityAnnouncement(ctx.view.round, self._latest.next, self._measure())
+            is_running = me is not None and ctx.view.phase is not Phase.STOPPED
+            if is_running and (is_ready or self._is_settling()) and not ctx.is_mask_setup_round:
+                self._update_announcement()
                 # It is repeated at the seal, for the members that have joined or connected in the meantime.
                 if self._sent != (self._latest, ctx.view.phase) and self._should_speak():
                     self._sent = self._latest, ctx.view.phase
@@ -70,6 +72,19 @@ class CapacityExchange:
                     ctx.notify_change()
                     self._delivery.send_transient(CAPACITY_TOPIC, encode_capacity_announcement(self._latest))
             await changed.wait()
+
+    def _is_settling(self) -> bool:
+        """Return whether measurements apply at once, because the swarm has too few of them to keep a plan steady."""
+        view = self._ctx.view
+        return view.phase is Phase.COLLECTING and view.merged_rounds < SETTLING_MERGES
+
+    def _update_announcement(self) -> None:
+        round_ = self._ctx.view.round
+        if self._latest.round != round_:
+            self._latest = CapacityAnnouncement(round_, self._latest.next, self._measure())
+        if self._is_settling():
+            capacity = self._with_relayed_paths(self._latest.next)
+            self._latest = CapacityAnnouncement(round_, capacity, capacity)
 
     def _should_speak(self) -> bool:
         """Return whether any member has something to report. The others then show that they follow the plan too."""
@@ -89,6 +104,12 @@ class CapacityExchange:
         if (rate := ctx.tls.server.upload_meter.take_peak()) is not None:
             self._peak_rates.append(rate)
             capacity = replace(capacity, rate_class=classify_rate(max(self._peak_rates), capacity.rate_class))
+        return self._with_relayed_paths(capacity)
+
+    def _with_relayed_paths(self, capacity: Capacity) -> Capacity:
+        ctx = self._ctx
+        if ctx.tls is None:
+            return capacity
         # A relay without an update in the round cannot merge, so no plan would relieve it.
         trainers = {member.address: member.index for member in ctx.view.members if not member.is_observer}
         relays = Counter(ctx.tls.dialer.relay_to(address) for address in trainers.keys() & ctx.host.connected())

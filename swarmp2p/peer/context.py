@@ -19,13 +19,13 @@ from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.actions import Action
-from swarmp2p.core.chain_view import View
+from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.model_slices import chunk_range_of_slice, first_aggregator_of_each_slice, shuffle_members
-from swarmp2p.core.types import CHUNK_SIZE, Address, Bitmap, Digest, Phase
+from swarmp2p.core.types import CHUNK_SIZE, Address, Bitmap, Digest, Phase, iter_bits
 from swarmp2p.dataplane.content.exchange import Fetcher
 from swarmp2p.dataplane.content.exchange.delta import DeltaBaseRef, DeltaEncodingBaseFile
 from swarmp2p.dataplane.content.exchange.server import LiveRegistry
@@ -375,8 +375,21 @@ class Context:
         view = self.view
         return view.roster if view.phase is Phase.MERGING else view.wait_for | view.submitted
 
+    def known_updates(self) -> list[tuple[Member, Digest]]:
+        """Return the author and digest of the round's updates: submitted ones first, then those only announced."""
+        view = self.view
+        submitted = filter(None, map(view.member_at, iter_bits(view.submitted)))
+        awaited = filter(None, map(view.member_at, iter_bits(view.wait_for & ~view.submitted)))
+        hints = [(member, self.announcements.get(member.address)) for member in awaited]
+        announced = [(member, hint.digest) for member, hint in hints if hint is not None and hint.round == view.round]
+        return [*((member, member.digest) for member in submitted), *announced]
+
     def expected_plan(self) -> MergePlan:
         return self.merge_plan(self.expected_roster())
+
+    def forwarded_members(self) -> Bitmap:
+        """Return the members whose updates the round's leaders forward. Without announced capacities, there are none."""
+        return self.expected_plan().forwarded if self.store.capacities else 0
 
     def workers(self, roster: Bitmap) -> tuple[Address, ...]:
         """Return the members that merge from the outset if the round merges the updates of the members in `roster`."""
@@ -438,6 +451,8 @@ class Context:
             low_priority=low_priority,
             measures_speed=measures_speed,
             first_chunk=first_chunk,
+            # A leader's link has room for all that it forwards, and in a large swarm few members download at all.
+            limits_slow_links=not (self.is_large_swarm or self.forwarded_members()),
         )
 
     def assigned_slices(self, round_: int, plan: MergePlan) -> list[int]:

@@ -19,7 +19,8 @@ from swarmp2p.core.local_state_updates import excluded_updates_bitmap
 from swarmp2p.core.merge_plan import MergePlan
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.model_slices import chunk_range_of_slice, contiguous_ranges
-from swarmp2p.core.types import CHUNK_SIZE, NO_DIGEST, Address, Bitmap, Digest, Phase, iter_bits
+from swarmp2p.core.round_rules import count_awaited_members
+from swarmp2p.core.types import CHUNK_SIZE, NO_DIGEST, Address, Bitmap, Digest, Phase
 from swarmp2p.dataplane.content.interface import PartialFileWithOptionalMethods, Target
 from swarmp2p.dataplane.content.unixfs import chunk_count
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
@@ -279,7 +280,8 @@ class ModelUpdatePrefetcher:
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
         self._delivery = delivery
-        self._started_digests: set[Digest] = set()
+        self._downloads: dict[Digest, trio.CancelScope] = {}
+        self._forwarded: Bitmap = 0
         self._last_announcement: Hint | None = None
         self._collecting_round: int | None = None
         """The number of the round that was collecting updates at the last check, or None if there was none."""
@@ -307,30 +309,27 @@ class ModelUpdatePrefetcher:
         """Start fetching each update that is not being fetched yet."""
         ctx = self._ctx
         collecting = ctx.view.round if ctx.view.phase is Phase.COLLECTING else None
-        if collecting != self._collecting_round:
-            self._started_digests.clear()
-            self._quota.clear()
+        if (forwarded := ctx.forwarded_members()) != self._forwarded:  # The running downloads follow another plan.
+            for scope in self._downloads.values():
+                scope.cancel()
+        if (collecting, forwarded) != (self._collecting_round, self._forwarded):
             self._collecting_round = collecting
+            self._forwarded = forwarded
+            if collecting is not None:
+                self._downloads.clear()
+                self._quota.clear()
         # The previous round's updates must be deleted first. The updates of two rounds would exceed the required disk
         # space.
         if collecting is None or self._nursery is None or ctx.is_mask_setup_round or ctx.last_gc_head != ctx.view.head:
             return
+        if count_awaited_members(ctx.view, ctx.config):  # Each member that joins changes who merges what.
+            return
         if ctx.is_large_swarm and ctx.store.me not in ctx.workers(ctx.expected_roster()):
             return
-        for address, digest in self._known_updates():
-            if digest not in self._started_digests and address != ctx.store.me:
-                self._started_digests.add(digest)
-                self._nursery.start_soon(self._prefetch_update, address, digest)
-
-    def _known_updates(self) -> list[tuple[Address, Digest]]:
-        """Return the member and digest of each known update: submitted ones first, then those only announced."""
-        view, announced = self._ctx.view, self._ctx.announcements
-        submitted = [view.member_at(index) for index in iter_bits(view.submitted)]
-        awaited = [view.member_at(index) for index in iter_bits(view.wait_for & ~view.submitted)]
-        hints = [(member.address, announced.get(member.address)) for member in awaited if member is not None]
-        return [(member.address, member.digest) for member in submitted if member is not None] + [
-            (address, hint.digest) for address, hint in hints if hint is not None and hint.round == view.round
-        ]
+        for member, digest in ctx.known_updates():
+            if digest not in self._downloads and member.address != ctx.store.me:
+                self._downloads[digest] = trio.CancelScope()
+                self._nursery.start_soon(self._prefetch_update, member.address, digest, self._downloads[digest])
 
     def announce(self, hint: Hint) -> None:
         """Tell the other members, once, about a model update that this peer is about to submit to the chain, so that
@@ -370,10 +369,10 @@ class ModelUpdatePrefetcher:
             return hint.leaves
         return await self._ctx.fetcher.fetch_leaf_list(digest, self._ctx.config.update_size, prefer=[member])
 
-    async def _prefetch_update(self, member: Address, digest: Digest) -> None:
+    async def _prefetch_update(self, member: Address, digest: Digest, scope: trio.CancelScope) -> None:
         ctx, size = self._ctx, self._ctx.config.update_size
         try:
-            with unwrapped():
+            with scope, unwrapped():
                 leaf_list = await self.get_leaf_list(member, digest)
                 schema, roster = await ctx.models.schema(), ctx.expected_roster()
                 author = ctx.view.member(member)

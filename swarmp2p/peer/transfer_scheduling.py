@@ -1,9 +1,10 @@
 """Scheduling of content transfers.
 
-This module limits concurrent transfers on fast links, and divides the chunks that several members need from one slow
+This module limits concurrent transfers, and divides the chunks that several members need from one slow
 member among them.
 """
 
+import math
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
@@ -30,6 +31,11 @@ MAX_CONCURRENT_TRANSFERS = 3
 
 A single transfer would leave the link idle whenever its source is serving another member.
 """
+MAX_CONCURRENT_SLOW_TRANSFERS = 5
+"""The number of concurrent transfers on slow links.
+
+Each member then also serves about that many. With dozens, its router drops so many packets that connections time out.
+"""
 PROGRESS_POLL_INTERVAL = 0.05
 """The shortest time in seconds between checks of whether a transfer is making progress."""
 UNKNOWN_TRANSFER_QUEUE_POSITION = 1 << 16
@@ -51,6 +57,7 @@ class TransferScheduler:
         self._active_normal_by_position: Counter[int] = Counter()
         """The transfers in `_active_by_position` that have normal priority."""
         self._sequence_number = 0
+        self._limits_slow_links = False
         self.links_fast = True
         """Whether the links are fast, according to the latest measurement."""
         self._recent_very_slow: deque[bool] = deque(maxlen=SLOW_DOWNLOADS_TO_JUSTIFY_COMPRESSION)
@@ -72,6 +79,7 @@ class TransferScheduler:
         low_priority: bool = False,
         measures_speed: bool = True,
         first_chunk: int = 0,
+        limits_slow_links: bool = False,
     ) -> AsyncIterator[None]:
         """Wait for a turn to transfer, and hold it for the duration of the block.
 
@@ -82,7 +90,9 @@ class TransferScheduler:
             low_priority: Whether all transfers of normal priority go first, even those that arrive during this one.
             measures_speed: Whether the rate at which chunks arrive reflects the speed of the link.
             first_chunk: Where the transfer starts. Among those at one position, the earliest goes first.
+            limits_slow_links: Whether the number of transfers is limited on slow links too.
         """
+        self._limits_slow_links = limits_slow_links
         await self._acquire(position, low_priority, first_chunk)
         initial_progress, started_at, held = progress(), trio.current_time(), True
 
@@ -136,9 +146,10 @@ class TransferScheduler:
 
     def _is_free(self, position: int, low_priority: bool) -> bool:
         active = self._active_by_position if low_priority else self._active_normal_by_position
-        return position == UNKNOWN_TRANSFER_QUEUE_POSITION or not (
-            active[position] or (self.links_fast and active.total() >= MAX_CONCURRENT_TRANSFERS)
-        )
+        limit = MAX_CONCURRENT_SLOW_TRANSFERS if self._limits_slow_links else math.inf
+        if self.links_fast:
+            limit = MAX_CONCURRENT_TRANSFERS
+        return position == UNKNOWN_TRANSFER_QUEUE_POSITION or not (active[position] or active.total() >= limit)
 
     def _count_active(self, position: int, low_priority: bool, change: int) -> None:
         self._active_by_position[position] += change

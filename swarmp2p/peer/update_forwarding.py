@@ -6,7 +6,7 @@ import trio
 
 from swarmp2p.core.model_slices import contiguous_ranges
 from swarmp2p.core.pacing import longest_wait_for_planned_transfers
-from swarmp2p.core.types import Address, Digest, iter_bits
+from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.exchange.forwarding import ArrivingFile, forwarded_file_id
 from swarmp2p.dataplane.content.interface import Target
 from swarmp2p.peer.context import Context
@@ -31,17 +31,8 @@ async def forward_updates(ctx: Context) -> None:
 
 
 def _find_forwarded_updates(ctx: Context) -> set[Digest]:
-    view = ctx.view
-    if not ctx.store.capacities or ctx.is_mask_setup_round:
-        return set()
-    digests = set()
-    for member in filter(None, map(view.member_at, iter_bits(ctx.expected_plan().forwarded))):
-        hint = ctx.announcements.get(member.address)
-        if view.submitted >> member.index & 1:
-            digests.add(member.digest)
-        elif hint is not None and hint.round == view.round:
-            digests.add(hint.digest)
-    return digests
+    forwarded = 0 if ctx.is_mask_setup_round else ctx.forwarded_members()
+    return {digest for member, digest in ctx.known_updates() if forwarded >> member.index & 1} if forwarded else set()
 
 
 async def fetch_from_forwarder(

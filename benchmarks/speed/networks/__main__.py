@@ -3,8 +3,9 @@
     python -m benchmarks.speed.networks [NETWORK...] [--against none] [--delay 20] [--revision a5528a94]
 
 Ratios compare a round with that of an ideal server on the founder's host, which receives all float32 updates and then
-sends the model at the links' full rates. Traffic is in float32 models per round. With the default size and settings, the
-benchmark fails if swarmp2p misses an aim. All hosts are network namespaces without an outside route.
+sends the model at the links' full rates. Traffic is in float32 models per round. Memory is the largest peak of any member's
+anonymous memory, without the learner's copy of the model. With the default size and settings, the benchmark fails if
+swarmp2p misses an aim. All hosts are network namespaces without an outside route.
 """
 
 import argparse
@@ -101,7 +102,7 @@ def compare(networks: list[str], baselines: list[str], trial: Trial) -> list[str
     """Print the table, and return the failures and the missed aims."""
     has_aims = trial.rounds >= Trial.rounds and trial == Trial(rounds=trial.rounds)
     problems = []
-    print(ROW.format("Network", "System", "Round", "Ratio", "Founder sends", "Others send at most", "Peak RSS"))
+    print(ROW.format("Network", "System", "Round", "Ratio", "Founder sends", "Others send at most", "Memory"))
     for network in networks:
         ideal = NETWORKS[network].ideal_seconds(trial.members, trial.model_bytes)
         cells = [f"{figure:.2f}" for figure in (1, trial.members - 1, 1)]

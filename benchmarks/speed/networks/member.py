@@ -6,6 +6,7 @@ It also runs with `--revision`, so it uses only the API of release 0.3.0 and imp
 import hashlib
 import json
 import sys
+import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,7 +18,7 @@ from swarmp2p import BlockingSwarmPeer
 
 
 class RandomWalk:
-    """A learner whose updates cannot be compressed."""
+    """A learner whose updates cannot be compressed. It holds exactly one copy of the model."""
 
     weight = 1
 
@@ -26,7 +27,8 @@ class RandomWalk:
         self._values: Any = self._rng.standard_normal(int(mib * 2**18), np.float32)
 
     def train(self, interval: int) -> None:
-        self._values = self._values + self._rng.standard_normal(self._values.size, np.float32) / 25
+        for block in np.array_split(self._values, 1 + self._values.size // 2**16):
+            block += self._rng.standard_normal(block.size, np.float32) / 25
 
     def evaluate(self) -> None:
         return None
@@ -35,7 +37,7 @@ class RandomWalk:
         return {"values": self._values}
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
-        self._values = np.array(weights["values"])
+        np.copyto(self._values, weights["values"])
 
 
 def report(event: str, **fields: Any) -> None:
@@ -46,9 +48,22 @@ def read_number(path: str, label: str, column: int) -> int:
     return int(Path(path).read_text().partition(label)[2].split()[column])
 
 
+class PeakMemory(threading.Thread):
+    """A sampler of this process's anonymous memory. Mapped model files do not count, as the kernel can drop them."""
+
+    bytes = 0
+
+    def run(self) -> None:
+        while True:
+            self.bytes = max(self.bytes, read_number("/proc/self/status", "RssAnon:", column=0) * 1024)
+            time.sleep(0.05)
+
+
 def main() -> None:
     options = json.loads(sys.argv[1])
     learner = RandomWalk(options["seed"], options["mib"])
+    memory = PeakMemory(daemon=True)
+    memory.start()
     is_founder = "create" in options
     if is_founder:
         opening = BlockingSwarmPeer.create(home=options["home"], learner=learner, **options["create"])
@@ -61,7 +76,7 @@ def main() -> None:
         for round_ in peer.rounds():
             sent = read_number("/proc/net/dev", "eth0:", column=8)
             report("round", number=round_.number, included=round_.included, at=time.monotonic(), sent=sent)
-    peak_memory = read_number("/proc/self/status", "VmHWM:", column=0) * 1024
+    peak_memory = memory.bytes - learner.get_weights()["values"].nbytes
     model = hashlib.sha256(learner.get_weights()["values"]).hexdigest()[:16]
     report("end", model=model, peak_memory=peak_memory)
     sys.stdin.read()  # The benchmark treats an exit as a failure.

@@ -35,6 +35,6 @@ class Measurement:
     bytes_sent: list[float]
     """The traffic of each member's host, starting with the founder's."""
     peak_memory: int | None = None
-    """The largest peak resident memory of a peer, in bytes."""
+    """The largest peak of a peer's anonymous memory without its learner's, in bytes."""
     irregularity: str | None = None
     """The reason why the rounds are not comparable with complete ones, if there is one."""

@@ -244,8 +244,12 @@ class Dialer:
         return "direct" if self.puncher.works(key) else self._paths.get(key)
 
     def relay_to(self, key: Address) -> Address | None:
-        """Return the node that relays the connections with a key, or None if they are direct or use a standalone relay."""
-        relay = self._last_relays.get(key) if self.path_to(key) == "relayed" else None
+        """Return the node that relays the connections with a key.
+
+        The result is None if they are direct, may be about to become so, or use a standalone relay.
+        """
+        is_undecided = self._punching[key] and not self.puncher.has_tried(key)
+        relay = self._last_relays.get(key) if self.path_to(key) == "relayed" and not is_undecided else None
         return None if isinstance(relay, RelayPass) else relay
 
     def is_relayed(self, secure: SecureSocket) -> bool:
@@ -430,7 +434,12 @@ class Dialer:
             self._paths.setdefault(caller, "relayed")
             self._last_relays[caller] = relay
         if call.remote is not None:
-            direct = await self.puncher.punch(call.local, call.remote)
+            attempt = Counter(filter(None, [caller]))
+            self._punching += attempt
+            try:
+                direct = await self.puncher.punch(call.local, call.remote)
+            finally:
+                self._punching -= attempt
             if direct is not None:
                 serve(direct)
             if caller is not None:

@@ -143,7 +143,7 @@ class ModelUpdateFetcher:
         """
         ctx = self._ctx
         timeout = MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * ctx.config.merge_timeout
-        if ctx.store.capacities and ctx.expected_plan().forwarded:  # An author must not pay for a leader's delay.
+        if ctx.forwarded_members():  # An author must not pay for a leader's delay.
             timeout += longest_wait_for_planned_transfers(ctx.config)
         with trio.move_on_after(max(0.0, current.seal_seen_at + timeout - ctx.monotonic_time())) as scope:
             yield

@@ -20,6 +20,7 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.next_peer_actions import decide_peer_actions
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.interface import ContentStore
+from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import EventBroadcaster
 from swarmp2p.peer.prefetch import ModelUpdatePrefetcher, PrefetchQuota
 from swarmp2p.peer.record_progress import RecordProgress
@@ -71,6 +72,8 @@ class Peer:
             record=RecordProgress(),
             is_large_swarm=False,
             expected_roster=lambda: context.view.wait_for | context.view.submitted,
+            known_updates=lambda: Context.known_updates(context),
+            forwarded_members=lambda: 0,
         )
         self.context = context
         delivery: Any = SimpleNamespace(subscribe=AsyncMock())
@@ -106,6 +109,29 @@ async def test_updates_are_prefetched_once_those_of_the_last_round_are_gone(nurs
     assert peer.fetcher.asked == [update_of(1)]
     await peer.collect()
     assert peer.fetcher.asked == [update_of(1)] * 2
+    content.close()
+
+
+async def test_a_new_plan_replaces_the_running_downloads(nursery):
+    content = MemoryStore()
+    peer = Peer(collecting(submitted=0b10), a_store(held={HEAD}), content)
+    running, started = set(), []
+
+    async def download(digest, size, *, prefer):
+        started.append(digest)
+        running.add(number := len(started))
+        try:
+            await trio.sleep_forever()
+        finally:
+            running.remove(number)
+
+    peer.fetcher.fetch_leaf_list = download
+    nursery.start_soon(peer.prefetch.run)
+    await peer.collect()
+    peer.context.forwarded_members = lambda: 0b10
+    peer.wake()
+    await wait_all_tasks_blocked()
+    assert (started, running) == ([update_of(1)] * 2, {2})
     content.close()
 
 

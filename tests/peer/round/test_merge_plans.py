@@ -35,7 +35,6 @@ pytestmark = [
 NAMES = ("ann", "bob", "cy", "dee")
 SIZE = 8 * CHUNK_SIZE // 4
 ROUNDS = 3
-"""A capacity holds from the round after its announcement, so the first round follows the election."""
 HUB = {"ann": 20, "bob": 30, "cy": 20, "dee": 20}
 ONE_SLOW = {"ann": 22, "bob": 22, "cy": 22, "dee": 18}
 NO_FAILOVER = replace(LOCAL_SETTINGS, leader_timeout=3600.0, fetch_timeout=60.0)
@@ -136,7 +135,7 @@ async def test_every_plan_gives_the_same_model(tmp_path: Path) -> None:
 
     async with open_run(tmp_path / "hub", HUB) as hub:
         assert await hub.finish() == head
-    assert hub.claimed[ROUNDS]["bob"] == len(NAMES)
+    assert hub.claimed[2]["bob"] == hub.claimed[ROUNDS]["bob"] == len(NAMES)
 
     def uploaded_models_per_round(run: Run, name: str) -> float:
         return run.later_bytes[run.swarm.keys[name].address] / (4 * SIZE * (ROUNDS - 1))

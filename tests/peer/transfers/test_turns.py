@@ -60,6 +60,23 @@ async def test_concurrency_is_limited_and_the_queue_is_ordered_by_position(
     assert line.turns.links_fast
 
 
+@pytest.mark.parametrize(("is_limited", "expected"), [(True, 5), (False, 11)])
+async def test_a_slow_link_is_not_flooded_with_transfers(is_limited, expected, nursery, autojump_clock):
+    scheduler = TransferScheduler()
+    scheduler.links_fast = False
+    running = []
+
+    async def transfer(position):
+        async with scheduler.turn(position, trio.current_time, PATIENCE, limits_slow_links=is_limited):
+            running.append(position)
+            await trio.sleep_forever()
+
+    for position in range(1, 12):
+        nursery.start_soon(transfer, position)
+    await trio.sleep(10 * PATIENCE)
+    assert len(running) == expected
+
+
 async def test_only_very_slow_links_justify_compression(line: SimulatedLink, autojump_clock: MockClock) -> None:
     found = []
     for rate, chunks in (

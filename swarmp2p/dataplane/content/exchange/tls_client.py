@@ -145,6 +145,8 @@ If a firewall drops packets, every attempt is slow.
 """
 NEW_CONNECTION_ASSUMED_OK_SECONDS = 5.0
 """Seconds for which a new connection is assumed to be usable, even if data has arrived on it."""
+MAX_CONCURRENT_DIALS = 3
+"""The number of dial attempts to one member at a time. On a full link, more would only make all of them fail."""
 MAX_IDLE_CONNECTIONS = 8
 """The maximum number of idle connections that are kept per member."""
 
@@ -327,7 +329,7 @@ class TlsConnectionPool:
     def _start_dial(self, peer: Address, *, reuse: bool) -> _DialAttempt:
         """Start a dial attempt, or return a running one if `reuse` is set or the member's endpoint is still unknown."""
         running = self._attempts[peer]
-        if not running or (not reuse and peer in self._endpoints):
+        if not running or (not reuse and peer in self._endpoints and len(running) < MAX_CONCURRENT_DIALS):
             running.append(_DialAttempt())
             trio.lowlevel.spawn_system_task(self._run_dial_attempt, running[-1], peer)
         return running[-1]
