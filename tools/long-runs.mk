@@ -78,6 +78,9 @@ bench-tables: $(VENV) ## Compare the time and memory of reading CSV files with p
 bench-default-model: $(VENV) $(RDATASETS) ## Compare the model of `new --data` with standard models on ten tables (has bounds)
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.default_model $(ARGS)
 
+bench-statistics-drafts: $(VENV) $(RDATASETS) ## Count the drafted regressions that pass without consent, on twelve tables
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.statistics_drafts $(ARGS)
+
 bench-best-model: $(VENV) ## Compare the swarm's best model with that of pooled validation (has bounds)
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.best_model $(ARGS)
 

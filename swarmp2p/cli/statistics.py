@@ -1,6 +1,8 @@
 """The parts of `swarmp2p new`, `simulate` and `report` that apply to built-in analyses."""
 
 import os
+import sys
+from collections.abc import Sequence
 from dataclasses import replace
 from importlib import resources
 from pathlib import Path
@@ -61,16 +63,25 @@ def build_statistics_project_files(
     from swarmp2p.statistics.analyses.drafts import draft_statistics_program, statistics_draft_text
 
     drafted = draft_data_dictionary_from_table(data, label, for_statistics=True)
-    program = draft_statistics_program(drafted.text, "all")
+    program, choices = draft_statistics_program(drafted.text, "all", data, _ask_for_event)
     readme = resources.files("swarmp2p.project.templates").joinpath("README_statistics.md").read_text(encoding="utf-8")
     texts = {f"{TRAINING_SCRIPT_DIR}/{file}": text for file, text in program.items()}
     texts[".gitignore"] = f"*.safetensors\n{EXACT_REPORT_DIR}/\n"  # These hold exact counts.
     return texts | {DRAFT_MANIFEST_FILE: statistics_draft_text(name), "README.md": readme.replace("my-swarm", name)}, (
         *drafted.notes,
         f"The outcome is the column {drafted.label!r}. Choose the analyses in {TRAINING_SCRIPT_DIR}/{ANALYSIS_FILE}.",
+        *choices,
         f"{DATA_DIR}/{data.name} is a link to your table. Review the column definitions in "
         f"{TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}, because your partners will receive that file.",
     )
+
+
+def _ask_for_event(column: str, categories: Sequence[str]) -> str | None:
+    if not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty()):
+        return None
+    options = ", ".join(f"{number} for {category!r}" for number, category in enumerate(categories, 1))
+    question = f"Which value of {column!r} is the event that the regression should model? Enter {options}"
+    return categories[int(click.prompt(question, type=click.IntRange(1, len(categories)))) - 1]
 
 
 def simulate_statistics(
@@ -92,6 +103,7 @@ def simulate_statistics(
     require_statistics_installed()
     from swarmp2p.sandbox.dry_run import load_project_swarm_settings
     from swarmp2p.sandbox.file_trees import remove_tree
+    from swarmp2p.statistics.analyses.accepted_models import find_accepted_models
     from swarmp2p.statistics.analyses.learner import read_statistics
     from swarmp2p.statistics.analyses.simulation import create_simulated_sites, simulate_sites
 
@@ -105,6 +117,10 @@ def simulate_statistics(
     for name, learner in learners.items():
         for warning in describe_site_differences(learner):
             echo(f"Warning for {name}: {warning}", err=True)
+    if any(learner.list_withheld_models() for learner in learners.values()):
+        sites = [learner.site for learner in learners.values()]
+        lines = [line for model in find_accepted_models(results.plan, sites) for line in model.describe()]
+        echo("\n".join(["The simulated sites have only a part of your table each.", *lines]), err=True)
     if small := [name for name, learner in learners.items() if learner.has_small_groups()]:
         echo(
             f"These simulated sites have small groups: {', '.join(small)}. A real site sends those only with its "

@@ -4,11 +4,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum, concatenate, declare_counts, declare_shared
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE, EstimateWithConfidenceInterval, wilson_interval
 
 RISK_BIN_EDGES = tuple(tenths / 10 for tenths in range(11))
@@ -62,7 +63,7 @@ class CalibrationTotals:
     def from_predictions(cls, outcomes: ArrayLike, risks: ArrayLike) -> "CalibrationTotals":
         """Count cases in the ten fixed bins, given each case's outcome (0 or 1) and predicted risk (0 to 1)."""
         predicted = np.asarray(risks, np.float64)
-        bins = np.searchsorted(RISK_BIN_EDGES[1:-1], predicted, "right")
+        bins = _find_bins(predicted)
         weights = (None, np.asarray(outcomes, np.float64), predicted)
         return cls.from_vector([np.bincount(bins, column, len(RISK_BIN_EDGES) - 1) for column in weights])
 
@@ -160,6 +161,39 @@ class CalibrationTotals:
             f"are too {'low' if worst.observed.value > worst.predicted else 'high'} by more than "
             f"{100 * MAX_ACCEPTABLE_RISK_ERROR:.0f} percentage points."
         )
+
+
+def coarsen_risks(risks: NDArray[np.float64], edges: ArrayLike, *, keeps_total: bool) -> NDArray[np.float64]:
+    """Replace each risk with one that follows from its bin, because an exact risk can reveal a patient's predictors.
+
+    Any sum of the results is a function of counts by bin and, with `keeps_total`, of the sum of all risks. All cases
+    are put at the same relative position in their bins: the one that keeps that sum, or else the middle.
+
+    Args:
+        risks: The predicted risks.
+        edges: The risks at which a bin begins, in addition to `RISK_BIN_EDGES`.
+        keeps_total: Whether the cases are so many that their exact sum may be sent.
+    """
+    bounds = np.union1d(RISK_BIN_EDGES, edges)
+    bins = np.searchsorted(bounds[1:-1], risks, "right")
+    lows = bounds[bins]
+    widths = np.diff(bounds)[bins]
+    position = (risks - lows).sum() / widths.sum() if keeps_total and len(risks) else 0.5
+    return np.asarray(lows + position * widths)
+
+
+def sum_calibration(
+    cases: PatientGroup, outcomes: NDArray[Any], risks: NDArray[np.float64], edges: ArrayLike, *, keeps_total: bool
+) -> PatientSum:
+    """Return the vector of `CalibrationTotals` for sending. Its sums of risks are those of `coarsen_risks`."""
+    counted = CalibrationTotals.from_predictions(outcomes, risks)
+    coarse = np.bincount(_find_bins(risks), coarsen_risks(risks, edges, keeps_total=keeps_total), len(counted.cases))
+    expected = cases.summarize(coarse) if keeps_total else declare_shared(coarse)
+    return concatenate([declare_counts([*counted.cases, *counted.events]), expected])
+
+
+def _find_bins(risks: NDArray[np.float64]) -> NDArray[np.intp]:
+    return np.searchsorted(RISK_BIN_EDGES[1:-1], risks, "right")
 
 
 def fit_calibration_slope(

@@ -83,6 +83,8 @@ def summarize_small_groups(groups: "SmallGroups") -> Iterator[str]:
             f"To consent, put this line at the top of {os.path.relpath(groups.settings_file)} before the analyses "
             f"start:\n  {groups.consent_line}"
         )
+    if groups.alternatives and (groups.refused or not groups.has_consent):
+        yield "\n".join(["You can pass the following on to the proposer. It has no counts.", *groups.alternatives])
 
 
 def read_site_warnings(folder: Path) -> list[str]:

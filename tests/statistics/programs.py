@@ -1,7 +1,10 @@
 """A built-in program for the simulated patients, and learners that run it."""
 
+from functools import partial
+
 import numpy as np
 
+from swarmp2p.ml.disclosure.sums import combine, release
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.learner import StatisticsLearner
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
@@ -66,5 +69,13 @@ def add_to_sums(learner, section, changes):
     """Make a site dishonest. It adds `changes` to its sums, and does not check the totals."""
     analysis = learner._format.analyses[section]
     honest = analysis.local_sums
-    analysis.local_sums = lambda *both: {key: value + changes.get(key, 0) for key, value in honest(*both).items()}
+
+    def falsify(*both):
+        return {key: combine(partial(np.add, changes.get(key, 0)), value) for key, value in honest(*both).items()}
+
+    analysis.local_sums = falsify
     analysis.check_totals = lambda *_: None
+
+
+def read_local_sums(analysis, site, state):
+    return release(analysis.local_sums(site, state), lambda group: True)

@@ -27,6 +27,7 @@ from tests.statistics.programs import (
     make_learners,
     merge,
     play,
+    read_local_sums,
 )
 
 PATIENTS = simulate_patients()
@@ -156,9 +157,9 @@ def test_clustered_sums_that_describe_one_patient_are_withheld(monkeypatch):
     ]
     play(learners, 3)
     state, analysis = learners[1]._round.progress["regression"].state, learners[1]._format.analyses["regression"]
-    assert not np.ma.is_masked(analysis.local_sums(learners[1].site, state)["score_products"])
+    assert not np.ma.is_masked(read_local_sums(analysis, learners[1].site, state)["score_products"])
     state["fits"][0, :3] = -table.time.mean() / table.time.std(), 0, 0  # This fits all rows but one.
-    assert analysis.local_sums(learners[1].site, state)["score_products"].mask.all()
+    assert read_local_sums(analysis, learners[1].site, state)["score_products"].mask.all()
 
 
 def test_a_held_out_site_does_not_validate_a_steep_model():
@@ -166,7 +167,9 @@ def test_a_held_out_site_does_not_validate_a_steep_model():
     play(learners, 3)
     state = learners[1]._round.progress["regression"].state | {"validate": np.ones(())}
     state["fits"][2, 1] = 100
-    assert learners[1]._format.analyses["regression"].local_sums(learners[1].site, state)["performance"].mask.all()
+    assert read_local_sums(learners[1]._format.analyses["regression"], learners[1].site, state)[
+        "performance"
+    ].mask.all()
 
 
 @pytest.mark.parametrize("options", [{}, {"kind": CoxLearner, "times": range(5, 45, 5)}])

@@ -29,6 +29,7 @@ from tests.statistics.programs import (
     make_learners,
     merge,
     play,
+    read_local_sums,
 )
 from tests.statistics.report_cases import prepare_sites
 
@@ -195,7 +196,9 @@ def test_a_sparse_column_loses_only_its_own_figures():
 def test_false_sums_cannot_cancel_a_refusal():
     learners = [*make_learners(with_smokers(0, 1, 0), GATED + REGRESSION).values()]
     gate = learners[1]._format.gate
-    add_to_sums(learners[0], "gate", {"findings": -gate.local_sums(learners[1].site, gate.initial_state())["findings"]})
+    add_to_sums(
+        learners[0], "gate", {"findings": -read_local_sums(gate, learners[1].site, gate.initial_state())["findings"]}
+    )
     with pytest.raises(ForgedStateError, match="refusal"):
         play(learners, 2)
 

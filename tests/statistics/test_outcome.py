@@ -23,4 +23,4 @@ def test_a_draft_names_only_an_obvious_event(categories, event, drafted):
     plan, _ = prepare(pd.DataFrame({"site": 0, "y": pd.Categorical(categories, categories)}), outcome="y")
     assert positive_categories(plan) == (event,)
     dictionary = f'label = "y"\nfields = [{{ name = "y", type = "string", categories = {categories} }}]'
-    assert tomllib.loads(draft_statistics_program(dictionary, "all")["analysis.toml"]).get("positive") == drafted
+    assert tomllib.loads(draft_statistics_program(dictionary, "all")[0]["analysis.toml"]).get("positive") == drafted

@@ -11,6 +11,7 @@ import pandas as pd
 import pytest
 from scipy.special import expit
 
+from swarmp2p.ml.disclosure.sums import release, whole_site
 from swarmp2p.statistics.analyses import validation
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.cox import estimate_concordance
@@ -22,6 +23,7 @@ from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, sum
 from swarmp2p.statistics.survival.kaplan_meier import SurvivalCurve
 from swarmp2p.statistics.survival.partial_likelihood import single_site_cox_likelihood
 from tests.statistics.model_sites import prepare
+from tests.statistics.programs import read_local_sums
 
 each_layout = pytest.mark.parametrize(("sites", "rows"), [(4, 500), (20, 40)], ids=["4 large sites", "20 small sites"])
 SLOPES, THRESHOLD = np.array([0.7, -0.4, 0.5]), 0.4
@@ -52,9 +54,13 @@ def regress(table, family, **options):
     plan, _ = prepare(table[:1].assign(site=0), outcome="y", regression=settings)
     analysis, site = RegressionAnalysis(plan), SiteData(table, 0, 5, False)
     state = {name: np.zeros(shape) for name, shape in analysis.state_shapes().items()}
-    while (progress := analysis.advance(state, analysis.local_sums(site, state))).state is not None:
+    while (progress := analysis.advance(state, read_local_sums(analysis, site, state))).state is not None:
         state = progress.state
     return progress.result()
+
+
+def read_sum(declared):
+    return release({"sum": declared}, lambda group: True)["sum"]
 
 
 def make_table(x, y, **more):
@@ -143,9 +149,10 @@ def test_performance_on_a_held_out_site(sites, rows):
     for _ in range(2000):
         drawn = rng.integers(len(population), size=rows)
         y, own = (rng.random(rows) < expit(true[drawn])).astype(float), logits[drawn]
-        totals = validation.sum_risks(y, own, THRESHOLD, validation.compute_exact_auc(y, own))
+        totals = read_sum(validation.sum_risks(whole_site(rows), y, own, THRESHOLD, None))
         add_performance(coverage, validation.read_risk_performance(totals, None), *truth)
-        totals = validation.sum_errors(rng.poisson(np.exp(true[drawn])).astype(float), np.exp(own))
+        counts = rng.poisson(np.exp(true[drawn])).astype(float)
+        totals = read_sum(validation.sum_errors(whole_site(rows), counts, np.exp(own)))
         ratio = validation.read_error_performance(totals, "poisson", 1.0).metrics["observed/expected"]
         coverage.add("Poisson observed/expected", ratio, np.exp(true[drawn]).sum() / np.exp(own).sum())
     coverage.check(conservative=["Brier"])

@@ -134,6 +134,8 @@ def _describe_predictors(model: ModelSettings) -> str:
 
 def _describe_regression(model: RegressionSettings, files: AnalysisFiles) -> str:
     outcome, positive = code_span(files.settings.outcome or files.dictionary.label), files.settings.positive
+    if model.family == "logistic" and not (positive or model.formula):
+        positive = _find_default_event(files)
     if positive and not model.positive:
         outcome += f" (the event is any of {_names(positive)})"
     if "~" in (model.formula or ""):
@@ -147,6 +149,15 @@ def _describe_regression(model: RegressionSettings, files: AnalysisFiles) -> str
         + (f" Performance is also reported by {_names(model.subgroups)}." if model.subgroups else "")
         + " The model is also fitted without each site in turn, and tested at that site." * model.leave_one_site_out
     )
+
+
+def _find_default_event(files: AnalysisFiles) -> tuple[str, ...]:
+    """Return the category that counts as the event without `positive`, unless it is yes or 1."""
+    from swarmp2p.statistics.analyses.analysis import AnalysisPlan  # These need pandas, which is optional.
+    from swarmp2p.statistics.analyses.outcome import positive_categories
+
+    positive = positive_categories(AnalysisPlan(files.settings, files.dictionary, 1))
+    return () if positive in (("yes",), ("1",)) else positive
 
 
 def _describe_cox_model(model: SurvivalSettings) -> str:
@@ -222,6 +233,9 @@ def _small_groups_section(
             f"`data.toml` with these sites, also if the table changes. Without it, no site gets "
             f"{_names(groups.needing_consent)}.",
         ]
+    if groups.alternatives:
+        lines += ["", "You can pass the following on to the proposer. It has no counts.", ""]
+        lines += (f"    {line}" for line in groups.alternatives)
     return lines
 
 
@@ -354,7 +368,7 @@ def _describe_counts_and_residuals(files: AnalysisFiles) -> Iterator[str]:
     elif any(isinstance(model, SurvivalSettings) for model in models):
         yield (
             "To test proportional hazards, this site also sends a Cox model's sums weighted by the events' times and "
-            "their squares. It withholds them if a few events make up nearly all of that weight."
+            "their squares. It withholds them if it has few events, or if the times of a few stand out."
         )
 
 

@@ -11,12 +11,14 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.sums import PatientSum, release
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary
 from swarmp2p.statistics.analyses.settings import AnalysisSettings
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
 
 ResultT = TypeVar("ResultT")
+NamedSums: TypeAlias = dict[str, PatientSum]
 
 
 class TooFewPatientsError(ConfigError):
@@ -194,8 +196,8 @@ class Analysis(ABC, Generic[ResultT]):
         """Raise `ConfigError` if the site's rows are invalid for this analysis, or too few to contribute."""
 
     @abstractmethod
-    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
-        """Return one site's sums for `state`. Arrays that are left out count as zeros."""
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedSums:
+        """Return one site's sums for `state`. Each must cover groups of `releases`. Omitted arrays count as zeros."""
 
     @abstractmethod
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[ResultT]:
@@ -212,7 +214,7 @@ def run_in_process(analysis: Analysis[ResultT], sites: Sequence[SiteData]) -> Re
         analysis.check_site(site)
     state = analysis.initial_state()
     while True:
-        sums = [analysis.local_sums(site, state) for site in sites]
+        sums = [release(analysis.local_sums(site, state), lambda group: True) for site in sites]
         totals = {
             name: digits.decode_sum(np.sum([digits.encode(own.get(name, np.zeros(shape))) for own in sums], axis=0), 1)
             for name, (shape, digits) in analysis.sum_layout().items()

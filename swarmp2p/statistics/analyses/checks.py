@@ -7,13 +7,12 @@ from typing import Literal
 
 from swarmp2p.statistics.analyses.analysis import Grouping, Release
 from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet, TermSupport
-from swarmp2p.statistics.analyses.patient_sets import count_groups, list_related_terms
+from swarmp2p.statistics.analyses.patient_sets import EVENT_LABELS, count_groups, list_related_terms
 
 MIN_PATIENTS_IN_OVERLAP = 3
 """The minimum count for an overlap. Most adjusted models have two categories that share fewer than ten patients."""
 _TERM_LEVEL = 7
 """The level that follows the finest overlaps, which are those of two three-way interactions."""
-_COMBINE_HINT = "Combine rare categories with `codes` in data.toml, or use another column."
 _ALIGN_HINT = "If a few rows lack a value, set `complete_cases = true` at the top of analysis.toml."
 
 
@@ -78,8 +77,8 @@ class Check:
             "count": self.name,
             "term": f"the rows that determine the term {self.name!r}",
             "functions": f"the rows that the term {self.name!r} separates together with its square or with other models",
-            "combination": "a combination of several groups",
-            "products": self.release.unjudged or "a combination of groups and overlaps",
+            "combination": "a combination of several groups or terms",
+            "products": self.release.unjudged or "a combination of terms and their overlaps",
         }.get(self.kind, "the rows with values")
 
     def suggest_change(self) -> str:
@@ -89,7 +88,7 @@ class Check:
         if self.release.unjudged and self.kind in ("overlap", "products"):
             return "Remove `stratified = false`."
         if self.grouping:
-            return _COMBINE_HINT + f" {_ALIGN_HINT}" * (self.grouping[0].labels[-1] == "missing")
+            return _suggest_other_groups(self.grouping)
         similar = "Remove one of any two columns that divide the patients almost alike."
         if self.kind in ("difference", "combination"):
             return similar if self.other is self.release else f"{_ALIGN_HINT} {similar}{self.release.difference_hint}"
@@ -97,8 +96,20 @@ class Check:
             "count": "Use wider categories, and let each site list the codes for missing values in its own.toml.",
             "term": "Check the column for extreme values, move a spline's knots toward the median, or remove the term.",
             "functions": "Write the column alike in all models. If it has few values, make it categorical.",
-            "products": "Use fewer terms or interactions.",
+            "products": "Use fewer terms or interactions. The site's review names the columns.",
         }.get(self.kind, "Use fewer columns, especially of those with many missing values.")
+
+
+def _suggest_other_groups(grouping: Grouping) -> str:
+    """Advise on categories only if some can be combined."""
+    predictors = [split for split in grouping if split.labels != EVENT_LABELS]
+    if not predictors:
+        return "Choose an outcome that enough patients at each site have and lack, or leave out the site."
+    names = " or ".join(repr(split.column) for split in predictors)
+    hint = f"Leave out {names}."
+    if any(len({*split.labels} - {"missing"}) > 2 for split in predictors):
+        hint = f"Combine rare categories with `codes` in data.toml, or leave out {names}."
+    return hint + f" {_ALIGN_HINT}" * (grouping[0].labels[-1] == "missing")
 
 
 def list_checks(releases: Sequence[Release]) -> Iterator[Check]:

@@ -14,9 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.ml.disclosure.sums import PatientGroup, declare_counts, declare_shared
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import cohort_quantiles as quantiles
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData, Split
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, NamedSums, Release, SiteData, Split
 from swarmp2p.statistics.analyses.cohort_coding import (
     PooledColumn,
     Sign,
@@ -194,19 +195,20 @@ class CohortAnalysis(Analysis[CohortResult]):
                     "Correct the value, or choose a larger unit in data.toml.",
                 )
 
-    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedSums:
         step, keys = round(state["step"][0]), np.rint(state["keys"])
-        sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
+        layout = self.sum_layout()
+        sums = {name: declare_shared(np.zeros(layout[name][0])) for name in ("moments", "site_numbers", "site_signs")}
+        counts = {name: np.zeros(shape) for name, (shape, _) in layout.items() if name not in sums}
         selected = self._selector.select(site)
         site = replace(site, table=site.table[selected.mask])
-        sums.update(selected.sums)
-        sums["agreeing"][0] = site.shares_by_site
+        counts["agreeing"][0] = site.shares_by_site
         masks = self._group_masks(site)
         for column in self._columns(state):
             groups = masks[: self._count_sent_groups(column.definition)]
             cells = self._cells[column.definition.name]
             codes = self._cell_codes(site, column)
-            sums["counts"][: len(groups), cells] = [
+            counts["counts"][: len(groups), cells] = [
                 np.bincount(codes[rows], minlength=cells.stop - cells.start) for rows in groups
             ]
             if not column.definition.is_numeric:
@@ -214,26 +216,27 @@ class CohortAnalysis(Analysis[CohortResult]):
             index, values = self._numeric.index(column.definition.name), _numbers(site, column.definition)
             observed = ~np.isnan(values)
             if not step:
-                sums["value_hashes"][index] = _count_value_hashes(values[observed])
-                sums["fractions"][index] = (values[observed] % 1 != 0).sum()
+                counts["value_hashes"][index] = _count_value_hashes(values[observed])
+                counts["fractions"][index] = (values[observed] % 1 != 0).sum()
             for group, rows in enumerate(groups):
                 own = values[rows & observed]
                 if step < _MOMENTS_STEP:
                     zoom = quantiles.count_in_zoom_bins(quantiles.to_keys(own), keys[index, group], step)
-                    sums["zoom"][index, group] = zoom
+                    counts["zoom"][index, group] = zoom
                 else:
                     # Deviations from the median keep the variance accurate for values that are far from zero.
                     deviations = own - quantiles.from_key(keys[index, group, quantiles.MEDIAN])
-                    sums["moments"][index, group] = deviations.sum(), np.square(deviations).sum()
+                    terms = np.array([deviations, np.square(deviations)]).T
+                    sums["moments"][index, group] = selected.group.where(rows & observed).sum(terms)
         if step == _MOMENTS_STEP:
-            sums["site_rows"][site.index] = _AGREES if site.shares_by_site else _DECLINES
+            counts["site_rows"][site.index] = _AGREES if site.shares_by_site else _DECLINES
         declining = self.plan.sites - round(state["agreeing"][0])
         # Colluders can pose as declining sites, and at least two honest ones must remain.
         is_remainder_hidden = not declining or declining >= max(MIN_SITES_IN_REMAINDER, site.colluders + 2)
         if step == _LAST_STEP and site.shares_by_site and is_remainder_hidden:
-            self._add_signs(site, state, sums)  # A sign's ratio reveals the site's mean.
-            self._add_own_figures(site, state, sums)
-        return sums
+            self._add_signs(site, selected.group, state, sums)  # A sign's ratio reveals the site's mean.
+            self._add_own_figures(site, selected.group, state, counts, sums)
+        return {name: declare_counts(values) for name, values in counts.items()} | sums | selected.sums
 
     def check_totals(self, site: SiteData, state: NamedArrays, totals: NamedArrays) -> None:
         """Refuse a miscount of the agreeing sites.
@@ -345,7 +348,7 @@ class CohortAnalysis(Analysis[CohortResult]):
         values = _numbers(site, column.definition)
         return compare_numbers(values[~np.isnan(values)], pooled)
 
-    def _add_signs(self, site: SiteData, state: NamedArrays, sums: NamedArrays) -> None:
+    def _add_signs(self, site: SiteData, group: PatientGroup, state: NamedArrays, sums: NamedSums) -> None:
         for column in self._columns(state):
             position = self._definitions.index(column.definition)
             counts = np.rint(state["counts"][self._cells[column.definition.name]][:-1])
@@ -357,27 +360,33 @@ class CohortAnalysis(Analysis[CohortResult]):
                     counts.sum(), mean, sd, quantiles.from_key(state["keys"][index, 0, quantiles.MEDIAN])
                 )
             sign, ratio = self._compare_column(site, column, counts, pooled)
-            sums["site_signs"][site.index, position] = sign, quantiles.to_keys(np.array([min(ratio, 1e15)]))[0]
+            observed = group.where(~np.isnan(read_values(site.table, column.definition)))
+            key = quantiles.to_keys(np.array([min(ratio, 1e15)]))[0]
+            sums["site_signs"][site.index, position] = observed.summarize([sign, key])
 
-    def _add_own_figures(self, site: SiteData, state: NamedArrays, sums: NamedArrays) -> None:
+    def _add_own_figures(
+        self, site: SiteData, group: PatientGroup, state: NamedArrays, counted: NamedArrays, sums: NamedSums
+    ) -> None:
         min_count = max(site.min_count, self.plan.settings.min_count)
         if len(site.table) < min_count:
             return
-        sums["site_rows"][site.index] = len(site.table)
+        counted["site_rows"][site.index] = len(site.table)
         for column in self._columns(state):
             cells = self._cells[column.definition.name]
-            counts = sums["counts"][0, cells]
+            counts = counted["counts"][0, cells]
             if column.is_counted:
-                sums["site_counts"][site.index, cells] = _encode_large_counts(counts, min_count)
+                counted["site_counts"][site.index, cells] = _encode_large_counts(counts, min_count)
                 continue
             sent = _encode_large_counts(np.array([counts[:-1].sum(), counts[-1]]), min_count)
-            sums["site_counts"][site.index, [cells.start, cells.stop - 1]] = sent
+            counted["site_counts"][site.index, [cells.start, cells.stop - 1]] = sent
             values = _numbers(site, column.definition)
+            observed = group.where(~np.isnan(values))
             values = values[~np.isnan(values)]
             if len(values) >= max(min_count, MIN_VALUES_FOR_QUARTILES):
                 quartiles = np.quantile(values, quantiles.PROBABILITIES[quantiles.QUARTILES], method="inverted_cdf")
                 figures = [1, values.mean(), values.std(ddof=1), *quantiles.to_keys(quartiles)]
-                sums["site_numbers"][site.index, self._numeric.index(column.definition.name)] = figures
+                index = self._numeric.index(column.definition.name)
+                sums["site_numbers"][site.index, index] = observed.summarize(figures)
 
     def _summarize_group(self, state: NamedArrays, totals: NamedArrays, group: int) -> GroupSummary:
         summaries = {}

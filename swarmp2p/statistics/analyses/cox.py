@@ -9,9 +9,11 @@ from scipy import special
 
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.ml.disclosure.leverage import find_isolated_sets
+from swarmp2p.ml.disclosure.sums import PatientSum, UncheckedArrayError, declare_counts, declare_shared, sum_by_patient
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, NamedSums, Release, SiteData
 from swarmp2p.statistics.analyses.follow_up import HORIZON_HINT, FollowUp
 from swarmp2p.statistics.analyses.formula import read_formula
 from swarmp2p.statistics.analyses.inference import (
@@ -24,7 +26,7 @@ from swarmp2p.statistics.analyses.patient_counts import PatientCounts
 from swarmp2p.statistics.analyses.regression_result import Estimate, GroupSize, ModelWarning
 from swarmp2p.statistics.analyses.row_selection import RowSelector, SelectedRows
 from swarmp2p.statistics.analyses.survival_result import CoxResult
-from swarmp2p.statistics.survival.concentration import sum_by_patient, weights_single_out_rows
+from swarmp2p.statistics.survival.concentration import weights_single_out_rows
 from swarmp2p.statistics.survival.concordance import CONCORDANCE_SUMS_SHAPE, concordance_index, concordance_sums
 from swarmp2p.statistics.survival.cox_model import CoxModel
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT, FloatArray, withheld_sums
@@ -51,7 +53,7 @@ class _SiteRows:
     cases: SiteTimeToEventData
     """The follow-up to which the model is fitted."""
     x: FloatArray
-    constant_sums: NamedArrays
+    constant_sums: NamedSums
 
 
 class CoxAnalysis(Analysis[CoxResult]):
@@ -162,9 +164,9 @@ class CoxAnalysis(Analysis[CoxResult]):
                 selected.patient_count, len(terms), "at each site if there are fewer than three sites"
             )
         x, events = self._design.matrix(site.table, selected.mask), exact.event.astype(np.float64)
-        moments = design.sum_moments(x, [term.column for term in terms])
+        moments = design.sum_moments(selected.group, x, [term.column for term in terms])
         sums = {
-            **_add_prefix({"counts": on_grid.counts, "moments": moments, **selected.sums}),
+            **_add_prefix({"counts": declare_counts(on_grid.counts), "moments": moments, **selected.sums}),
             **self._design.count_categories(site.table, selected.mask, events),
             **self._patients.local_sums(site.table, selected, events),
         }
@@ -177,41 +179,50 @@ class CoxAnalysis(Analysis[CoxResult]):
         self._rows[site] = _SiteRows(selected, strata, exact if self._settings.stratified else on_grid, x, sums)
         return self._rows[site]
 
-    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedSums:
         """Return one site's sums for `state`."""
         rows, fit, min_count = self._read_rows(site), _read_cox_state(state), self.guarded_count(site)
         x = np.where(state["used"] > 0.5, rows.x, fit["centre"])  # A constant column gets no coefficient.
         strata = rows.strata if self._settings.stratified else ()
         step = self._newton.step_sums(rows.cases, x, fit, min_count, rows.selected.patients, strata)
-        sums = {**rows.constant_sums, **_add_prefix(step)}
-        noise = {name: withheld_sums(shape) for name, shape in self._residual_shapes().items()}
+        sums = rows.constant_sums | _add_prefix({name: _declare_step(rows, name, step[name]) for name in step})
+        noise = {name: declare_shared(withheld_sums(shape)) for name, shape in self._residual_shapes().items()}
         if "overflows" in step:
-            return sums | noise | {"concordance": withheld_sums(CONCORDANCE_SUMS_SHAPE)}
+            return sums | noise | {"concordance": declare_shared(withheld_sums(CONCORDANCE_SUMS_SHAPE))}
         if state["converged"] > 0.5:
             z, coefficients = (x - fit["centre"]) / fit["scale"], fit["coefficients"]
             # Rounding keeps identical rows tied.
             risk = (z @ coefficients).round(10)
-            sums["concordance"] = np.sum([concordance_sums(stratum, risk[own]) for own, stratum in rows.strata], axis=0)
+            pairs = np.sum([concordance_sums(stratum, risk[own]) for own, stratum in rows.strata], axis=0)
+            sums["concordance"] = rows.selected.group.summarize(pairs)
             if noise:
-                residuals, weights = self._sum_residuals(rows, z, coefficients)
-                sums |= noise | {"withheld": np.ones(())} if weights_single_out_rows(weights, min_count) else residuals
+                summing = self._sum_scores if self._selector.is_clustered else self._sum_by_time
+                sums |= summing(rows, z, coefficients, min_count) or noise | {"withheld": declare_counts(1)}
         return sums
 
-    def _sum_residuals(
-        self, rows: _SiteRows, z: FloatArray, coefficients: FloatArray
-    ) -> tuple[NamedArrays, FloatArray]:
-        """Return the sums of `_residual_shapes`, and the weight that each contributing patient has in them."""
+    def _sum_scores(self, rows: _SiteRows, z: FloatArray, coefficients: FloatArray, min_count: int) -> NamedSums:
+        """Return the sums for clustered errors, or nothing if they would describe a few patients."""
+        residuals = np.empty_like(z)
+        for own, stratum in rows.strata:
+            residuals[own] = score_residuals(stratum, z[own], coefficients, efron=self._settings.ties == "efron")
+        scores = sum_by_patient(residuals, rows.selected.patients)
+        if weights_single_out_rows(np.square(scores).sum(axis=1), min_count):
+            return {}
+        return {"score_products": rows.selected.group.summarize(scores.T @ scores)}
+
+    def _sum_by_time(self, rows: _SiteRows, z: FloatArray, coefficients: FloatArray, min_count: int) -> NamedSums:
+        """Return the sums for the test of proportional hazards, or nothing if they would describe a few events.
+
+        The fit has sent the same sums without weights, so any constant can be subtracted from the times.
+        """
         cases, efron = rows.cases, self._settings.ties == "efron"
-        if self._selector.is_clustered:
-            residuals = np.empty_like(z)
-            for own, stratum in rows.strata:
-                residuals[own] = score_residuals(stratum, z[own], coefficients, efron=efron)
-            scores = sum_by_patient(residuals, rows.selected.patients)
-            return {"score_products": scores.T @ scores}, np.square(scores).sum(axis=1)
-        times = cases.times / self._settings.horizon
-        event_times = times[cases.time_index[cases.event]]
+        event_times = cases.times[cases.time_index[cases.event]] / self._settings.horizon
+        weights = np.column_stack([np.ones(len(event_times)), event_times])
+        if 0 < len(weights) < min_count or find_isolated_sets(weights, min_count):
+            return {}
+        group = rows.selected.group
         if not self._settings.stratified:
-            return {"time_score": event_times @ z[cases.event]}, event_times**2
+            return {"time_score": group.where(cases.event).sum_products(event_times, z[cases.event])}
         sums = {name: np.zeros(shape) for name, shape in self._residual_shapes().items()}
         for own, stratum in rows.strata:
             times = stratum.times / self._settings.horizon
@@ -221,7 +232,7 @@ class CoxAnalysis(Analysis[CoxResult]):
             )
             sums["time_score"] += first.gradient
             sums["time_information"] += first.information, second.information
-        return sums, event_times**2
+        return {name: group.summarize(values) for name, values in sums.items()}
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[CoxResult]:
         """Return the result, a permanent error, or the next state."""
@@ -274,7 +285,9 @@ class CoxAnalysis(Analysis[CoxResult]):
         warnings += design.warn_of_few_events(patients[1], int(np.isfinite(values).sum()))
         if totals.get("withheld"):
             warnings.append(
-                ModelWarning("Proportional hazards were not tested, because a few late events dominate at one site.")
+                ModelWarning(
+                    "Proportional hazards were not tested, because that would describe a few events of one site."
+                )
             )
         two_valued = count_bounds.bound_cox_counts(
             terms,
@@ -351,6 +364,23 @@ def estimate_concordance(sums: FloatArray) -> Estimate | None:
         return Estimate(index)
     half_width = Z_SCORE_95_PERCENT_CONFIDENCE * error / (index * (1 - index))
     return Estimate(index, *special.expit(special.logit(index) + np.array([-half_width, half_width])).tolist())
+
+
+def _declare_step(rows: _SiteRows, name: str, values: FloatArray) -> PatientSum:
+    """Name the patients behind one array of `step_sums`."""
+    group, cases = rows.selected.group, rows.cases
+    if np.ma.is_masked(values):
+        return declare_shared(values)
+    match name:
+        case "overflows" | "events":
+            return declare_counts(values)
+        case "log" | "gradient" | "information":
+            return group.summarize(values)
+        case "of_events":
+            return group.where(cases.event).summarize(values)
+        case "leaving" | "tied":
+            return group.summarize(values, 2 * cases.time_index + cases.event)
+    raise UncheckedArrayError(f"The Cox model's array {name!r} does not name its patients, so it is not sent.")
 
 
 def _add_prefix(arrays: Mapping[str, _ValueT]) -> dict[str, _ValueT]:

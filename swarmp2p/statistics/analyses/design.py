@@ -10,8 +10,9 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum, declare_counts, stack
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan, TooFewPatientsError
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, NamedSums, TooFewPatientsError
 from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effect
 from swarmp2p.statistics.analyses.formula import Formula
 from swarmp2p.statistics.analyses.outcome import DECLARE_CODES_HINT, BoolArray, category_names, find_column, read_values
@@ -89,12 +90,12 @@ class Design:
             for index, factor in enumerate(self._categorical)
         }
 
-    def count_categories(self, table: pd.DataFrame, complete: BoolArray, events: FloatArray) -> NamedArrays:
+    def count_categories(self, table: pd.DataFrame, complete: BoolArray, events: FloatArray) -> NamedSums:
         """Return the numbers of rows and events in each category, given the `events` of each of the `complete` rows."""
         sums = {}
         for (name, (shape, _)), factor in zip(self.sum_layout().items(), self._categorical, strict=True):
             codes = factor.codes(table, complete)
-            sums[name] = np.array([np.bincount(codes, weights, shape[1]) for weights in (None, events)], np.float64)
+            sums[name] = declare_counts([np.bincount(codes, weights, shape[1]) for weights in (None, events)])
         return sums
 
     def category_sizes(self, totals: NamedArrays, *, has_events: bool = True) -> CategorySizes:
@@ -164,17 +165,18 @@ def find_categorical_column(plan: AnalysisPlan, name: str, setting: str) -> Colu
     return column
 
 
-def sum_moments(x: FloatArray, names: Sequence[str]) -> FloatArray:
+def sum_moments(group: PatientGroup, x: FloatArray, names: Sequence[str]) -> PatientSum:
     """Return the sums of the columns of `x` and of their squares, or raise `ConfigError` if they cannot be encoded."""
     with np.errstate(over="ignore", invalid="ignore"):
-        moments = np.array([x.sum(axis=0), np.einsum("ij,ij->j", x, x)])
-    for name, column_moments in zip(names, moments.T, strict=True):
-        if not WIDE_RANGE_FIXED_POINT_FORMAT.can_represent(column_moments):
+        squares = np.square(x)
+        totals = squares.sum(axis=0)
+    for name, total in zip(names, totals, strict=True):
+        if not WIDE_RANGE_FIXED_POINT_FORMAT.can_represent(total):
             raise ConfigError(
                 f"The column {name!r} has values that are too large to be summed exactly across sites.",
                 "Check the column for errors, or use a larger unit for it in data.toml.",
             )
-    return moments
+    return stack([group.sum(x), group.sum(squares)])
 
 
 def require_enough_rows(rows: float, parameters: int, whose: str) -> None:

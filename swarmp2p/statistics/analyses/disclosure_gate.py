@@ -18,10 +18,23 @@ import numpy as np
 
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData, TooFewPatientsError
+from swarmp2p.ml.disclosure import sums as patient_sums
+from swarmp2p.statistics.analyses.analysis import (
+    Analysis,
+    AnalysisPlan,
+    NamedSums,
+    Release,
+    SiteData,
+    TooFewPatientsError,
+)
 from swarmp2p.statistics.analyses.checks import MIN_PATIENTS_IN_OVERLAP, Check, list_checks
-from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
-from swarmp2p.statistics.analyses.set_combinations import find_uncounted_sets, large_groups_isolate_patients
+from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet, pack_rows
+from swarmp2p.statistics.analyses.set_combinations import (
+    Isolation,
+    find_exposed_patients,
+    find_isolated_patients,
+    find_uncounted_sets,
+)
 from swarmp2p.statistics.survival.fixed_point_sums import COUNT_FIXED_POINT_FORMAT, FloatArray
 from swarmp2p.statistics.survival.learner import AnalysisProgress, NamedArrays, TensorShapesAndFormats
 from swarmp2p.statistics.survival.state_record import ForgedStateError, StateRecord
@@ -30,6 +43,7 @@ Withheld: TypeAlias = dict[str, dict[str, str]]
 """The reason for each withheld release, by its analysis's section and its name."""
 
 MAX_CHECKED_SETS = 2_000_000
+MAX_EXPLAINED_CHECKS = 20
 _OPEN_STEP = -1
 _VERDICTS = "withheld releases"
 
@@ -51,6 +65,8 @@ class Finding(NamedTuple):
     status: Status
     details: str
     rows: RowSet = 0
+    isolation: Isolation | None = None
+    """The smallest of the sets that a combination isolates."""
 
 
 @dataclass(slots=True)
@@ -60,6 +76,12 @@ class Assessment:
     counter: PatientCounter
     findings: list[Finding] = field(default_factory=list)
     refused: set[Release] = field(default_factory=set)
+
+    @property
+    def small_terms(self) -> set[tuple[Release, str]]:
+        """The numeric terms that already have a finding."""
+        checks = (each.check for each in self.findings)
+        return {(check.release, check.name) for check in checks if check.kind in ("term", "functions")}
 
 
 class DisclosureGate(Analysis[Withheld]):
@@ -108,6 +130,26 @@ class DisclosureGate(Analysis[Withheld]):
         required = {other for other in self._required.values() if self._sections[other] == self._sections[release]}
         return self.assess(site, frozenset(takewhile(lambda other: other is not release, self._sections)) - required)
 
+    def find_refusal(self, site: SiteData, section: str, name: str) -> Finding | None:
+        """Return the finding because of which a site refuses one release of an analysis, if it does."""
+        needed = {each for each, key in self._sections.items() if key == section and each.name in (name, "")}
+        for _ in self._required:
+            needed |= {self._required[each] for each in needed if each in self._required}
+        refusals = (each for each in self.assess(site).findings if each.status > Status.NEEDS_COUNTS)
+        return next((each for each in refusals if each.check.release in needed), None)
+
+    def release_sums(self, site: SiteData, section: str, analysis: Analysis[Any], state: NamedArrays) -> NamedArrays:
+        """Return an analysis's sums, or raise `UncheckedArrayError` unless each covers only sets that were judged."""
+        counter = self.assess(site).counter
+        sent = [each for each, key in self._sections.items() if key == section and each.name not in analysis.withheld]
+        judged = {
+            rows
+            for each in sent
+            for grouping in ((), *each.groupings, *(each.overlaps if each.unjudged else ()))
+            for rows in counter.groups(each, grouping)
+        }
+        return patient_sums.release(analysis.local_sums(site, state), lambda group: pack_rows(group.rows) in judged)
+
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if the site refuses a release, but the plan's format cannot withhold one."""
         if (findings := self.assess(site).findings) and not self.plan.has_gate_rounds:
@@ -128,10 +170,11 @@ class DisclosureGate(Analysis[Withheld]):
                 return Finding(check, Status.REFUSED, error.args[0])
             return None
         if check.kind == "combination":
-            isolates = any(
-                large_groups_isolate_patients(counter, each) for each in self._list_sharing(check.release, own)
-            )
-            return Finding(check, Status.REFUSED, "") if isolates else None
+            sharing = self._list_sharing(check.release, own)
+            exposed = [
+                each for releases in sharing for each in find_exposed_patients(counter, releases, own.small_terms)
+            ]
+            return _summarize_isolations(check, Status.REFUSED, counter, exposed)
         minimum = check.limit_minimum(site.min_count)
         status = Status.NEEDS_COUNTS if check.size else Status.CLEAR
         if check.size and self._is_unmasked(check, site):
@@ -161,19 +204,23 @@ class DisclosureGate(Analysis[Withheld]):
     def _search_products(self, check: Check, status: Status, own: Assessment) -> Finding | None:
         if check.release.unjudged:
             return Finding(check, status, "not counted")
-        sets: set[RowSet] = set()
-        for sharing in self._list_sharing(check.release, own):
-            if (found := find_uncounted_sets(own.counter, sharing, MIN_PATIENTS_IN_OVERLAP)) is None:
+        listed = reduce(or_, (each.rows for each in own.findings if each.check.release not in own.refused), 0)
+        found: list[Isolation] = []
+        for releases in self._list_sharing(check.release, own):
+            if (uncounted := find_uncounted_sets(own.counter, releases, MIN_PATIENTS_IN_OVERLAP)) is None:
                 return Finding(check, status, "too many to search")
-            sets |= found
-        counts = [own.counter.count(rows, own.counter.site.min_count) for rows in sets]
-        return Finding(check, status, str(min(counts)), reduce(or_, sets)) if sets else None
+            found += uncounted
+            found += (
+                each for each in find_isolated_patients(own.counter, releases, own.small_terms) if each.rows & ~listed
+            )
+        return _summarize_isolations(check, status, own.counter, found)
 
-    def _list_sharing(self, release: Release, own: Assessment) -> set[tuple[Release, ...]]:
+    def _list_sharing(self, release: Release, own: Assessment) -> list[tuple[Release, ...]]:
         """Return, for each column of a release, the releases up to it that sum the column and are not refused."""
         releases = [*self._sections]
         sent = [other for other in releases[: releases.index(release) + 1] if other not in own.refused]
-        return {tuple(other for other in sent if column in other.columns) for column in release.columns}
+        by_column = (tuple(other for other in sent if column in other.columns) for column in sorted(release.columns))
+        return [*dict.fromkeys(by_column)]
 
     def _list_lost_with(self, release: Release) -> list[Release]:
         """Return a release, and all others of its analysis if that has no result without it."""
@@ -233,7 +280,7 @@ class DisclosureGate(Analysis[Withheld]):
             )
         record.add(_VERDICTS, {"withheld": withheld})
 
-    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedSums:
         """Return the site's findings in the first round, and then its counts for the step's checks."""
         own = self.assess(site, self._read_dropped(state))
         sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
@@ -262,7 +309,7 @@ class DisclosureGate(Analysis[Withheld]):
             # Another site must not get exact counts by choosing a high minimum.
             counts = np.where(counts < cap, counts.clip(max=minimum), cap)
             sums["counts"][:, self._cells[index]] = is_small, counts, counts**2
-        return sums
+        return {name: patient_sums.declare_counts(values) for name, values in sums.items()}
 
     def advance(self, state: NamedArrays, totals: NamedArrays) -> AnalysisProgress[Withheld]:
         """Judge the step's checks, and continue with the next step that has any."""
@@ -309,11 +356,14 @@ class DisclosureGate(Analysis[Withheld]):
     def _find_reasons(self, statuses: FloatArray) -> dict[Release, str]:
         """Return the releases that are withheld according to the statuses of all checks, or of the first ones."""
         reasons: dict[Release, str] = {}
+        failures: dict[Release, list[str]] = {}
         for check, status in zip(self._checks, statuses.round().tolist(), strict=False):
             if (required := self._required.get(check.release)) and required in reasons:
                 reasons[check.release] = reasons[required]
-            if status > Status.NEEDS_COUNTS and check.release not in reasons:
-                reasons |= dict.fromkeys(self._list_lost_with(check.release), self._explain(check, status))
+            elif status > Status.NEEDS_COUNTS and (check.release in failures or check.release not in reasons):
+                failures.setdefault(check.release, []).append(self._explain(check, status))
+                reason = " ".join(dict.fromkeys(failures[check.release][:MAX_EXPLAINED_CHECKS]))
+                reasons |= dict.fromkeys(self._list_lost_with(check.release), reason)
         return reasons
 
     def _find_more_to_drop(self, statuses: FloatArray, dropped: frozenset[Release]) -> set[Release]:
@@ -342,6 +392,12 @@ class DisclosureGate(Analysis[Withheld]):
         """Name the sets of a check."""
         return check.describe(self.title(check.other or check.release))
 
+    def describe_finding(self, site: SiteData, finding: Finding) -> str:
+        """Name the sets of a site's finding with the columns that define them. This must stay at the site."""
+        if finding.isolation is None:
+            return self.describe(finding.check)
+        return f"a combination of {', '.join(map(repr, finding.isolation.name_columns(self.assess(site).counter)))}"
+
     def _explain(self, check: Check, status: float) -> str:
         problem = f"A site has too few patients in {self.describe(check)}"
         if status == Status.TOO_FEW_IN_TOTAL:
@@ -353,6 +409,17 @@ class DisclosureGate(Analysis[Withheld]):
         elif check.size and self.plan.sites < MIN_SITES_FOR_SECURE_AGGREGATION:
             hint += " With a third site, small groups could be hidden in the totals."
         return f"{problem}. {hint}"
+
+
+def _summarize_isolations(
+    check: Check, status: Status, counter: PatientCounter, found: list[Isolation]
+) -> Finding | None:
+    if not found:
+        return None
+    minimum = counter.site.min_count
+    smallest = min(found, key=lambda each: counter.count(each.rows, minimum))
+    rows = reduce(or_, (each.rows for each in found))
+    return Finding(check, status, str(counter.count(smallest.rows, minimum)), rows, smallest)
 
 
 def _describe_counts(check: Check, counts: Mapping[int, int]) -> str:

@@ -1,6 +1,7 @@
 """The files of a new project or study with built-in analyses."""
 
-from typing import Literal, TypeAlias
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_FILE
 from swarmp2p.common.statistics_program import ANALYSIS_FILE, BUILTIN_SCRIPT
@@ -8,6 +9,9 @@ from swarmp2p.common.toml_output import toml_string
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary_text
 from swarmp2p.statistics.analyses.settings import obvious_event, suggests_censoring
+
+if TYPE_CHECKING:
+    from swarmp2p.statistics.analyses.drafted_regression import AskForEvent, DraftedRegression
 
 StatisticsScope: TypeAlias = Literal["cohort", "all"]
 DEFAULT_MAX_ROUNDS = 200
@@ -54,7 +58,7 @@ _REGRESSION = """\
 [regression]
 # "logistic" for odds ratios, "linear" for a numeric outcome, or "poisson" for counts.
 family = "{family}"
-# Rows that lack the outcome or any of these columns are left out.
+{positive}# Rows that lack the outcome or any of these columns are left out.
 predictors = {predictors}
 # Instead of `predictors`, you can write one `formula`, or several named ones:
 # models.unadjusted = "treatment"
@@ -89,41 +93,61 @@ def statistics_draft_text(
     return draft + _QUICK_REJOIN if quick_rejoin else draft
 
 
-def draft_statistics_program(dictionary_text: str, scope: StatisticsScope) -> dict[str, str]:
-    """Return the files of a built-in program, with an `analysis.toml` that suits the data dictionary, by name."""
+def draft_statistics_program(
+    dictionary_text: str, scope: StatisticsScope, table: Path | None = None, ask: "AskForEvent | None" = None
+) -> tuple[dict[str, str], list[str]]:
+    """Return the files of a built-in program by name, and notes for the proposer.
+
+    Args:
+        dictionary_text: The text of `data.toml`.
+        scope: Whether to draft a regression beside the cohort table.
+        table: The proposer's table. The regression gets only the predictors that it supports.
+        ask: The question for the outcome's event, if its categories do not show which one that is.
+    """
+    from swarmp2p.statistics.analyses.drafted_regression import draft_regression  # It needs pandas, which is optional.
+
     dictionary = parse_data_dictionary_text(dictionary_text)
-    return {
+    regression = draft_regression(dictionary, table, ask) if scope == "all" else None
+    files = {
         TRAINING_SCRIPT_FILE: BUILTIN_SCRIPT,
-        ANALYSIS_FILE: _draft_analysis(dictionary, scope),
+        ANALYSIS_FILE: _draft_analysis(dictionary, regression),
         DATA_DICTIONARY_FILE: dictionary_text,
     }
+    return files, regression.notes if regression else []
 
 
-def _draft_analysis(dictionary: DataDictionary, scope: StatisticsScope) -> str:
+def _draft_analysis(dictionary: DataDictionary, regression: "DraftedRegression | None") -> str:
     usable = [column.name for column in dictionary.fields if column.is_numeric or column.allowed_values]
     label = next((column for column in dictionary.fields if column.name == dictionary.label), None)
     categories = label.allowed_values if label else ()
     outcome = f"outcome = {toml_string(label.name)}" if label else '# outcome = "COLUMN"'
     if len(categories) > 1:
-        # Only a person can tell which of several categories are events.
+        # Only a person can tell which of several categories are events, so a guess applies only to the regression.
         event = None if suggests_censoring(dictionary.label) else obvious_event(categories)
+        if regression and not regression.is_event_guessed:
+            event = regression.event
         setting = f"positive = {_list([event])}" if event else f"# positive = {_list([*categories[1:]])}"
         outcome += f"\n# The categories that count as the event.\n{setting}"
     text = _COHORT.format(
-        complete_cases=_COMPLETE_CASES * (scope == "all"),
+        complete_cases=_COMPLETE_CASES * bool(regression),
         patients=_PATIENTS * bool(dictionary.patient_id),
         outcome=outcome,
         columns=_list(usable),
     )
-    if scope == "cohort":
+    if regression is None:
         return text
-    predictors = [name for name in usable if name != dictionary.label]
     is_numeric = label is not None and label.is_numeric
-    regression = _REGRESSION.format(family="linear" if is_numeric else "logistic", predictors=_list(predictors))
-    if not predictors or not (is_numeric or len(categories) == 2):
-        lines = (line if line.startswith("#") else f"# {line}" for line in regression.splitlines(keepends=True))
-        regression = "# A logistic regression needs an `outcome` and its `positive` categories.\n" + "".join(lines)
-    return f"{text}\n{regression}\n{_SURVIVAL}"
+    guess = ""
+    if regression.event and regression.is_event_guessed:
+        guess = f"# The event of the regressions is a guess, so check it.\npositive = {_list([regression.event])}\n"
+    table = _REGRESSION.format(
+        family="linear" if is_numeric else "logistic", positive=guess, predictors=_list(regression.predictors)
+    )
+    if not regression.predictors or not (is_numeric or regression.event):
+        lines = (line if line.startswith("#") else f"# {line}" for line in table.splitlines(keepends=True))
+        table = "# A regression needs an `outcome`, its `positive` categories if it has any, and predictors.\n"
+        table += "".join(lines)
+    return f"{text}\n{table}\n{_SURVIVAL}"
 
 
 def _list(names: list[str]) -> str:

@@ -66,6 +66,43 @@ def read_formula(plan: AnalysisPlan, settings: ModelSettings, section: str) -> F
         raise ConfigError(problem, error.hint) from None
 
 
+@dataclass(frozen=True, slots=True)
+class FormulaText:
+    """The expanded terms of a valid formula, as they can be written. Offsets and strata are `fixed`."""
+
+    outcome: str
+    factors: list[list[str]]
+    fixed: list[str]
+
+    @property
+    def terms(self) -> list[str]:
+        """The main effects, followed by the interactions."""
+        return [":".join(factors) for factors in self.factors]
+
+    @property
+    def has_lower_order_terms(self) -> bool:
+        """Whether each interaction has all its lower-order terms."""
+        present = {frozenset(), *map(frozenset, self.factors)}
+        return all(each - {factor} in present for each in present for factor in each)
+
+    def write(self, terms: Iterable[str]) -> str:
+        """Return the formula with only some of its terms."""
+        return (f"{self.outcome} ~ " if self.outcome else "") + " + ".join([*terms, *self.fixed])
+
+
+def split_formula(text: str) -> FormulaText:
+    """Expand the operators of a formula."""
+
+    def write(part: Any) -> str:
+        needs_quotes = part.eval_method.value == "lookup" and not part.expr.isidentifier()
+        return f"`{part.expr}`" if needs_quotes else str(part.expr)
+
+    left, right = _expand_operators(text)
+    terms = [[*map(write, parts)] for parts in sorted(right, key=len)]
+    fixed = [term[0] for term in terms if term[0].startswith(("offset(", "strata("))]
+    return FormulaText(write(left[0][0]) if left else "", [term for term in terms if term[0] not in fixed], fixed)
+
+
 def require_few_transformations(formulas: Iterable[Formula]) -> None:
     """Raise `ConfigError` if models transform a column in so many ways that their differences could isolate a row."""
     by_column = defaultdict[str, set[Factor]](set)

@@ -11,6 +11,7 @@ import pandas as pd
 
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.statistics.analyses.accepted_models import find_accepted_models
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.cohort import CohortAnalysis
 from swarmp2p.statistics.analyses.cohort_result import CodingWarning
@@ -23,6 +24,7 @@ from swarmp2p.statistics.analyses.model_format import (
 )
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.results import StatisticsResults
+from swarmp2p.statistics.analyses.survival import name_model_release
 from swarmp2p.statistics.survival.fixed_point_sums import withheld_sums
 from swarmp2p.statistics.survival.learner import NamedArrays, WeightsOrPath, load_weights
 from swarmp2p.statistics.survival.state_record import StateRecord, open_project_record
@@ -122,6 +124,20 @@ class StatisticsLearner:
             for line in self._format.analyses[section].without(withheld).describe_withheld()
         ]
 
+    def list_withheld_models(self) -> list[str]:
+        """Return the sections of the regressions and Cox models that the gate has withheld."""
+        progress = self._round.progress.get(GATE_SECTION)
+        if progress is None or isinstance(progress.outcome, SwarmError):
+            return []
+        models = self._format.plan.settings.list_models()
+        return [section for section in models if name_model_release(section) in progress.outcome[section]]
+
+    def suggest_models(self) -> list[str]:
+        """Return this site's obstacles to the withheld models, and what it accepts instead. This sends nothing."""
+        withheld = self.list_withheld_models()
+        models = find_accepted_models(self._format.plan, [self.site]) if withheld else []
+        return [line for model in models if model.section in withheld for line in model.describe()]
+
     def compare_with_totals(self) -> tuple[CodingWarning, ...]:
         """Return the cohort table's signs that this site uses another unit or coding. This sends nothing."""
         analysis = self._format.analyses.get("cohort")
@@ -150,7 +166,10 @@ class StatisticsLearner:
                 gate.record_verdict(verdict, self._record)
             analyses = {key: analyses[key].without(names) for key, names in cleared.items() if "" not in names}
             analyses[GATE_SECTION] = gate
-        return {key: analyses[key].local_sums(self.site, states[key]) if key in analyses else {} for key in states}
+        return {
+            key: gate.release_sums(self.site, key, analyses[key], states[key]) if key in analyses else {}
+            for key in states
+        }
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load a merged model, and take each analysis's next step.

@@ -1,21 +1,26 @@
 """Counts of one site's patients in the sets that the analyses declare."""
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
+from swarmp2p.ml.disclosure.leverage import MIN_SHARE_OF_OTHER_ROWS, find_isolated_sets, is_isolated, orthonormalize
+from swarmp2p.ml.disclosure.sums import sum_by_patient
 from swarmp2p.statistics.analyses.analysis import AnalysisPlan, Grouping, Release, SiteData, Split, TooFewPatientsError
 from swarmp2p.statistics.analyses.outcome import BoolArray
 from swarmp2p.statistics.analyses.patient_sets import list_related_terms
-from swarmp2p.statistics.survival.concentration import MIN_SHARE_OF_OTHER_ROWS, sum_by_patient, weights_single_out_rows
+from swarmp2p.statistics.survival.concentration import weights_single_out_rows
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 
 RowSet: TypeAlias = int
 """One bit for each row of the site's table. This makes it cheap to compare all pairs of sets."""
+DesignPart: TypeAlias = RowSet | tuple[Release, str]
+"""The indicator of a set of rows, or the columns of a release's numeric term."""
 
 
 class TermSupport(NamedTuple):
@@ -43,7 +48,7 @@ class PatientCounter:
         self._rows: dict[Release, BoolArray] = {}
         self._categories: dict[tuple[Release, Split], list[RowSet]] = {}
         self._indicators: dict[Release, dict[str, list[RowSet]]] = {}
-        self._isolated: dict[frozenset[RowSet], list[RowSet]] = {}
+        self._isolated: dict[tuple[frozenset[DesignPart], int, bool], list[RowSet]] = {}
 
     def rows(self, release: Release) -> BoolArray:
         """Return the rows of a release, or raise `TooFewPatientsError`."""
@@ -53,22 +58,18 @@ class PatientCounter:
 
     def groups(self, release: Release, grouping: Grouping) -> list[RowSet]:
         """Return the groups in the order of `itertools.product`."""
-        groups = [_pack(rows := self.rows(release))]
+        groups = [pack_rows(rows := self.rows(release))]
         for split in grouping:
             if (release, split) not in self._categories:
                 codes = np.full(len(rows), -1)
                 codes[rows] = np.nan_to_num(split.read(self.site, rows), nan=len(split.labels) - 1)
-                self._categories[release, split] = [_pack(codes == code) for code in range(len(split.labels))]
+                self._categories[release, split] = [pack_rows(codes == code) for code in range(len(split.labels))]
             groups = [group & category for group in groups for category in self._categories[release, split]]
         return groups
 
     def counted_sets(self, release: Release, name: str) -> list[RowSet]:
         """Return the sets of one of a release's `counts`."""
-        return [*map(_pack, release.counts[name](self.site))]
-
-    def all_groups(self, release: Release) -> list[RowSet]:
-        """Return all rows of a release, followed by the groups of its groupings."""
-        return [group for grouping in ((), *release.groupings) for group in self.groups(release, grouping)]
+        return [*map(pack_rows, release.counts[name](self.site))]
 
     def indicator_groups(self, release: Release) -> dict[str, list[RowSet]]:
         """Return the rows with each value, for each numeric term whose functions have enough sums to separate them here."""
@@ -83,7 +84,7 @@ class PatientCounter:
                     codes = np.full(len(rows), -1)
                     codes[rows] = pd.DataFrame(x).groupby([*range(x.shape[1])], sort=False).ngroup()
                     if 0 < codes.max() < most:
-                        self._indicators[release][name] = [_pack(codes == code) for code in range(codes.max() + 1)]
+                        self._indicators[release][name] = [pack_rows(codes == code) for code in range(codes.max() + 1)]
         return self._indicators[release]
 
     def is_small(self, rows: RowSet, minimum: int = 0) -> bool:
@@ -98,16 +99,31 @@ class PatientCounter:
             count = len(pd.unique(self._patients[self._unpack(rows)]))
         return min(count, cap)
 
-    def find_isolated(self, sets: frozenset[RowSet]) -> list[RowSet]:
-        """Return each class of rows that are in the same sets, if a linear combination of the sets equals that class."""
-        if len(sets) < 2 or sets in self._isolated:
-            return self._isolated.get(sets, [])
-        members = np.array([*map(self._unpack, sets)])
-        packed = np.ascontiguousarray(np.packbits(members, axis=0).T)
-        _, firsts, classes = np.unique(packed.view(f"V{packed.shape[1]}")[:, 0], return_index=True, return_inverse=True)
-        leverage = np.square(_orthonormalize(members[:, firsts].T.astype(np.float64))).sum(axis=1)
-        isolated = np.flatnonzero(leverage > 1 - MIN_SHARE_OF_OTHER_ROWS)
-        return self._isolated.setdefault(sets, [_pack(classes == index) for index in isolated])
+    def find_isolated(self, parts: Collection[DesignPart], minimum: int, *, only_alike: bool = False) -> list[RowSet]:
+        """Return the small sets that a linear combination of a design's parts isolates, as `find_isolated_sets` does."""
+        if (key := (frozenset(parts), minimum, only_alike)) not in self._isolated:
+            design, rows = self._build_design(parts)
+            patients = None if self._patients is None else self._patients[rows]
+            found = find_isolated_sets(design, minimum, patients, only_alike=only_alike)
+            self._isolated[key] = [pack_rows(np.isin(np.arange(len(self.site.table)), rows[each])) for each in found]
+        return self._isolated[key]
+
+    def isolates(self, parts: Collection[DesignPart], isolated: RowSet) -> bool:
+        """Return whether a linear combination of a design's parts lies on a set."""
+        design, rows = self._build_design(parts)
+        return is_isolated(design, np.flatnonzero(self._unpack(isolated)[rows]))
+
+    def _build_design(self, parts: Collection[DesignPart]) -> tuple[FloatArray, NDArray[np.intp]]:
+        """Return a design's matrix, which is zero outside each part's release, and the positions of its rows."""
+        columns = [self._unpack(part).astype(np.float64) for part in parts if isinstance(part, int)]
+        is_used = np.logical_or.reduce([np.zeros(len(self.site.table), bool), *columns])
+        for release, name in (part for part in parts if not isinstance(part, int)):
+            for values in release.terms[name].read(self.site).T:
+                if np.ptp(values):
+                    columns.append(np.zeros(len(is_used)))
+                    columns[-1][self.rows(release)] = values - values.mean()
+        design = np.array(columns).reshape(len(columns), len(is_used)).T
+        return design if is_used.all() else design[is_used], np.flatnonzero(is_used)
 
     def support(self, release: Release, name: str, cap: int) -> TermSupport:
         """Return the support of a term on its own, up to `cap`."""
@@ -143,7 +159,7 @@ class PatientCounter:
             least = np.linalg.eigvalsh(products / np.outer(norms, norms))[0]
             if 8 * cap * self._max_rows_per_patient * np.square(ranges / norms).sum() < least:
                 return TermSupport(cap, 1 + len(norms), True)
-        basis = _orthonormalize(np.c_[np.full(len(x), len(x) ** -0.5), centered[:, varies] / norms[varies]])
+        basis = orthonormalize(np.c_[np.full(len(x), len(x) ** -0.5), centered[:, varies] / norms[varies]])
         patients = None if self._patients is None else pd.factorize(self._patients[rows])[0]
         leverage = sum_by_patient(np.square(basis).sum(axis=1), patients)
         if 2 * cap * leverage.max() < 1:
@@ -169,10 +185,6 @@ class PatientCounter:
         return np.unpackbits(np.frombuffer(rows.to_bytes((size + 7) // 8), np.uint8), count=size).view(bool)
 
 
-def _pack(rows: BoolArray) -> RowSet:
+def pack_rows(rows: BoolArray) -> RowSet:
+    """Return the set of the selected rows of a site's table."""
     return int.from_bytes(np.packbits(rows).tobytes())
-
-
-def _orthonormalize(columns: FloatArray) -> FloatArray:
-    vectors, values, _ = np.linalg.svd(columns, full_matrices=False)
-    return np.asarray(vectors[:, values > 1e-13 * values[0]])

@@ -7,6 +7,8 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.sums import declare_counts
+from swarmp2p.statistics.analyses.analysis import NamedSums
 from swarmp2p.statistics.analyses.design import GROUP_SIZE_FORMAT, Design
 from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effect
 from swarmp2p.statistics.analyses.regression_result import GroupSize, Term
@@ -33,11 +35,11 @@ class PatientCounts:
         tables = self._tables.items() if self._is_sent else ()
         return {name: ((self.kinds, *_shape(factors)), GROUP_SIZE_FORMAT) for name, factors in tables}
 
-    def local_sums(self, table: pd.DataFrame, rows: SelectedRows, events: FloatArray) -> NamedArrays:
+    def local_sums(self, table: pd.DataFrame, rows: SelectedRows, events: FloatArray) -> NamedSums:
         """Return one site's counts, given the `events` of each of its selected rows."""
         subsets = [np.ones(len(events), bool), events > 0, events == 0][: self.kinds]
         return {
-            name: np.array([_count_patients(table, rows, self._tables[name], subset) for subset in subsets])
+            name: declare_counts([_count_patients(table, rows, self._tables[name], subset) for subset in subsets])
             for name in self.sum_layout()
         }
 

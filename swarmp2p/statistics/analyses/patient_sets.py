@@ -14,6 +14,8 @@ from swarmp2p.statistics.analyses.factors import Categorical, Effect, name_effec
 from swarmp2p.statistics.analyses.outcome import BoolArray, category_codes, category_names, read_values
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 
+EVENT_LABELS = ("no event", "event")
+
 
 def count_groups(*groupings: Grouping) -> int:
     """Return the number of groups, including empty ones."""
@@ -28,7 +30,7 @@ def split_by(column: ColumnDefinition, *, with_missing: bool = False) -> Split:
 
 def split_by_event(column: ColumnDefinition, read: Reader) -> Split:
     """Return the split by an event, for which `read` gives 1."""
-    return Split(column.name, ("no event", "event"), read)
+    return Split(column.name, EVENT_LABELS, read)
 
 
 def list_categories(column: ColumnDefinition, site: SiteData, rows: BoolArray) -> list[BoolArray]:

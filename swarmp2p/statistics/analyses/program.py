@@ -93,7 +93,7 @@ def run_statistics() -> None:
     )
     run_learner(learner)
     if learner.finished:
-        warnings = [*learner.describe_withheld(), *describe_site_differences(learner)]
+        warnings = [*learner.describe_withheld(), *learner.suggest_models(), *describe_site_differences(learner)]
         Path(RESULTS_DIR, SITE_WARNINGS_FILE).write_text("".join(f"{line}\n" for line in warnings), encoding="utf-8")
         for warning in warnings:
             _log.warning("%s", warning)

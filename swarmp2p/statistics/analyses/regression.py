@@ -14,9 +14,10 @@ from scipy import special
 
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.ml.disclosure.sums import combine, declare_counts, declare_shared
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import count_bounds, design, patient_sets
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, NumericTerm, Release, SiteData
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, NamedSums, NumericTerm, Release, SiteData
 from swarmp2p.statistics.analyses.formula import Formula, read_formula
 from swarmp2p.statistics.analyses.inference import estimate_subgroup_effects, make_coefficient, run_wald_tests
 from swarmp2p.statistics.analyses.outcome import (
@@ -251,22 +252,23 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         x[:, : len(self._leading_terms)] = [term.site in (None, site.index) for term in self._leading_terms]
         events = np.zeros(len(y)) if self._family == "linear" else y
         moments = (
-            design.sum_moments(x, [term.column for term in self._terms]),
-            design.sum_moments(y[:, None], [self._outcome.name]),
+            design.sum_moments(selected.group, x, [term.column for term in self._terms]),
+            design.sum_moments(selected.group, y[:, None], [self._outcome.name]),
         )
         offset = self._design.offset(site.table, complete)
         sums = {
-            "counts": np.array([len(y), len(complete) - len(y), self._family != "linear" and not y.any()], np.float64),
-            "moments": np.hstack(moments),
+            "counts": declare_counts([len(y), len(complete) - len(y), self._family != "linear" and not y.any()]),
+            "moments": combine(lambda *parts: np.hstack(parts), *moments),
             **self._design.count_categories(site.table, complete, events),
             **self._patients.local_sums(site.table, selected, events),
             **selected.sums,
-            **({"person_time": np.exp(offset).sum()} if self._exposure else {}),
+            **({"person_time": selected.group.sum(np.exp(offset))} if self._exposure else {}),
         }
+        is_own = np.arange(self.plan.sites) == site.index
         if self._sums_by_site:
-            sums["sites"] = np.outer([len(y), events.sum()], np.arange(self.plan.sites) == site.index)
+            sums["sites"] = declare_counts(np.outer([len(y), events.sum()], is_own))
         if "site_patients" in self.sum_layout():
-            sums["site_patients"] = np.outer(sums["patients.0"], np.arange(self.plan.sites) == site.index)
+            sums["site_patients"] = combine(lambda counts: np.outer(counts, is_own), sums["patients.0"])
         self._rows[site] = SiteRows(selected, x, y, offset, sums)
         return self._rows[site]
 
@@ -291,7 +293,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         outcome = {"logistic": (0.0, 1.0), "linear": (center[-1], scale[-1]), "poisson": (0.0, max(1.0, center[-1]))}
         return Standardization(center[:-1], scale[:-1], *map(float, outcome[self._family]))
 
-    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedSums:
         """Return one site's sums for `state`.
 
         A fit's sums are withheld if they are too large to encode or would single out rows. It then shortens its step.
@@ -307,7 +309,8 @@ class RegressionAnalysis(Analysis[RegressionResult]):
         y, layout = (rows.y - standardization.outcome_center) / standardization.outcome_scale, self.sum_layout()
         objective, derivatives = np.ma.zeros(layout["objective"][0]), np.ma.zeros(layout["derivatives"][0])
         triangle, validates = np.triu_indices(len(self._terms)), state["validate"] > 0.5
-        clustered = {"score_products": np.zeros(layout["score_products"][0])} if "score_products" in layout else {}
+        group = rows.selected.group
+        clustered = {name: declare_shared(np.zeros(layout[name][0])) for name in layout.keys() & {"score_products"}}
         for index, fit in enumerate(fits):
             is_held_out = index == 1 + site.index
             if (index and fit.failed) or (is_held_out and not validates):
@@ -324,7 +327,7 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             singles_out = regression_singles_out_rows(self._family, y, predictor, min_count, rows.selected.patients)
             if clustered and validates and is_encodable and not index:
                 scores = sum_scores_by_patient(self._family, rows, y, standardization, predictor)
-                clustered["score_products"] = scores.T @ scores
+                clustered["score_products"] = group.summarize(scores.T @ scores)
                 singles_out |= weights_single_out_rows(np.square(scores).sum(axis=1), min_count)
             if singles_out:
                 warn_of_withheld_sums(site.min_count)
@@ -333,9 +336,12 @@ class RegressionAnalysis(Analysis[RegressionResult]):
             objective[index] = 0, 0, 1
             objective[index, 0] = derivatives[index] = np.ma.masked
         if objective[:, 2].any():
-            sums = {name: withheld_sums(layout[name][0]) for name in (*self._validation.sum_layout(), *clustered)}
-            return {**rows.constant_sums, **sums, "objective": objective, "derivatives": derivatives}
-        sums = {**rows.constant_sums, **clustered, "objective": objective.data, "derivatives": derivatives.data}
+            names = (*self._validation.sum_layout(), *clustered)
+            sums = {name: declare_shared(withheld_sums(layout[name][0])) for name in names}
+            sums |= {"objective": group.summarize(objective), "derivatives": group.summarize(derivatives)}
+            return rows.constant_sums | sums
+        sums = rows.constant_sums | clustered
+        sums |= {"objective": group.summarize(objective.data), "derivatives": group.summarize(derivatives.data)}
         if validates:
             spread, mean = float(state["spread"]), float(state["means"][0, -1])
             sums |= self._validation.local_sums(site, rows, y, standardization, fits, spread, mean, self.withheld)

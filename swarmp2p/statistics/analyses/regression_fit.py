@@ -7,11 +7,11 @@ from typing import NamedTuple
 import numpy as np
 from scipy import special
 
+from swarmp2p.ml.disclosure.sums import sum_by_patient
+from swarmp2p.statistics.analyses.analysis import NamedSums
 from swarmp2p.statistics.analyses.outcome import BoolArray
 from swarmp2p.statistics.analyses.row_selection import SelectedRows
-from swarmp2p.statistics.survival.concentration import sum_by_patient
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
-from swarmp2p.statistics.survival.learner import NamedArrays
 from swarmp2p.statistics.survival.newton_step import (
     CONVERGENCE_TOLERANCE,
     SINGULARITY_TOLERANCE,
@@ -33,7 +33,7 @@ class SiteRows:
     x: FloatArray
     y: FloatArray
     offset: FloatArray
-    constant_sums: NamedArrays
+    constant_sums: NamedSums
 
 
 class Standardization(NamedTuple):

@@ -5,10 +5,11 @@ from collections.abc import Container, Sequence
 import numpy as np
 from scipy import special
 
+from swarmp2p.ml.disclosure.sums import PatientSum, declare_shared, stack
 from swarmp2p.statistics.analyses import validation
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan, SiteData
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, NamedSums, SiteData
 from swarmp2p.statistics.analyses.design import find_categorical_column, has_one_outcome
-from swarmp2p.statistics.analyses.outcome import category_codes, category_names
+from swarmp2p.statistics.analyses.outcome import BoolArray, category_codes, category_names
 from swarmp2p.statistics.analyses.regression_fit import Fit, SiteRows, Standardization
 from swarmp2p.statistics.analyses.regression_result import ModelWarning, Performance, Term
 from swarmp2p.statistics.analyses.settings import RegressionSettings
@@ -60,7 +61,7 @@ class RegressionValidation:
         spread: float,
         mean_outcome: float,
         withheld: Container[str],
-    ) -> NamedArrays:
+    ) -> NamedSums:
         """Return one site's sums. Performance is measured on one row per patient, so that its counts are patients.
 
         Args:
@@ -73,34 +74,40 @@ class RegressionValidation:
             mean_outcome: The mean of the outcome over all sites.
             withheld: The names of the releases that are not sent.
         """
-        sums = {name: np.zeros(shape) for name, (shape, _) in self.sum_layout().items()}
+        sums = {name: declare_shared(np.zeros(shape)) for name, (shape, _) in self.sum_layout().items()}
         first = rows.selected.first_of_each_patient()
         predictor, selections = standardization.predict(rows, fits[0].coefficients), [first]
         for name, column in self.subgroup_columns.items():
             sent = first & (name not in withheld)
             codes = category_codes(site.table, column)[rows.selected.mask]
             selections += [sent & (codes == code) for code in range(len(category_names(column)))]
+        edges = None
+        if self._family == "logistic":
+            center = validation.find_roc_bin_center(float(fits[0].coefficients[0]), mean_outcome)
+            edges = validation.find_roc_bin_edges(center, spread)
+            sums["roc_bins"] = stack(validation.count_roc_bins(y[each], predictor[each], edges) for each in selections)
         for row, selected in enumerate(selections):
-            sums["performance"][row] = self._sum_performance(y[selected], predictor[selected], with_auc=False)
-            if self._family == "logistic":
-                center = validation.find_roc_bin_center(float(fits[0].coefficients[0]), mean_outcome)
-                sums["roc_bins"][row] = validation.count_roc_bins(y[selected], predictor[selected] - center, spread)
+            sums["performance"][row] = self._sum_performance(rows, selected, y, predictor, edges)
         if self._family == "poisson":
             rate = np.exp(predictor.clip(-MAX_LOG_RATE, MAX_LOG_RATE))
-            sums["pearson_and_deviance"][:] = ((y - rate) ** 2 / rate).sum(), 2 * special.kl_div(y, rate).sum()
+            terms = np.array([(y - rate) ** 2 / rate, 2 * special.kl_div(y, rate)])
+            sums["pearson_and_deviance"] = rows.selected.group.sum(terms.T)
         if self._settings.leave_one_site_out and not (fit := fits[1 + site.index]).failed:
-            held_out = standardization.predict(rows, fit.coefficients)[first]
+            held_out = standardization.predict(rows, fit.coefficients)
             sums["performance"][self._first_site_row + site.index] = self._sum_performance(
-                y[first], held_out, with_auc=True
+                rows, first, y, held_out, None
             )
         return sums
 
-    def _sum_performance(self, y: FloatArray, predictor: FloatArray, *, with_auc: bool) -> FloatArray:
+    def _sum_performance(
+        self, rows: SiteRows, selected: BoolArray, y: FloatArray, predictor: FloatArray, edges: FloatArray | None
+    ) -> PatientSum:
+        group = rows.selected.group.where(selected)
+        predictor = predictor[selected]
         if self._family == "logistic":
-            auc = validation.compute_exact_auc(y, predictor) if with_auc else 0.0
-            return validation.sum_risks(y, predictor, self._settings.threshold, auc)
-        is_linear = self._family == "linear"
-        return validation.sum_errors(y, predictor if is_linear else np.exp(np.minimum(predictor, MAX_LOG_RATE)))
+            return validation.sum_risks(group, y[selected], predictor, self._settings.threshold, edges)
+        predicted = predictor if self._family == "linear" else np.exp(np.minimum(predictor, MAX_LOG_RATE))
+        return validation.sum_errors(group, y[selected], predicted)
 
     def read_apparent(
         self, totals: NamedArrays, scale: float

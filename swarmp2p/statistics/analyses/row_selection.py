@@ -8,12 +8,12 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.sums import PatientGroup, Patients, declare_counts
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
-from swarmp2p.statistics.analyses.analysis import AnalysisPlan, Counts, SiteData, TooFewPatientsError
+from swarmp2p.statistics.analyses.analysis import AnalysisPlan, Counts, NamedSums, SiteData, TooFewPatientsError
 from swarmp2p.statistics.analyses.outcome import BoolArray, find_column, read_values
 from swarmp2p.statistics.analyses.recoded_columns import may_select_patients, selects_patients
 from swarmp2p.statistics.analyses.regression_result import Count, RowFlow
-from swarmp2p.statistics.survival.concentration import Patients
 from swarmp2p.statistics.survival.fixed_point_sums import COUNT_FIXED_POINT_FORMAT
 from swarmp2p.statistics.survival.learner import NamedArrays, TensorShapesAndFormats
 
@@ -26,7 +26,12 @@ class SelectedRows:
     patients: Patients
     """The patient of each selected row."""
     patient_count: int
-    sums: NamedArrays
+    sums: NamedSums
+
+    @property
+    def group(self) -> PatientGroup:
+        """The rows as the group that their sums name."""
+        return PatientGroup(self.mask, self.patients)
 
     def first_of_each_patient(self) -> BoolArray:
         """Return which of the selected rows are their patient's first."""
@@ -84,9 +89,7 @@ class RowSelector:
         if analyzed.patients < max(1, site.min_count):
             raise self._explain_too_few(site)
         clusters = pd.factorize(patients[kept])[0] if self.is_clustered and patients is not None else None
-        return SelectedRows(
-            kept, clusters, analyzed.patients, dict.fromkeys(self.sum_layout(), np.array(flow, np.float64))
-        )
+        return SelectedRows(kept, clusters, analyzed.patients, dict.fromkeys(self.sum_layout(), declare_counts(flow)))
 
     def declare_counts(self) -> Counts:
         """Return the excluded rows that the proposer could have chosen, because `flow` would answer questions on them."""

@@ -1,57 +1,133 @@
 """The gate's searches for a few patients whom several sums isolate together. They use only one site's rows."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import product
+from typing import NamedTuple, TypeAlias
 
-from swarmp2p.statistics.analyses.analysis import Release
-from swarmp2p.statistics.analyses.patient_counter import PatientCounter, RowSet
+from swarmp2p.statistics.analyses.analysis import Grouping, Release
+from swarmp2p.statistics.analyses.design import MIN_ROWS_PER_PARAMETER
+from swarmp2p.statistics.analyses.patient_counter import DesignPart, PatientCounter, RowSet
 
 MAX_SEARCHED_SETS = 1500
 MAX_SEARCHED_CELLS = 10**8
 """The largest product of the numbers of sets and rows that is searched, which bounds the memory."""
+MAX_EXPLAINED_PARTS = 400
+"""The size of a design above which all its columns are named, because finding the decisive ones would take too long."""
+
+WholeDesign: TypeAlias = dict[DesignPart, frozenset[str]]
+"""The groups and terms of all analyses that sum one column, each with the columns that define it."""
+Sets: TypeAlias = dict[RowSet, frozenset[str]]
+Terms: TypeAlias = Container[tuple[Release, str]]
 
 
-def large_groups_isolate_patients(counter: PatientCounter, releases: Sequence[Release]) -> bool:
-    """Return whether groups that are large, and far from each other, combine to a small set.
+class Isolation(NamedTuple):
+    """A small set, and the design that isolates it."""
 
-    Any other grouping is left out whole, because the sites count its small sets together.
+    rows: RowSet
+    design: WholeDesign
+
+    def name_columns(self, counter: PatientCounter) -> list[str]:
+        """Return columns that suffice to isolate the set, none of which can be left out."""
+        design = self.design
+        for name in sorted(_list_columns(design)) if len(design) <= MAX_EXPLAINED_PARTS else ():
+            fewer = {part: columns for part, columns in design.items() if name not in columns}
+            design = fewer if counter.isolates(fewer, self.rows) else design
+        return sorted(_list_columns(design))
+
+
+def find_exposed_patients(counter: PatientCounter, releases: Sequence[Release], small_terms: Terms) -> list[Isolation]:
+    """Return the small sets of alike patients that groups and terms isolate although they are large and far apart.
+
+    Any other grouping is left out whole, and so are the `small_terms`, because the sites count those together.
     """
+    design: WholeDesign = {}
     kept: set[RowSet] = set()
-    kept_by_term: dict[str, set[RowSet]] = {}
 
-    def keep(groups: list[RowSet], compared: set[RowSet]) -> bool:
-        if any(counter.is_small(group ^ other) for group, other in product(groups, {0, *compared})):
+    def keep(release: Release, grouping: Grouping) -> bool:
+        groups = counter.groups(release, grouping)
+        if any(counter.is_small(group ^ other) for group, other in product(groups, {0, *kept})):
             return False
-        compared.update(groups)
+        kept.update(groups)
+        design.update(_list_groups(counter, release, [grouping]).items())
         return True
 
+    large = []
     for release in releases:
-        if keep(counter.groups(release, ()), kept):
+        if keep(release, ()):
+            large.append(release)
             for grouping in release.groupings:
-                keep(counter.groups(release, grouping), kept)
-            for term, groups in counter.indicator_groups(release).items():
-                keep(groups, kept_by_term.setdefault(term, set()))
-    return any(map(counter.is_small, counter.find_isolated(frozenset(kept.union(*kept_by_term.values())))))
+                keep(release, grouping)
+    for release in large:
+        names = release.terms.keys()
+        if len(counter.site.table) < MIN_ROWS_PER_PARAMETER * len(names):  # So many numbers isolate anyone by chance.
+            names = counter.indicator_groups(release).keys()
+        _add_terms(design, release, names, small_terms)
+    minimum = counter.site.min_count
+    # The wider search is cached, and `find_isolated_patients` usually needs it for the same design.
+    found = counter.find_isolated(design, minimum) and counter.find_isolated(design, minimum, only_alike=True)
+    return [Isolation(rows, design) for rows in found]
 
 
-def find_uncounted_sets(counter: PatientCounter, releases: Sequence[Release], minimum: int) -> set[RowSet] | None:
+def find_isolated_patients(counter: PatientCounter, releases: Sequence[Release], small_terms: Terms) -> list[Isolation]:
+    """Return the small sets that the whole design isolates, apart from the `small_terms`."""
+    design: WholeDesign = {}
+    for release in releases:
+        design.update(_list_groups(counter, release, [(), *release.groupings]).items())
+        _add_terms(design, release, release.terms, small_terms)
+    return [Isolation(rows, design) for rows in counter.find_isolated(design, counter.site.min_count)]
+
+
+def find_uncounted_sets(counter: PatientCounter, releases: Sequence[Release], minimum: int) -> list[Isolation] | None:
     """Return the small sets that arise from groups, overlaps and two-valued numbers, but are none of them.
 
     `minimum` applies to overlaps and combinations. The result is None if there are too many sets to search.
     """
-    declared: set[RowSet] = set()
-    groups: set[RowSet] = set()
-    indicators: set[RowSet] = set()
-    products: set[RowSet] = set()
+    declared: Sets = {}
+    products: Sets = {}
+    groups: Sets = {}
+    indicators: Sets = {}
     for release in releases:
-        own = {rows for pair in counter.indicator_groups(release).values() for rows in pair}
+        own = {
+            rows: release.terms[name].columns
+            for name, sets in counter.indicator_groups(release).items()
+            for rows in sets
+        }
+        own_groups = own | _list_groups(counter, release, [(), *release.groupings])
         indicators |= own
-        groups |= (own_groups := own.union(counter.all_groups(release)))
-        declared |= own_groups.union(*(counter.groups(release, grouping) for grouping in release.overlaps))
-        products |= {first & second for first, second in product(own, own_groups) if release.has_products}
-    sets = frozenset(declared | products)
-    if len(sets) > min(MAX_SEARCHED_SETS, MAX_SEARCHED_CELLS / len(counter.site.table)):
+        groups |= own_groups
+        declared |= _list_groups(counter, release, release.overlaps)
+        if release.has_products:
+            products |= {first & second: columns for first, second, columns in _pair_sets(own, own_groups)}
+    declared |= groups
+    design: WholeDesign = dict((products | declared).items())
+    if len(design) > min(MAX_SEARCHED_SETS, MAX_SEARCHED_CELLS / len(counter.site.table)):
         return None
-    found = {rows for rows in (*products, *counter.find_isolated(sets)) if counter.is_small(rows, minimum)}
-    differences = (first ^ second for first, second in product(indicators, groups))
-    return found.union(filter(counter.is_small, differences)) - declared
+    found = [Isolation(rows, design) for rows in counter.find_isolated(design, minimum, only_alike=True)]
+    found += (Isolation(rows, {rows: columns}) for rows, columns in products.items() if counter.is_small(rows, minimum))
+    found += (
+        Isolation(first ^ second, {first ^ second: columns})
+        for first, second, columns in _pair_sets(indicators, groups)
+        if counter.is_small(first ^ second)
+    )
+    return [each for each in found if each.rows not in declared]
+
+
+def _list_groups(counter: PatientCounter, release: Release, groupings: Sequence[Grouping]) -> Sets:
+    """Return the groups. A set that several groupings have gets the columns of the first."""
+    return {
+        rows: frozenset(split.column for split in grouping)
+        for grouping in reversed(groupings)
+        for rows in counter.groups(release, grouping)
+    }
+
+
+def _add_terms(design: WholeDesign, release: Release, names: Iterable[str], small_terms: Terms) -> None:
+    design |= {(release, name): release.terms[name].columns for name in names if (release, name) not in small_terms}
+
+
+def _pair_sets(firsts: Sets, seconds: Sets) -> Iterator[tuple[RowSet, RowSet, frozenset[str]]]:
+    return ((first, second, firsts[first] | seconds[second]) for first, second in product(firsts, seconds))
+
+
+def _list_columns(design: WholeDesign) -> set[str]:
+    return {name for columns in design.values() for name in columns}

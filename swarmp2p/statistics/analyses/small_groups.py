@@ -7,6 +7,7 @@ from pathlib import Path
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.ml.tabular.reader import silence_table_read_warnings
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
+from swarmp2p.statistics.analyses.accepted_models import find_accepted_models
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.disclosure_gate import Finding, Status
 from swarmp2p.statistics.analyses.model_format import StatisticsModelFormat
@@ -27,6 +28,8 @@ class SmallGroups:
     """The groups that are sent with consent, whatever the other sites have."""
     needing_consent: list[str]
     """The titles of the analyses that are withheld without consent."""
+    alternatives: list[str]
+    """All obstacles to each refused model, and the model that passes instead. These lines have no counts."""
     has_consent: bool
     consent_line: str
     settings_file: Path
@@ -50,9 +53,9 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites
     consenting = gate.assess(consenting_site)
 
     def describe(finding: Finding) -> str:
-        check, status, details, _ = finding
-        text = f"{gate.title(check.release)}: {gate.describe(check)}" + f" ({details})" * bool(details)
-        return escape_to_single_line(text + f". {check.suggest_change()}" * (status == Status.REFUSED))
+        text = f"{gate.title(finding.check.release)}: {gate.describe_finding(consenting_site, finding)}"
+        text += f" ({finding.details})" * bool(finding.details)
+        return escape_to_single_line(text + f". {finding.check.suggest_change()}" * (finding.status == Status.REFUSED))
 
     refused = [each for each in consenting.findings if each.status == Status.REFUSED]
     sent = [each for each in consenting.findings if each.check.release not in consenting.refused]
@@ -64,6 +67,7 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites
     def list_sent(status: Status) -> list[str]:
         return [*dict.fromkeys(map(describe, _drop_repeats(each for each in sent if each.status == status)))]
 
+    alternatives = find_accepted_models(model_format.plan, [site]) if gate.assess(site).findings else []
     code = files.consent_code(sites, study_sites)
     codes = ", ".join(f'"{each}"' for each in dict.fromkeys([*own.small_group_consents, code]))
     return SmallGroups(
@@ -75,6 +79,7 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites
             for each in gate.assess(site).findings
             if each.check.release not in consenting.refused
         ],
+        [line for model in alternatives for line in model.describe()],
         code in own.small_group_consents,
         f"send_small_groups = [{codes}]",
         own.path or table.with_name(SITE_SETTINGS_FILENAME),

@@ -5,9 +5,10 @@ from dataclasses import replace
 
 import numpy as np
 
+from swarmp2p.ml.disclosure.sums import declare_counts
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition
 from swarmp2p.statistics.analyses import design
-from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, Release, SiteData
+from swarmp2p.statistics.analyses.analysis import Analysis, AnalysisPlan, NamedSums, Release, SiteData
 from swarmp2p.statistics.analyses.cox import CoxAnalysis
 from swarmp2p.statistics.analyses.follow_up import HORIZON_HINT, FollowUp
 from swarmp2p.statistics.analyses.outcome import category_names, read_values
@@ -37,6 +38,11 @@ from swarmp2p.statistics.survival.log_rank import log_rank_sums, log_rank_test
 
 _COX = "Cox model"
 _GROUPS = "groups"
+
+
+def name_model_release(section: str) -> str:
+    """Return the name of the release that has the regression or Cox model of a section."""
+    return _COX if section == "survival" else ""
 
 
 class SurvivalAnalysis(Analysis[SurvivalResult]):
@@ -100,22 +106,24 @@ class SurvivalAnalysis(Analysis[SurvivalResult]):
         """Raise `ConfigError` if the site's values are invalid, or its complete rows are too few to contribute."""
         self.local_sums(site, self.initial_state())
 
-    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedArrays:
+    def local_sums(self, site: SiteData, state: NamedArrays) -> NamedSums:
         """Return one site's sums for `state`."""
         selected = self._selector.select(site)
         on_grid, exact = self._follow_up.read(site.table, selected.mask)
         groups = len(self._curves.plan.names)
         column = self._sent_groups
         codes = read_values(site.table, column)[selected.mask] if column else np.zeros(len(on_grid))
-        sums = {
+        counts = {
             "counts": on_grid.counts,
-            "rows": np.array([len(site.table), not on_grid.event.any()], np.float64),
+            "rows": np.array([len(site.table), not on_grid.event.any()]),
             **count_by_group_and_time(on_grid, codes, groups),
         }
+        sums = {name: declare_counts(values) for name, values in counts.items()}
         if column:
-            counts = count_by_group_and_time(exact, codes, groups)
-            sums["log_rank"] = log_rank_sums(
-                sum_over_risk_sets(counts["events"] + counts["censored"]), counts["events"]
+            by_time = count_by_group_and_time(exact, codes, groups)
+            at_risk = sum_over_risk_sets(by_time["events"] + by_time["censored"])
+            sums["log_rank"] = selected.group.summarize(
+                log_rank_sums(at_risk, by_time["events"]), codes.astype(np.intp)
             )
         if self._cox and _COX not in self.withheld:
             sums |= self._cox.local_sums(site, state)

@@ -11,8 +11,10 @@ from swarmp2p.ml.calibration import (
     MIN_DEVIANCE_OF_TOTAL,
     RISK_BIN_EDGES,
     CalibrationTotals,
+    sum_calibration,
 )
 from swarmp2p.ml.detailed_results import estimate_decision_metrics
+from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum, concatenate, declare_counts
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE, ClassifierTestResults
 from swarmp2p.statistics.analyses.regression_result import (
     ConfusionCounts,
@@ -40,17 +42,21 @@ def find_roc_bin_center(mean_logit: float, event_rate: float) -> float:
     return min(max(mean_logit, typical - MAX_ROC_BIN_SPREAD), typical + MAX_ROC_BIN_SPREAD)
 
 
-def count_roc_bins(y: FloatArray, centered_logits: FloatArray, spread: float) -> FloatArray:
-    """Count the events and the non-events in bins that are narrowest at their center, however rare the event is.
+def find_roc_bin_edges(center: float, spread: float) -> FloatArray:
+    """Return the logits between the bins, which are narrowest at their center, however rare the event is.
 
     Args:
-        y: The outcomes, 0 or 1.
-        centered_logits: The linear predictors minus the result of `find_roc_bin_center`.
+        center: The result of `find_roc_bin_center`.
         spread: The standard deviation of the linear predictors over all sites.
     """
-    position = special.expit(centered_logits / min(max(spread, 1e-6), MAX_ROC_BIN_SPREAD))
-    bins = np.minimum(position * ROC_BINS, ROC_BINS - 1).astype(np.intp)
-    return np.array([np.bincount(bins, weights, ROC_BINS) for weights in (y, 1 - y)], np.float64)
+    positions = special.logit(np.arange(1, ROC_BINS) / ROC_BINS)
+    return np.asarray(center + positions * min(max(spread, 1e-6), MAX_ROC_BIN_SPREAD))
+
+
+def count_roc_bins(y: FloatArray, logits: FloatArray, edges: FloatArray) -> PatientSum:
+    """Count the events and the non-events between the `edges` of `find_roc_bin_edges`."""
+    bins = np.searchsorted(edges, logits, "right")
+    return declare_counts([np.bincount(bins, weights, ROC_BINS) for weights in (y, 1 - y)])
 
 
 def compute_exact_auc(y: FloatArray, logits: FloatArray) -> float:
@@ -60,15 +66,29 @@ def compute_exact_auc(y: FloatArray, logits: FloatArray) -> float:
     return _auc_from_counts(np.array([np.bincount(ranks, weights) for weights in (y, 1 - y)], np.float64))
 
 
-def sum_risks(y: FloatArray, logits: FloatArray, threshold: float, auc: float = 0.0) -> FloatArray:
+def sum_risks(
+    group: PatientGroup, y: FloatArray, logits: FloatArray, threshold: float, edges: FloatArray | None
+) -> PatientSum:
     """Return the totals from which `read_risk_performance` computes a logistic model's performance.
 
-    Pass `auc` only if no other site adds to these totals.
+    Args:
+        group: The rows.
+        y: Their outcomes, 0 or 1.
+        logits: Their linear predictors.
+        threshold: The risk from which a prediction is positive.
+        edges: The edges of the rows' `count_roc_bins`, from which the calibration bins get their sums of risks. With
+            None, the totals include the exact AUC instead, so no other site may add to them.
     """
     risks = special.expit(logits)
     positive = risks >= threshold
-    calibration = CalibrationTotals.from_predictions(y, risks).to_vector()
-    return np.concatenate([calibration, [y @ positive, (1 - y) @ positive, ((y - risks) ** 2).sum(), auc]])
+    return concatenate(
+        [
+            sum_calibration(group, y, risks, () if edges is None else special.expit(edges), keeps_total=True),
+            declare_counts([y @ positive, (1 - y) @ positive]),
+            group.sum((y - risks) ** 2),
+            group.summarize(compute_exact_auc(y, logits) if edges is None else 0.0),
+        ]
+    )
 
 
 def read_risk_performance(totals: FloatArray, bins: FloatArray | None, *, is_all_rows: bool = False) -> Performance:
@@ -97,10 +117,10 @@ def read_risk_performance(totals: FloatArray, bins: FloatArray | None, *, is_all
     return Performance(GroupSize(rows, events), metrics, counts, calibration, risks)
 
 
-def sum_errors(y: FloatArray, predicted: FloatArray) -> FloatArray:
+def sum_errors(group: PatientGroup, y: FloatArray, predicted: FloatArray) -> PatientSum:
     """Return the totals from which `read_error_performance` computes a linear or Poisson model's performance."""
     residuals = y - predicted
-    return np.array([len(y), y.sum(), y @ y, predicted.sum(), residuals @ residuals, np.abs(residuals).sum()])
+    return group.sum(np.array([np.ones(len(y)), y, y**2, predicted, residuals**2, np.abs(residuals)]).T)
 
 
 def read_error_performance(totals: FloatArray, family: str, scale: float, *, is_all_rows: bool = False) -> Performance:

@@ -5,19 +5,14 @@ model fits the site's rows, whereas a model that is aimed at a row does not. The
 """
 
 import logging
-from typing import TypeAlias
 
 import numpy as np
-from numpy.typing import NDArray
 
+from swarmp2p.ml.disclosure.leverage import MIN_SHARE_OF_OTHER_ROWS
+from swarmp2p.ml.disclosure.sums import Patients, sum_by_patient
 from swarmp2p.statistics.survival.fixed_point_sums import FloatArray
 from swarmp2p.statistics.survival.follow_up_data import SiteTimeToEventData, Strata
 
-Patients: TypeAlias = NDArray[np.intp] | None
-"""Each row's patient, numbered from 0, or None if each row is another patient. A patient's rows count as one."""
-
-MIN_SHARE_OF_OTHER_ROWS = 1e-6
-"""The share of the weight that must lie outside the heaviest rows, however well the model fits."""
 MIN_RELATIVE_WEIGHT_OF_OTHER_ROWS, MIN_RELATIVE_WEIGHT_OF_LIGHTER_HALF = 0.1, 1e-3
 """The least mean weights for a model that fits poorly, relative to the mean weight of all rows."""
 MAX_LOSS_PER_EVENT, MAX_LOSS_BY_CHANCE = 1.0, 10.0
@@ -85,13 +80,6 @@ def cox_singles_out_rows(
 def weights_single_out_rows(weights: FloatArray, min_count: int) -> bool:
     """Return whether a sum in which the patients have these `weights` describes fewer than `min_count` of them."""
     return bool(weights.any()) and _is_concentrated(weights, min_count, fits_poorly=False)
-
-
-def sum_by_patient(values: FloatArray, patients: Patients) -> FloatArray:
-    """Add up each patient's rows of a vector or matrix."""
-    if patients is None:
-        return values
-    return np.asarray(np.apply_along_axis(lambda column: np.bincount(patients, column), 0, values), np.float64)
 
 
 def warn_of_withheld_sums(min_count: int) -> None:

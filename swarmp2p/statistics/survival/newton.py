@@ -13,10 +13,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.ml.disclosure.sums import Patients
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 from swarmp2p.statistics.survival.concentration import (
     WITHHELD_SUMS_HINT,
-    Patients,
     cox_singles_out_rows,
     warn_of_withheld_sums,
 )

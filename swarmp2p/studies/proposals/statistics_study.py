@@ -1,6 +1,7 @@
 """Studies with built-in analyses: their drafts, their requirements and their reviews."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -61,7 +62,12 @@ def draft_study_program(
             f"Review program/{DATA_DICTIONARY_FILE}, because the other sites will receive it.",
         ):
             report(note)
-    files = draft_statistics_program(dictionary, scope)
+    table = None
+    with suppress(ConfigError):  # A proposer may add its table later.
+        table = find_project_table(folder)
+    files, notes = draft_statistics_program(dictionary, scope, table)
+    for note in notes:
+        report(note)
     return TrainingScriptBundle({name: files[name].encode() for name in sorted(files)})
 
 
