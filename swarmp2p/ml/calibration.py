@@ -172,7 +172,7 @@ def coarsen_risks(risks: NDArray[np.float64], edges: ArrayLike, *, keeps_total: 
     Args:
         risks: The predicted risks.
         edges: The risks at which a bin begins, in addition to `RISK_BIN_EDGES`.
-        keeps_total: Whether the cases are so many that their exact sum may be sent.
+        keeps_total: Whether there are enough cases to send their exact sum.
     """
     bounds = np.union1d(RISK_BIN_EDGES, edges)
     bins = np.searchsorted(bounds[1:-1], risks, "right")

@@ -446,6 +446,12 @@ def test_a_rare_indicator_that_other_sites_hide_is_sent_although_it_equals_its_s
     assert judge(table, regression={"family": "logistic", "formula": "smoker + age"}) == {}
 
 
+def test_a_small_category_that_other_sites_hide_may_interact_with_a_number():
+    table = PATIENTS.assign(site=np.searchsorted([24, 300], PATIENTS.index, "right"))
+    table.loc[:23, "smoker"] = table.index[:24] < 8
+    assert judge(table, regression=linear(m="smoker * age")) == {}
+
+
 def test_a_redundant_function_does_not_hide_that_a_number_has_two_values():
     assert [*judge(with_number(1), regression=linear(one="a", two="x + I(x ** 2)"))] == ["regression:two"]
 

@@ -48,7 +48,7 @@ def choose_terms(terms: Sequence[str], find_obstacle: Callable[[list[str]], str]
         else:
             pending[:0] = block[: len(block) // 2], block[len(block) // 2 :]
     if pending:
-        choice.left_out["not tried, because the model has so many obstacles"] = [x for block in pending for x in block]
+        choice.left_out["not tried, because the model has too many obstacles"] = [x for block in pending for x in block]
     return choice
 
 
@@ -60,7 +60,7 @@ def find_gate_obstacle(plan: AnalysisPlan, section: str, sites: Sequence[SiteDat
         for site in sites:
             if finding := gate.find_refusal(site, section, name_model_release(section)):
                 if finding.check.kind == "rows":
-                    return "too few patients with complete rows for so many coefficients"
+                    return "too few patients with complete rows for this number of coefficients"
                 return f"too few patients in {gate.describe_finding(site, finding)}"
     except ConfigError as error:
         return str(error.args[0])
@@ -69,7 +69,7 @@ def find_gate_obstacle(plan: AnalysisPlan, section: str, sites: Sequence[SiteDat
 
 @dataclass(frozen=True, slots=True)
 class AcceptedModel:
-    """What remains of a refused model, with the `key` and `value` that `analysis.toml` needs for it."""
+    """The remainder of a refused model, with the `key` and `value` that `analysis.toml` needs for it."""
 
     section: str
     choice: TermChoice

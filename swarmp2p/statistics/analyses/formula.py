@@ -81,7 +81,7 @@ class FormulaText:
 
     @property
     def has_lower_order_terms(self) -> bool:
-        """Whether each interaction has all its lower-order terms."""
+        """True if no interaction lacks a lower-order term."""
         present = {frozenset(), *map(frozenset, self.factors)}
         return all(each - {factor} in present for each in present for factor in each)
 

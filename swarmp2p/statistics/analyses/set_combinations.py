@@ -51,17 +51,16 @@ def find_exposed_patients(counter: PatientCounter, releases: Sequence[Release], 
         design.update(_list_groups(counter, release, [grouping]).items())
         return True
 
-    large = []
     for release in releases:
-        if keep(release, ()):
-            large.append(release)
-            for grouping in release.groupings:
-                keep(release, grouping)
-    for release in large:
+        if not keep(release, ()):
+            continue
+        counted = [{split.column for split in each} for each in release.groupings if not keep(release, each)]
         names = release.terms.keys()
-        if len(counter.site.table) < MIN_ROWS_PER_PARAMETER * len(names):  # So many numbers isolate anyone by chance.
+        if len(counter.site.table) < MIN_ROWS_PER_PARAMETER * len(names):  # With fewer rows, chance isolates patients.
             names = counter.indicator_groups(release).keys()
-        _add_terms(design, release, names, small_terms)
+        # An interaction's term includes the indicators of its categories.
+        large = [name for name in names if not any(columns <= release.terms[name].columns for columns in counted)]
+        _add_terms(design, release, large, small_terms)
     minimum = counter.site.min_count
     # The wider search is cached, and `find_isolated_patients` usually needs it for the same design.
     found = counter.find_isolated(design, minimum) and counter.find_isolated(design, minimum, only_alike=True)
