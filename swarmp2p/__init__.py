@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from swarmp2p.ml.case_scores import SampleScores
     from swarmp2p.ml.cases import ClassificationResults
     from swarmp2p.ml.privacy.budget import PrivacyBudget
+    from swarmp2p.ml.tabular.patient_split import split_patients
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.events import MergedModel
     from swarmp2p.peer.hosting.keywords import Terms
@@ -128,6 +129,7 @@ __all__ = [
     "run_statistics",
     "save_initial_model",
     "simulate",
+    "split_patients",
     "swarm_info",
     "swarm_scaler",
 ]
@@ -152,6 +154,7 @@ _MODULE_BY_EXPORTED_NAME = (
         "run_learner": "swarmp2p.sandbox.script_api",
     }
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
+    | {"split_patients": "swarmp2p.ml.tabular.patient_split"}
     | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.sandbox.script_info")
     | dict.fromkeys(("run_config", "partition_indices", "read_table"), "swarmp2p.sandbox.script_data")
     | dict.fromkeys(("SwarmCallback", "save_initial_model"), "swarmp2p.adapters.torch")

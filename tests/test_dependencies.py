@@ -21,7 +21,7 @@ EXTRAS = {
     "jax": "swarmp2p/adapters/jax.py",
     "flower": "swarmp2p/adapters/flower/",
     "nvflare": "swarmp2p/adapters/nvflare/",
-    "sklearn": "swarmp2p/(adapters/(sklearn|boosting)|ml/boosting/trees|simulation/standard_models)",
+    "sklearn": "swarmp2p/(adapters/(sklearn|boosting|boosted_model)|ml/boosting/trees|simulation/standard_models)",
     "xgboost": "swarmp2p/adapters/xgboost.py",
     "gpus": "swarmp2p/simulation/(gpu_workers|remote_members|worker).py",
     "ray": "swarmp2p/simulation/ray_workers.py",

@@ -3,6 +3,9 @@
 A quarter of each table is set aside for testing. The largest site drafts the project from its other rows, and each
 site runs the drafted script on its own. The learners then train in this process, with the draft's merge rule. The
 baselines get exactly the rows that the scripts passed to the learners.
+
+The swarm then trains again with one number in a thousand mistyped, in training and test rows alike. It keeps the clean
+table's project and split, and is scored against the true outcomes.
 """
 
 import argparse
@@ -25,6 +28,7 @@ from sklearn.metrics import r2_score, roc_auc_score
 import swarmp2p
 from benchmarks.learning.public_tables import TABLES, PublicTable
 from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, build_script_project_files
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits
@@ -32,6 +36,7 @@ from swarmp2p.simulation.standard_models import predict_with_standard_models
 
 MAX_LINEAR_GAP = 0.003
 AIMED_GAP = 0.01
+MISTYPED_FRACTION = 0.001
 AIMED_SLOPES = (0.75, 1.25)
 
 
@@ -39,7 +44,9 @@ def train_draft(folder: Path, tables: Sequence[pd.DataFrame]) -> tuple[list[dict
     """Train a project with one member per table. Return each script's variables, and the number of rounds."""
     scripts = []
     for table in tables:
-        with patch.multiple(swarmp2p, read_table=table.copy, run_learner=lambda learner: None):
+        with patch.multiple(
+            swarmp2p, read_table=lambda by_patient, rows=table: rows.copy(), run_learner=lambda learner: None
+        ):
             scripts.append(runpy.run_path(str(folder / "program/train.py")))
         scripts[-1]["model"].weight = round_to_two_significant_digits(scripts[-1]["model"].weight)
     terms = load_project_swarm_settings(ProjectDir(folder))
@@ -51,6 +58,29 @@ def train_draft(folder: Path, tables: Sequence[pd.DataFrame]) -> tuple[list[dict
         rule=terms.rule,
     )
     return scripts, len(history.rounds)
+
+
+def mistype(table: pd.DataFrame, measured: Sequence[str], rng: np.random.Generator) -> pd.DataFrame:
+    """Return a copy in which some of the `measured` numbers have lost their decimal point or have a flipped sign.
+
+    An integer is taken to have been written with one decimal, and another number with at most three.
+    """
+    values = table[measured].to_numpy(copy=True)
+    for row, column in np.argwhere((rng.random(values.shape) < MISTYPED_FRACTION) & ~np.isnan(values)):
+        digits = np.format_float_positional(values[row, column], precision=3, trim="0")
+        values[row, column] = float(digits.replace(".", "")) if rng.random() < 0.5 else -values[row, column]
+    return table.assign(**dict(zip(measured, values.T, strict=True)))
+
+
+def fit_pooled_reference(scripts: Sequence[dict[str, Any]], x_test: pd.DataFrame) -> Any:
+    """Return the predictions of scikit-learn's linear model for the pooled rows, clipped to the swarm's limits."""
+    limits = scripts[0]["model"].scaling_
+    x, y = (pd.concat([script[name] for script in scripts], ignore_index=True) for name in ("x", "y"))
+    x, x_test = (
+        rows.assign(**{name: rows[name].clip(limit.lowest, limit.highest) for name, limit in limits.iterrows()})
+        for rows in (x, x_test)
+    )
+    return next(iter(predict_with_standard_models(x, y, x_test).values()))
 
 
 def score(y: pd.Series, predicted: Any) -> float:
@@ -74,29 +104,37 @@ def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
     rows, sites = source.load()
     is_test = np.random.default_rng(seed).random(len(rows)) < 0.25
     counts = sites[~is_test].value_counts()
-    at_site = [~is_test & (sites == name) for name in counts.index[counts > 1]]  # A script needs two rows.
+    at_site = [~is_test & (sites == name) for name in counts.index[counts > 1]]
     rows.to_csv(folder / "all.csv", index=False)
     rows[at_site[0]].to_csv(folder / "founder.csv", index=False)
     (folder / "program").mkdir()
-    figures: dict[str, float] = {"rows": len(rows), "sites": len(at_site)}
+    figures: dict[str, float] = {"rows": len(rows)}
     for name, template in (("swarm linear", "sklearn"), ("swarm", BOOSTING_TEMPLATE)):
         for path, text in build_script_project_files("trial", template, folder / "founder.csv", source.label)[
             0
         ].items():
             (folder / path).write_text(text, encoding="utf-8")
-        table = swarmp2p.read_table(folder / "all.csv", folder / "program/data.toml")
+        table = swarmp2p.read_table(folder / "all.csv", folder / "program/data.toml", by_patient=True)
+        at_site = [selected for selected in at_site if len(swarmp2p.split_patients(table.index[selected]).train)]
         scripts, rounds = train_draft(folder, [table[selected] for selected in at_site])
         x_test = table[is_test].drop(columns=source.label)
         y_test = table[is_test][source.label]
         predicted = scripts[0]["model"].table_predictor()[0](x_test)
         figures[name] = score(y_test, predicted)
+        if template == "sklearn":
+            figures["clipped linear"] = score(y_test, fit_pooled_reference(scripts, x_test))
+    measured = [field.name for field in read_data_dictionary(folder / "program/data.toml").fields if field.is_numeric]
+    dirty = mistype(table, measured, np.random.default_rng([seed, 1]))
+    model = train_draft(folder, [dirty[selected] for selected in at_site])[0][0]["model"]
+    figures["mistyped"] = score(y_test, model.table_predictor()[0](dirty[is_test]))
+    figures["failures"] = len(scripts[0]["model"].failures_) + len(model.failures_)
     for place, used in (("pooled", scripts), ("largest", scripts[:1])):
-        x, y = (pd.concat([script[name] for script in used]) for name in ("x", "y"))
+        x, y = (pd.concat([script[name] for script in used], ignore_index=True) for name in ("x", "y"))
         for kind, baseline in zip(
             ("linear", "trees"), predict_with_standard_models(x, y, x_test).values(), strict=True
         ):
             figures[f"{place} {kind}"] = score(y_test, baseline)
-    return figures | {"slope": calibration_slope(y_test, predicted), "rounds": rounds}
+    return figures | {"slope": calibration_slope(y_test, predicted), "rounds": rounds, "sites": len(at_site)}
 
 
 def main() -> int:
@@ -115,9 +153,10 @@ def main() -> int:
             with TemporaryDirectory() as folder:
                 splits.append(measure(TABLES[name], seed, Path(folder)))
         mean = pd.DataFrame(splits).mean()
-        gap = max(abs(split["swarm linear"] - split["pooled linear"]) for split in splits)
+        gap = max(abs(split["swarm linear"] - split["clipped linear"]) for split in splits)
         failed |= gap > MAX_LINEAR_GAP
         misses = [place for place in ("pooled", "largest") if mean["swarm"] < mean.filter(like=place).max() - AIMED_GAP]
+        misses += ["mistyped"] * int(mean["mistyped"] < mean["swarm"] - AIMED_GAP)
         misses += ["slope"] * (not AIMED_SLOPES[0] <= mean["slope"] <= AIMED_SLOPES[1])
         misses += ["THE BOUND ON THE LINEAR GAP"] * (gap > MAX_LINEAR_GAP)
         figures = ", ".join(f"{key} {round(value, 4):g}" for key, value in mean.items())

@@ -168,7 +168,8 @@ def test_a_callback_predicts_in_the_sandbox(stack: ExitStack, tmp_path: Path, mo
     CliRunner().invoke(predict_command, ["data/new.csv", "--out", "out.csv"], catch_exceptions=False)
     assert (
         Path("out.csv").read_text()
-        == "prediction,probability_=1+1,probability_b,warning\n" + "'=1+1,0.75,0.25,\n" * 200
+        == "prediction,probability_=1+1,probability_b,warning\n"
+        + "'=1+1,0.75,0.25,the model predicts the same for all of these rows\n" * 200
     )
     assert not any(folder.rglob("planted"))
     for out in ("../patients.csv", "best_model.safetensors", "data/out.csv"):

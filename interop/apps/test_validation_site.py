@@ -18,7 +18,7 @@ from swarmp2p.studies.results.run_folder import RunFolder
 def form(consortium, tables):
     north, *partners = consortium.sites
     run_in_process(north.folder, "new", "heart", "--data", tables / "north.csv")
-    edit(north.cd("heart") / "draft.toml", f"max_rounds = {MAX_ROUNDS}", "max_rounds = 5")
+    edit(north.cd("heart") / "draft.toml", f"max_rounds = {MAX_ROUNDS}", "max_rounds = 8")
     north.service = north.start(
         "open", "south", "west", "--consortium", "--name", "north", "--listen", north.address, "--dashboard"
     )

@@ -9,12 +9,15 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from safetensors.numpy import load_file
 
 from interop.released import make_boosted_project
 from interop.released.make_table_project import ARCHIVES, UNFINISHED_ARCHIVES, simulate_nonlinear_patients
 from interop.support.cli_runner import Site, run_in_process
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p import load_model, load_weights, table
+from swarmp2p.adapters.boosted_model import BoostedModel
+from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.boosting.model import kept_trees
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
@@ -37,6 +40,14 @@ def test_boosted_trees_predict_as_before(file, tmp_path):
     site = unpack(file, tmp_path) / "founder"
     now = load_model(site / "heart").predict(site / "patients.csv")
     assert [*now.probability_yes] == pytest.approx([*pd.read_csv(site / "predictions.csv").probability_yes])
+    rows = table(site / "patients.csv", site / "heart/program/data.toml")
+    (site / "patients.csv").rename(site / "new.csv")  # The model needs no training rows.
+    assert [*load_model(site / "heart").predict(site / "new.csv").probability_yes] == [*now.probability_yes]
+    model = BoostedModel.load(site / "heart/best_model.safetensors")
+    assert [*model.predict_proba(rows[rows.columns[::-1]])[:, 1]] == [*now.probability_yes]
+    learner = BoostingLearner(rows.iloc[:, :-1], rows.iloc[:, -1])
+    learner.set_weights(load_file(site / "heart/best_model.safetensors"))
+    assert [*learner.predict_proba(rows)[:, 1]] == [*now.probability_yes]
 
 
 @pytest.mark.parametrize(("name", "guesses"), [("founder", 0), ("partner", 2)])
@@ -79,6 +90,16 @@ def test_an_unfinished_project_adds_to_its_trees_and_predicts(file: Path, tmp_pa
         partner("run")
         node.until("Saved the best model to")
         audit = json.loads(founder("audit", "--json"))
+        shared = founder("sites")
+        assert (shared.count(", alone"), shared.count("last update")) == (2, 0)
+
+        # The script of that release now tests on rows that it has trained on.
+        rows = pd.read_csv(tmp_path / "partner/patients.csv")
+        pd.concat([rows, rows[:10]]).to_csv(tmp_path / "partner/patients.csv", index=False)
+        warnings = partner("run")
+        assert "may now be test rows" in warnings
+        assert "The shared results stay as they were" in warnings
+        assert founder("sites") == shared
     assert audit["finding"] is None
     assert audit["rounds"][then["merged_rounds"] - 1]["merged"] == then["head"]
     assert len({(site.folder / "best_model.safetensors").read_bytes() for site in (founder, partner)}) == 1

@@ -10,7 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.ml.tabular.extreme_values import winsorize
 from swarmp2p.ml.tabular.scaling import (
+    MAX_STANDARD_SCORE,
+    ColumnMoments,
     FloatArray,
     ScaledColumn,
     column_means,
@@ -48,16 +51,24 @@ class SwarmScaler:
     Args:
         x: This member's training data as a numeric table, with NaN for missing values.
         fill_missing: Whether `transform` replaces missing values with 0, which is the scaled mean.
+        robust: Whether the statistics are those of the winsorized columns, and `transform` clips its result.
 
     Raises:
         ConfigError: If `x` is not a numeric table or contains an infinite value.
     """
 
-    def __init__(self, x: Any, *, fill_missing: bool = False) -> None:
+    robust = False  # Pickles of earlier releases lack this attribute.
+
+    def __init__(self, x: Any, *, fill_missing: bool = False, robust: bool = False) -> None:
         self.fill_missing = fill_missing
+        self.robust = robust
         table, self._has_compared = to_numeric_table(x), False
         self._column_names = [describe_column_for_error(x, index) for index in range(table.shape[1])]
-        self._present_fraction, self._mean, self._variance = _column_moments(table, self._column_names)
+        self._present_fraction, self._mean, self._variance = compute_column_moments(table, self._column_names)
+        if robust:
+            self._present_fraction, self._mean, self._variance = compute_column_moments(
+                winsorize(table), self._column_names
+            )
         exponent, origin = _choose_column_scale_and_offset(self._mean, self._variance)
         self._statistics: dict[str, NDArray[Any]] = {
             "exponent": exponent,
@@ -127,37 +138,8 @@ class SwarmScaler:
         self._use_local_statistics(np.full(self._mean.size, is_initial) | (power_of_two_scaled_std_devs(numbers) == 0))
         if not (is_initial or self._has_compared):
             self._has_compared = True
-            self._warn_if_columns_differ()
-
-    def _warn_if_columns_differ(self) -> None:
-        """Log a local warning for each column whose mean or missing rate is far from the swarm's.
-
-        A column that has the same meaning at all sites has a mean close to the swarm's. Other members are not notified.
-        """
-        # Skip binary columns, because a rare value may be much rarer at this site.
-        is_binary = np.isclose(self._variance, self._mean * (1 - self._mean))
-        deviation = np.where((self._variance > 0) & ~is_binary, np.sqrt(self._variance), np.inf)
-        for column in np.flatnonzero(np.abs(self.mean_ - self._mean) > COLUMN_MEAN_GAP_WARNING_STD_DEVS * deviation):
-            _log.warning(
-                "The mean of column %s is %.4g at this site, but %.4g across the swarm. Check that all sites "
-                "use the same unit and column order. See docs/guides/training/tabular-data.md.",
-                self._column_names[column],
-                self._mean[column],
-                self.mean_[column],
-            )
-        # A member that has no values in a column already knows that.
-        for column in np.flatnonzero(
-            (np.abs(self._present_fraction - self._statistics["present"]) > MISSING_RATE_GAP_WARNING_THRESHOLD)
-            & (self._present_fraction > 0)
-        ):
-            _log.warning(
-                "Column %s is missing in %.0f%% of this site's rows, compared with %.0f%% of the rows across "
-                "all sites. Check "
-                "whether a site encodes missing values as a number, such as 0.",
-                self._column_names[column],
-                100 * (1 - self._present_fraction[column]),
-                100 * (1 - self._statistics["present"][column]),
-            )
+            local = ColumnMoments(self._present_fraction, self._mean, self._variance)
+            warn_if_columns_differ(self._column_names, local, self._statistics)
 
     def used(self) -> None:
         """Record that the model has been trained on data scaled with the current column statistics, which makes them
@@ -194,6 +176,8 @@ class SwarmScaler:
                 "Pass the same columns that the scaler was created with.",
             )
         scaled = (table - self.mean_) / self.scale_
+        if self.robust:
+            scaled = scaled.clip(-MAX_STANDARD_SCORE, MAX_STANDARD_SCORE)
         if self.fill_missing:
             scaled[np.isnan(scaled)] = 0.0
         return scaled.astype(table.dtype if table.dtype.kind == "f" else np.float64, copy=False)
@@ -214,6 +198,40 @@ class SwarmScaler:
         for name, value in local.items():
             previous = self._statistics.get(name, np.zeros_like(value))
             self._statistics[name] = np.where(columns, value, previous).astype(np.float64)
+
+
+def warn_if_columns_differ(names: list[str], local: ColumnMoments, statistics: Mapping[str, NDArray[Any]]) -> None:
+    """Log a local warning for each column whose mean or missing rate is far from the swarm's `statistics`.
+
+    A column that has the same meaning at all sites has a mean close to the swarm's. Other members are not notified.
+    """
+    means = column_means(statistics)
+    # Skip binary columns, because a rare value may be much rarer at this site.
+    is_compared = (local.variance > 0) & ~_is_binary(local.mean, local.variance)
+    deviation = np.where(is_compared, np.sqrt(local.variance), np.inf)
+    for column in np.flatnonzero(np.abs(means - local.mean) > COLUMN_MEAN_GAP_WARNING_STD_DEVS * deviation):
+        _log.warning(
+            "The mean of column %s is %.4g at this site, but %.4g across the swarm. Check that all sites "
+            "use the same unit and column order. See docs/guides/training/tabular-data.md.",
+            names[column],
+            local.mean[column],
+            means[column],
+        )
+    # A member that has no values in a column already knows that.
+    for column in np.flatnonzero(
+        (np.abs(local.present - statistics["present"]) > MISSING_RATE_GAP_WARNING_THRESHOLD) & (local.present > 0)
+    ):
+        _log.warning(
+            "Column %s is missing in %.0f%% of this site's rows, compared with %.0f%% of the rows across all sites. Check "
+            "whether a site encodes missing values as a number, such as 0.",
+            names[column],
+            100 * (1 - local.present[column]),
+            100 * (1 - statistics["present"][column]),
+        )
+
+
+def _is_binary(mean: FloatArray, variance: FloatArray) -> NDArray[np.bool_]:
+    return np.isclose(variance, mean * (1 - mean), atol=0)
 
 
 def describe_column_for_error(x: Any, index: int) -> str:
@@ -268,7 +286,7 @@ def require_finite_values(x: Any) -> None:
         )
 
 
-def _column_moments(table: NDArray[Any], names: Sequence[str]) -> tuple[FloatArray, FloatArray, FloatArray]:
+def compute_column_moments(table: NDArray[Any], names: Sequence[str]) -> ColumnMoments:
     """Return the fraction of present values, the mean and the variance of each column."""
     columns = table.shape[1]
     count, total, squares = np.zeros(columns), np.zeros(columns), np.zeros(columns)
@@ -291,18 +309,21 @@ def _column_moments(table: NDArray[Any], names: Sequence[str]) -> tuple[FloatArr
         squares += np.nansum(centered * centered, axis=0)
     # Correct for the rounding error of the mean, which is a large part of the variance if a column has a large offset.
     error = divide_or_zero(error, count)
-    return count / max(1, len(table)), mean + error, np.maximum(divide_or_zero(squares, count) - error * error, 0.0)
+    variance = np.maximum(divide_or_zero(squares, count) - error * error, 0.0)
+    return ColumnMoments(count / max(1, len(table)), mean + error, variance)
 
 
 def _choose_column_scale_and_offset(
     mean: FloatArray, variance: FloatArray
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the exponent of the power of two nearest each standard deviation, and the mean in multiples of it.
+    """Return the exponent of a power of two near four standard deviations, and the mean in multiples of it.
 
-    Both are integers, so all members hold the same values and neither merging nor compression changes them.
+    Both are integers, so all members hold the same values and neither merging nor compression changes them. In this unit,
+    the statistics of a rather different site still fit the range of secure aggregation.
     """
     magnitude = np.abs(mean)
     scale = np.where(variance > 0, np.sqrt(variance), np.where(magnitude > 0, magnitude, 1.0))
+    scale = np.where(_is_binary(mean, variance) & (variance > 0), 1.0, 4 * scale)
     scale = np.maximum(scale, magnitude * 2.0**-52)
     exponent = np.rint(np.log2(scale)).astype(np.int64)
     return exponent, np.rint(np.ldexp(mean, -exponent)).astype(np.int64)

@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 
 
 @overload
-def swarm_scaler(x: "torch.Tensor", *, fill_missing: bool = False) -> "ScalerLayer": ...
+def swarm_scaler(x: "torch.Tensor", *, fill_missing: bool = False, robust: bool = False) -> "ScalerLayer": ...
 
 
 @overload
-def swarm_scaler(x: Any, *, fill_missing: bool = False) -> "SwarmScaler": ...
+def swarm_scaler(x: Any, *, fill_missing: bool = False, robust: bool = False) -> "SwarmScaler": ...
 
 
-def swarm_scaler(x: Any, *, fill_missing: bool = False) -> Any:
+def swarm_scaler(x: Any, *, fill_missing: bool = False, robust: bool = False) -> Any:
     """Create a scaler that standardizes each column with the mean and standard deviation of all members' data.
 
     The result is what scikit-learn's `StandardScaler` would give on the pooled data. The scaler starts with the
@@ -33,6 +33,9 @@ def swarm_scaler(x: Any, *, fill_missing: bool = False) -> Any:
         x: This member's training data as a table, with NaN for missing values. Without rows, the scaler has no
             statistics until it loads a model.
         fill_missing: Whether missing values become 0, which is the swarm's mean, instead of staying NaN.
+        robust: Whether to limit the influence of mistyped values. Each member then winsorizes its columns before it
+            computes their statistics, and scaled values are clipped to ±8. All members must make the same choice, and so
+            must a program that loads the model.
 
     Returns:
         A `ScalerLayer` to use as a model's first layer if `x` is a PyTorch tensor, and otherwise a `SwarmScaler`.
@@ -49,5 +52,5 @@ def swarm_scaler(x: Any, *, fill_missing: bool = False) -> Any:
     if torch is not None and isinstance(x, torch.Tensor):
         from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 
-        return ScalerLayer(SwarmScaler(x.detach().cpu().numpy(), fill_missing=fill_missing))
-    return SwarmScaler(x, fill_missing=fill_missing)
+        return ScalerLayer(SwarmScaler(x.detach().cpu().numpy(), fill_missing=fill_missing, robust=robust))
+    return SwarmScaler(x, fill_missing=fill_missing, robust=robust)

@@ -1,6 +1,6 @@
 """The conversion of a table's predictors and outcome to arrays whose columns mean the same at every site."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -11,34 +11,68 @@ from swarmp2p.adapters.feature_scaler import to_numeric_table
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.scaling import FloatArray
 
+_COLUMNS_HINT = "Pass the columns of the training rows."
+
 
 class TableEncoder:
-    """An encoder that puts the numeric columns of a table like `x` first, followed by one indicator per category."""
+    """An encoder that puts a table's numeric columns first, followed by one indicator per category."""
 
-    def __init__(self, x: Any) -> None:
-        frame = _to_frame(x)
-        self._categories = {name: kind.categories for name, kind in frame.dtypes.items() if kind.name == "category"}
-        self.numeric = [name for name in frame if name not in self._categories]
-        self.names = self.numeric + [f"{name}_{value}" for name, values in self._categories.items() for value in values]
-        widths = [1] * len(self.numeric) + [len(values) for values in self._categories.values() if len(values)]
+    def __init__(self, numeric: Iterable[Any], categories: Mapping[Any, Iterable[Any]]) -> None:
+        self.numeric = [*numeric]
+        self.categories = {name: pd.Index([*values], tupleize_cols=False) for name, values in categories.items()}
+        self.names = self.numeric + [f"{name}_{value}" for name, values in self.categories.items() for value in values]
+        widths = [1] * len(self.numeric) + [len(values) for values in self.categories.values() if len(values)]
         self.predictors = [slice(*ends) for ends in pairwise(accumulate(widths, initial=0))]
         """The encoded columns of each column of the table."""
 
-    def encode(self, x: Any) -> FloatArray:
-        """Encode rows. A missing number stays NaN, and a missing category has no indicator.
+    @classmethod
+    def from_table(cls, x: Any) -> "TableEncoder":
+        """Return the encoder for tables like `x`."""
+        frame = _to_frame(x)
+        categories = {name: kind.categories for name, kind in frame.dtypes.items() if kind.name == "category"}
+        return cls([name for name in frame if name not in categories], categories)
+
+    @classmethod
+    def from_names(cls, numeric: Sequence[Any], indicators: Sequence[str], x: Any) -> "TableEncoder":
+        """Return an encoder with these `names`. The columns of `x` show where a name's category begins.
 
         Raises:
-            ConfigError: If a column is absent, or has an unknown category or a value that is not a finite number.
+            ConfigError: If no column of `x` belongs to an indicator.
+        """
+        candidates = [name for name in _to_frame(x) if name not in numeric]
+        categories: dict[Any, list[str]] = {}
+        for indicator in indicators:
+            matching = [name for name in candidates if indicator.startswith(f"{name}_")]
+            if not matching:
+                raise ConfigError(f"`x` lacks the column for the input {indicator!r}.", _COLUMNS_HINT)
+            name = max(matching, key=lambda name: len(str(name)))
+            categories.setdefault(name, []).append(indicator.removeprefix(f"{name}_"))
+        encoder = cls(numeric, categories)
+        if encoder.names != [*numeric, *indicators]:
+            raise ConfigError("The columns of `x` match the model's categories in several ways.", _COLUMNS_HINT)
+        return encoder
+
+    def encode(self, x: Any) -> FloatArray:
+        """Encode rows, whose columns and categories are found by name. A missing category has no indicator.
+
+        Raises:
+            ConfigError: If a column is absent, or has an unknown category or a value that is not a finite number. Also if
+                columns without names differ in number.
         """
         frame = _to_frame(x)
-        if absent := [name for name in (*self.numeric, *self._categories) if name not in frame]:
-            raise ConfigError(f"`x` lacks the column {absent[0]!r}.", "Pass the columns of the training rows.")
+        columns = [*self.numeric, *self.categories]
+        if absent := [name for name in columns if name not in frame]:
+            raise ConfigError(f"`x` lacks the column {absent[0]!r}.", _COLUMNS_HINT)
+        if frame.columns.dtype.kind == "i" and frame.shape[1] != len(columns):
+            raise ConfigError(
+                f"`x` has {frame.shape[1]} columns without names, but the model has {len(columns)}.", _COLUMNS_HINT
+            )
         parts = [to_numeric_table(frame[self.numeric])]
         for index in np.flatnonzero(np.isinf(parts[0]).any(axis=0)):
             raise ConfigError(
                 f"Column {self.numeric[index]} contains an infinite value.", "Use NaN for missing values."
             )
-        parts += [_indicators(frame[name], values, f"Column {name}") for name, values in self._categories.items()]
+        parts += [_indicators(frame[name], values, f"Column {name}") for name, values in self.categories.items()]
         return np.concatenate(parts, axis=1, dtype=np.float64)
 
 
@@ -64,7 +98,10 @@ def encode_outcome(y: Any, classes: Iterable[Any] | None) -> tuple[list[Any], Fl
 
 def _indicators(column: pd.Series, categories: pd.Index, subject: str) -> Any:
     codes = categories.get_indexer(pd.Index(column))
-    if len(unknown := column[(codes < 0) & column.notna()]):
+    if (is_unknown := (codes < 0) & column.notna().to_numpy()).any():  # A model's file may have only their text.
+        texts = {str(category): code for code, category in enumerate(categories)}
+        codes[is_unknown] = [texts.get(str(value), -1) for value in column[is_unknown]]
+    if len(unknown := column[(codes < 0) & column.notna().to_numpy()]):
         raise ConfigError(
             f"{subject} contains the undeclared value {unknown.tolist()[0]!r:.40}.",
             "Declare the same complete list of categories or classes at every site.",
@@ -73,4 +110,8 @@ def _indicators(column: pd.Series, categories: pd.Index, subject: str) -> Any:
 
 
 def _to_frame(x: Any) -> pd.DataFrame:
-    return x if isinstance(x, pd.DataFrame) else pd.DataFrame(to_numeric_table(x), copy=False)
+    if not isinstance(x, pd.DataFrame):
+        return pd.DataFrame(to_numeric_table(x), copy=False)
+    if not x.columns.is_unique:
+        raise ConfigError(f"`x` has several columns named {x.columns[x.columns.duplicated()][0]!r}.", "Rename them.")
+    return x

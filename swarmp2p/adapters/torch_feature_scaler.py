@@ -6,6 +6,7 @@ from typing import Any, Self
 import torch
 
 from swarmp2p.adapters.feature_scaler import SwarmScaler
+from swarmp2p.ml.tabular.scaling import MAX_STANDARD_SCORE
 
 
 class ScalerLayer(torch.nn.Module):
@@ -44,6 +45,8 @@ class ScalerLayer(torch.nn.Module):
             self.scaler.used()
             self.get_buffer("first").zero_()
         scaled = (x - self._mean) / self._scale
+        if self.scaler.robust:
+            scaled = scaled.clamp(-MAX_STANDARD_SCORE, MAX_STANDARD_SCORE)
         if self.scaler.fill_missing:
             scaled = torch.where(torch.isnan(scaled), 0.0, scaled)
         return scaled.to(x.dtype if x.is_floating_point() else torch.get_default_dtype())

@@ -57,11 +57,12 @@ def predict_command(
 
     Run this command in the project folder. It needs no network connection and no running node. The table must have the
     columns listed in data.toml, except for the label. The approved training script preprocesses the rows in the
-    sandbox, without training. A built-in regression needs only its predictors, and runs no script.
+    sandbox, without training. The default model and a built-in regression need neither the script nor the training table,
+    and the regression needs only its predictors.
 
     The output has one row for each input row, in the same order, with the prediction and the probability of each class.
     The row's identifier follows, and a warning if the row is empty or far from this site's training data. A row with a
-    value that data.toml does not allow gets a warning and no prediction.
+    value that data.toml does not allow gets a warning and no prediction. If training failed, every row says so.
     """
     from swarmp2p.project.trained_model import load_model
 

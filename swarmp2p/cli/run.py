@@ -196,7 +196,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     "--local-model",
     type=options.INPUT_FILE_TYPE,
     help="Model trained on your data only, to compare with the swarm's model.  [default: the model trained with "
-    "--local-only, otherwise your last local update]",
+    "--local-only, otherwise your last local update. The default model for tables trains one itself]",
 )
 @click.option(
     "--outer",

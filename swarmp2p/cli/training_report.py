@@ -62,7 +62,7 @@ def report_training(swarm: AuditedSwarm, out: Path) -> int:
     for name in sorted(files, key=lambda name: name != REPORT_PAGE_FILE):
         write_file_readable_by_others(out / name, files[name])
     echo(f"Wrote the report to {out / REPORT_PAGE_FILE}, with its data files in the same directory.")
-    for warning in filter(None, [*deviations, sites_not_in_best_model_warning(state)]):
+    for warning in filter(None, [*deviations, *model.warnings(), sites_not_in_best_model_warning(state)]):
         echo(warning)
     if not audit.passed:
         echo(f"Audit failed: {audit.finding}.", err=True)

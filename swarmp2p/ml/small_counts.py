@@ -40,6 +40,21 @@ def has_only_large_classes(parts: Sequence[ClassifierTestResults]) -> bool:
     return min(map(sum, zip(*(part.cases for part in parts), strict=True))) >= MIN_CLASS_SIZE_TO_DISCLOSE
 
 
+def can_publish_together(parts: Sequence[ClassifierTestResults]) -> bool:
+    """Return whether test sets that each have a small class may be published as one.
+
+    A reader knows which counts are below the minimum, so their sum must not leave only one possibility for any of them.
+    """
+    if len(parts) < 2 or not has_only_large_classes(parts):
+        return False
+    for counts in zip(*(part.cases for part in parts), strict=True):
+        large = sum(count >= MIN_CLASS_SIZE_TO_DISCLOSE for count in counts)
+        bound = MIN_CLASS_SIZE_TO_DISCLOSE * large if large else (MIN_CLASS_SIZE_TO_DISCLOSE - 1) * len(counts)
+        if large < len(counts) and sum(counts) == bound:
+            return False
+    return True
+
+
 def is_publishable_score(score: ScoreMoments) -> bool:
     """Return whether a per-case score has enough cases, and for a proportion enough cases with each of its two values."""
     share = min(score.mean, 1 - score.mean) if score.is_proportion else 1

@@ -26,6 +26,7 @@ from swarmp2p.ml.merge.chunk_layout import (
     read_in_compute_dtype,
 )
 from swarmp2p.ml.merge.floats import FLOATS, TensorElementArray, as_compute_dtype, narrow
+from swarmp2p.ml.tabular.scaling import is_scaler_tensor
 
 SAMPLED_BATCHES = 16
 """The approximate number of batches in a sample of a large model, besides the first batch of each tensor."""
@@ -33,8 +34,6 @@ SKETCH_ELEMENTS = 4096
 """The approximate number of elements in the result of `sketch_weights`."""
 
 _RUNNING_STATISTIC_PATTERN = re.compile(r"(running|moving)_(mean|var)")
-_FEATURE_SCALER_TENSORS = ("exponent", "origin", "first")
-"""The last parts of the names by which the tensors of a `swarm_scaler` are recognized, whatever their prefix."""
 
 
 class TensorRole(Enum):
@@ -66,8 +65,7 @@ def tensor_roles(schema: ModelFileSchema) -> Mapping[str, TensorRole]:
     untrained = non_trainable_tensor_names(schema) if NON_TRAINABLE_METADATA_KEY in schema.metadata else frozenset()
     roles = {}
     for tensor in schema.tensors:
-        layer, dot, _ = tensor.name.rpartition(".")
-        if tensor.dtype not in FLOATS or all(layer + dot + name in names for name in _FEATURE_SCALER_TENSORS):
+        if tensor.dtype not in FLOATS or is_scaler_tensor(tensor.name, names):
             continue
         if _RUNNING_STATISTIC_PATTERN.search(tensor.name):
             roles[tensor.name] = TensorRole.RUNNING_STATISTICS

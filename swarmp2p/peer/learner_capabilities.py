@@ -59,6 +59,15 @@ class TableLearner(Protocol):
         """Return the prediction function, and the features and targets on which the learner trains."""
 
 
+class RoundManagingLearner(Protocol):
+    """A learner with `manages_rounds` that can train a local model for comparison, even if no member has kept the
+    swarm's initial model. A project has that model's file.
+    """
+
+    def forget_model(self) -> None:
+        """Return to the state before the first round."""
+
+
 class SubprocessLearner(Protocol):
     """A proxy for the members' shared training script, which runs in its own process."""
 
@@ -115,6 +124,7 @@ class LearnerCapabilities:
     evaluating = _OptionalMethod(NeuralNetworkLearner.evaluating)
     read_weights_in_place = _OptionalMethod(NeuralNetworkLearner.read_weights_in_place)
     table_predictor = _OptionalMethod(TableLearner.table_predictor)
+    forget_model = _OptionalMethod(RoundManagingLearner.forget_model)
     packages_in_use = _OptionalMethod(SubprocessLearner.packages_in_use)
     delete_weight_files = _OptionalMethod(SubprocessLearner.delete_weight_files)
 

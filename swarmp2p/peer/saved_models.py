@@ -21,9 +21,19 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.rule import Rule
-from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
+from swarmp2p.ml.merge.tensors import (
+    CLASS_NAMES_METADATA_KEY,
+    COLUMN_NAMES_METADATA_KEY,
+    FRAMEWORK_METADATA_KEY,
+    TABLE_METADATA_KEY,
+    ArrayFramework,
+    WeightsWithMetadata,
+    read_schema,
+    read_weights,
+)
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
 
 _log = logging.getLogger(__name__)
@@ -58,7 +68,12 @@ def read_model(path: Path, rule: Rule, framework: ArrayFramework | None) -> dict
     mapped: dict[str, Any] = read_weights(path, framework, rule.weights_schema(schema).by_name())
     # A mapped array would hold on to its file and a descriptor for as long as the caller keeps it.
     copies = {name: array.clone() if framework == "torch" else array.copy() for name, array in mapped.items()}
-    return with_aliases(copies, schema)
+    if COEFFICIENTS_TENSOR not in copies:
+        return with_aliases(copies, schema)
+    described = WeightsWithMetadata(copies)  # A boosted model finds its columns by these names.
+    kept = (COLUMN_NAMES_METADATA_KEY, CLASS_NAMES_METADATA_KEY, TABLE_METADATA_KEY)
+    described.metadata |= {key: text for key, text in schema.metadata.items() if key in kept}
+    return described
 
 
 def write_exported_model(source: Path, destination: Path, rule: Rule, write_unchanged: Callable[[], None]) -> None:

@@ -185,7 +185,8 @@ class SwarmPeer:
                 With None, they learn only what is reported on the chain.
             share_local_model: Whether to share this member's local model at the end, so that the members that disclose
                 results can evaluate it. This requires `share_results="numbers"` or `share_results="table"`.
-            local_model: The file of the local model that is evaluated at the end. Defaults to the last update.
+            local_model: The file of the local model that is evaluated at the end. Defaults to the last update. A
+                `BoostingLearner` trains one alone instead.
             ipfs: The API address of a Kubo node to which a public swarm's merged models are published, such as
                 "http://127.0.0.1:5001" or "/ip4/127.0.0.1/tcp/5001". Training continues while that node is down.
             max_storage_mb: The size in megabytes that the home should not exceed. The local record of the swarm's

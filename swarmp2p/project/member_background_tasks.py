@@ -55,6 +55,7 @@ from swarmp2p.project.reviews.network import NetworkSettings
 from swarmp2p.project.reviews.program_kinds import kind_in, kind_of
 from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.project.script_change_log import TrainingScriptChangeLog
+from swarmp2p.project.table_changes import warn_if_table_changed
 from swarmp2p.reporting.local_metrics import read_local_metrics, save_local_metrics
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
 from swarmp2p.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner
@@ -117,6 +118,7 @@ class MemberNodeServices:
                 self._prepare_startup()
                 stack.callback(lambda: self._notices.end(*(self._final_notices or [command_terminated_message("run")])))
                 program, ledger = self._programs.load_active(self._folder, self._manifest), self._runner.ledger_name
+                warn_if_table_changed(self._folder, self._home, program, has_trained=bool(self._metrics))
                 start, timeout = self._make_starter(program), self._runner.timeout
                 self._learner = TrainingScriptProxyLearner(
                     start,

@@ -12,16 +12,15 @@ from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.tabular import reader
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
+from swarmp2p.ml.tabular.patient_split import split_patients
+from swarmp2p.ml.tabular.patient_table import read_patient_table
 from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits
 from swarmp2p.sandbox.script_data import add_column_for_member_partitioning, find_project_table
 from swarmp2p.simulation.data import Metrics
 from swarmp2p.simulation.partitions import partition_data
 from swarmp2p.simulation.standard_models import predict_with_standard_models
 
-_TEMPLATE_SPLIT = (
-    "rows = np.random.default_rng(0).permutation(len(patients))\n"
-    "test_rows, train_rows = np.split(rows, [max(1, len(patients) // 4)])\n"
-)
+_TEMPLATE_SPLIT = "= split_patients(patients.index, fold=fold, folds=folds, one_test_row=True)"
 
 _log = logging.getLogger(__name__)
 
@@ -40,17 +39,22 @@ def score_standard_models(folder: ProjectDir, members: int, partition: str | Non
         return {}
     path = find_project_table(folder)
     with reader.silence_table_read_warnings():
-        table = reader.table(path, dictionary, None)
+        table = reader.table(path, dictionary, None, read=read_patient_table)
+        patients = table.index
+        table = table.reset_index(drop=True)
         with_sites = add_column_for_member_partitioning(table, partition, path, dictionary, None)
     x = table.drop(columns=label).select_dtypes(["number", "category"])
     y = table[label]
     count = None if (partition or "").startswith("by_column") else members
     parts = [np.asarray(rows) for rows in partition_data((with_sites, y), count, partition, seed).values()]
-    splits = [np.split(np.random.default_rng(0).permutation(rows), [max(1, len(rows) // 4)]) for rows in parts]
-    test_rows, train_rows = zip(*splits, strict=True)
+    splits = [(rows, split_patients(patients[rows], one_test_row=True)) for rows in parts]
+    train_rows = [rows[split.train] for rows, split in splits]
+    test_rows = [rows[split.test] for rows, split in splits]
     script = (folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE).read_text(encoding="utf-8")
     if _TEMPLATE_SPLIT not in script or "fold" in load_script_parameters(folder.path):
-        _log.warning("The standard models are tested on a quarter of each member's rows. The script may use others.")
+        _log.warning(
+            "The standard models are tested on a quarter of each member's patients. The script may use others."
+        )
     weights = [round_to_two_significant_digits(len(rows)) for rows in train_rows]
     tested = np.concatenate(test_rows)
     scores = {}
@@ -68,6 +72,8 @@ def _average_metrics(labels: Sequence[pd.Series], predicted: Any, weights: Seque
 
 
 def _measure(y: pd.Series, predicted: Any) -> dict[str, float]:
+    if not len(y):
+        return {}
     if y.dtype == "category":
         cases = ClassificationResults(y.cat.codes, predicted)
         return {name: cases[name] for name in ("loss", "AUC", "accuracy")}

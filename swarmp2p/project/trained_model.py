@@ -19,20 +19,27 @@ from swarmp2p.common.project_dir import (
     DATA_DIR,
     PEER_HOME_DIR,
     TRAINING_SCRIPT_DIR,
+    TRAINING_SCRIPT_FILE,
     ProjectDir,
 )
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
-from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
+from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
+from swarmp2p.ml.merge.tensors import read_schema, read_weights, require_weights_match_schema
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
+from swarmp2p.ml.tabular.scaling import ScaledColumn
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
+from swarmp2p.project.default_script import is_default_script
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.program_kinds import kind_of
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, load_project_swarm_settings
 from swarmp2p.sandbox.host_channel import ScratchDirectory
 from swarmp2p.sandbox.ipc import PREDICTION_INPUT_FILE
-from swarmp2p.sandbox.prediction import MISSING_PREDICT_FUNCTION_HINT, read_predictions_and_verdicts
+from swarmp2p.sandbox.prediction import (
+    MISSING_PREDICT_FUNCTION_HINT,
+    read_predictions_and_verdicts,
+    tabulate_predictions,
+)
 from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT
 from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.sandbox.table_codes import migrate_guessed_codes
@@ -40,6 +47,8 @@ from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted
 
 if TYPE_CHECKING:
     from pandas import DataFrame
+
+    from swarmp2p.adapters.boosted_model import BoostedModel
 
 _log = logging.getLogger(__name__)
 
@@ -59,7 +68,9 @@ class TrainedModel:
     def predict(
         self, table: str | Path, own: str | Path | None = None, *, name: str | None = None, keep: Sequence[str] = ()
     ) -> "DataFrame":
-        """Predict for each row of a table. Each call starts the training script once, and trains nothing.
+        """Predict for each row of a table. Nothing is trained.
+
+        Each call starts the training script once. The default script's model needs neither it nor the training table.
 
         Args:
             table: A table file with the columns of `data.toml`. The label column may be absent.
@@ -71,7 +82,8 @@ class TrainedModel:
             One row for each row of the table, in order. The column `prediction` holds the most probable class or the
             predicted value. A classifier also has a column `probability_CLASS` for each class. The kept columns follow.
             The last column, `warning`, marks rows that are empty or far from this site's training data. A row with a
-            cell that the data dictionary does not allow is marked too, and has no prediction.
+            cell that the data dictionary does not allow is marked too, and has no prediction. If training failed,
+            every row is marked.
 
         Raises:
             ConfigError: The table does not fit the data dictionary, or the script offers no prediction.
@@ -96,7 +108,30 @@ class TrainedModel:
             verdicts = compare_with_training(new.rows, self._read_analyzed_tables(dictionary, path))
             return new.annotate(built_in.predict(new.rows), verdicts)
         new = read([field for field in dictionary.fields if field.name != dictionary.label])
-        return new.annotate(*self._predict_in_script(new.rows, path))
+        boosted = self._read_boosted_model()
+        failures = [] if boosted is None else boosted.failures_
+        if boosted is not None and self._needs_no_script(boosted, new.rows, dictionary):
+            tables = self._read_analyzed_tables(dictionary, path)
+            return new.annotate(*_predict_with_boosted_model(boosted, new.rows, tables), failures)
+        return new.annotate(*self._predict_in_script(new.rows, path), failures)
+
+    def _read_boosted_model(self) -> "BoostedModel | None":
+        from swarmp2p.adapters.boosted_model import read_boosted_model
+
+        with suppress(SchemaMismatch, MalformedModel):  # The script may have another learner, or extend this one.
+            return read_boosted_model(read_weights(self.path), read_schema(self.path).metadata)
+        return None
+
+    def _needs_no_script(self, model: "BoostedModel", rows: "DataFrame", dictionary: DataDictionary) -> bool:
+        """Return whether the model takes the rows as they are. For another project's model, the script names the mismatch."""
+        from swarmp2p.adapters.table_encoding import TableEncoder
+
+        classes = [name for field in dictionary.fields if field.name == dictionary.label for name in field.categories]
+        return (
+            is_default_script(self._program.files.get(TRAINING_SCRIPT_FILE, b""))
+            and model.inputs_ == TableEncoder.from_table(rows).names
+            and [*map(str, model.classes_)] == classes
+        )
 
     def _read_dictionary(self) -> DataDictionary:
         """Return the agreed dictionary, even while program/ holds a proposed change."""
@@ -105,7 +140,7 @@ class TrainedModel:
             return read_data_dictionary(scratch.path / DATA_DICTIONARY_FILE)
 
     def _read_analyzed_tables(self, dictionary: DataDictionary, new: Path) -> list["DataFrame"]:
-        """Return the site's table, if it is still readable. A built-in model can predict without it."""
+        """Return the site's table, if it is still readable. A built-in or default model can predict without it."""
         from swarmp2p.ml.tabular import reader
 
         folder = self._runner.folder
@@ -163,6 +198,22 @@ class TrainedModel:
                 site_file,
             )
         return adjacent_file
+
+
+def _predict_with_boosted_model(
+    model: "BoostedModel", rows: "DataFrame", tables: Sequence["DataFrame"]
+) -> tuple["DataFrame", NDArray[Any]]:
+    """Return the predictions, and the comparison of the rows with the training tables that are still there."""
+    from swarmp2p.ml.tabular.training_ranges import compare_with_training
+
+    values = model.predict_proba(rows) if model.classes_ else model.predict(rows)
+    predictions = tabulate_predictions([*map(str, model.classes_)] or None, values, len(rows))
+    scaled = [
+        ScaledColumn(name, table[name].mean(), column["mean"], column["deviation"])
+        for table in tables
+        for name, column in model.scaling_.iterrows()
+    ]
+    return rows[[]].assign(**predictions), compare_with_training(rows, tables, scaled)
 
 
 def load_model(

@@ -7,7 +7,17 @@ import numpy as np
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
-from swarmp2p.ml.boosting.model import Stage, kept_trees, read_scaling, read_stage, unscaled_coefficients
+from swarmp2p.ml.boosting.missing import find_columns_with_gaps
+from swarmp2p.ml.boosting.model import (
+    Stage,
+    describe_failures,
+    kept_trees,
+    read_limits,
+    read_scaling,
+    read_stage,
+    read_version,
+    unscaled_coefficients,
+)
 
 _DTYPES = {"F32": "<f4", "F64": "<f8", "I32": "<i4", "I64": "<i8"}
 
@@ -25,6 +35,12 @@ class FittedModel:
     is_unfinished: bool = False
     means: Sequence[float] = ()
     """The values that replace missing ones in the numeric inputs, which come first."""
+    limits: Sequence[tuple[float, float]] = ()
+    """The values to which each numeric input is clipped, if the model does that."""
+    inputs_with_gaps: Sequence[int] = ()
+    """The numeric inputs whose terms for a missing value are the last of `coefficients`."""
+    failures: Sequence[str] = ()
+    """The reasons not to rely on the model."""
 
     @classmethod
     def parse(cls, schema: ModelFileSchema, content: bytes) -> "FittedModel":
@@ -42,6 +58,9 @@ class FittedModel:
             coefficients = () if trees else np.atleast_2d(unscaled_coefficients(model).T).tolist()
             importance = model["sums.importance"].ravel().clip(0).tolist()
             means = read_scaling(model)[0].ravel().tolist()
-            return cls(coefficients, trees, importance, read_stage(model) is not Stage.FINISHED, means)
+            limits = [*zip(*(each.tolist() for each in read_limits(model)), strict=True)] * (read_version(model) > 1)
+            is_unfinished = read_stage(model) is not Stage.FINISHED
+            gaps = find_columns_with_gaps(model).tolist()
+            return cls(coefficients, trees, importance, is_unfinished, means, limits, gaps, describe_failures(model))
         except (LookupError, TypeError, ValueError):
             return cls()

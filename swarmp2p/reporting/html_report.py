@@ -428,8 +428,7 @@ def _limitations_section_sentences(
             f"No test results are available from {summary.join_with_and(silent)}, so the results by site do not "
             f"cover their data."
         )
-    if model.fitted.is_unfinished:
-        yield "This model is from before the end of training, so it may not have converged."
+    yield from model.warnings()
     yield (
         "The sites' test data was also used to select the best model, so its results are optimistic. "
         if model.is_selected_on_test_data

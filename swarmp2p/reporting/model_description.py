@@ -99,6 +99,10 @@ class ModelDescription:
         if classes := self._names(CLASS_NAMES_METADATA_KEY):
             yield f"The model predicts these classes: {_list_or_count(classes, 'classes')}."
 
+    def warnings(self) -> list[str]:
+        """Return a sentence for each reason not to rely on the model."""
+        return [f"Do not rely on the predictions, because {failure}." for failure in self.fitted.failures]
+
     def describe_tensors(self) -> str:
         """Describe the model's size and tensors, or return an empty string if they are unknown."""
         if self.schema is None:
@@ -125,6 +129,8 @@ class ModelDescription:
     def coefficient_table(self) -> DisplayTable | None:
         """Return the coefficients of the best model, or None unless its inputs and outputs all have names."""
         terms, classes = ["intercept", *(term for term, _ in self._inputs())], self._names(CLASS_NAMES_METADATA_KEY)
+        gaps = [f"{term} is missing" for index, term in enumerate(terms[1:]) if index in self.fitted.inputs_with_gaps]
+        terms += gaps
         head = [f"coefficient for “{name}”" for name in (classes[1:] if len(classes) == 2 else classes)] or [
             "coefficient"
         ]
@@ -133,7 +139,7 @@ class ModelDescription:
         if self.is_public is False or is_too_long or [*map(len, coefficients)] != [len(terms)] * len(head):
             return None
         shows_all = self.is_public or self.shows_full_equation
-        withheld = {term for term, field in self._inputs() if not (field.is_numeric or shows_all)}
+        withheld = set() if shows_all else {*gaps, *(term for term, field in self._inputs() if not field.is_numeric)}
         digits = 3 if self.fitted.trees is None else 6  # In a column's own unit, large terms may cancel.
         rows = [
             [
@@ -154,18 +160,21 @@ class ModelDescription:
             result = {0: "the prediction", 2: "the log-odds"}.get(len(classes), "each class's score for the softmax")
             note = (
                 f"The intercept plus the sum of each coefficient times its column, in the column's own unit, gives {result}. "
-                "A category or a “yes” counts as 1 if it applies, and otherwise as 0."
-            )
+                "A category, a “yes” or a missing value counts as 1 if it applies, and otherwise as 0."
+            ) + " A number is first clipped to its lowest and highest value." * bool(self.fitted.limits)
             if shows_all:  # The mean of a yes-or-no column could reveal a small count.
-                head.append("value if missing")
-                means = dict(enumerate(self.fitted.means, 1))
-                for index, row in enumerate(rows):
-                    row.append((f"{means[index]:z.6g}", "") if index in means else EMPTY_CELL)
+                columns = {"value if missing": self.fitted.means}
+                columns |= zip(("lowest", "highest"), zip(*self.fitted.limits, strict=True), strict=False)
+                head += columns
+                for values in columns.values():
+                    cells = {index: (f"{value:z.6g}".replace("-", "−"), "") for index, value in enumerate(values, 1)}
+                    for index, row in enumerate(rows):
+                        row.append(cells.get(index, EMPTY_CELL))
         note += " The values may be penalized, so they do not estimate effects."
         if withheld:
             note += (
-                " Those of categories are withheld, because a rare category's coefficient would reveal the outcomes of "
-                "its few cases. If the sites agree, “swarmp2p report --full-equation” shows them."
+                " Those of categories and missing values are withheld, because a rare one's coefficient would reveal the "
+                "outcomes of its few cases. If the sites agree, “swarmp2p report --full-equation” shows them."
             )
         return DisplayTable("Coefficients", note, ["term", *head], rows)
 

@@ -21,7 +21,7 @@ from swarmp2p.ml.metrics import (
     paired_differences_from_baseline,
     pooled_site_metrics,
 )
-from swarmp2p.ml.small_counts import is_publishable_score
+from swarmp2p.ml.small_counts import can_publish_together, is_publishable_score
 from swarmp2p.peer.evaluation.masked_sums import aggregate_masked_site_scores, estimate_summed_risk_distribution
 from swarmp2p.peer.evaluation.signed_results import (
     RECENT_ROUNDS_IN_RESULTS_TABLE,
@@ -129,6 +129,16 @@ def _publishable_scores(scores: ClassifierTestResults, *, merged: bool) -> _Publ
         )
     return _PublishableTestScores(
         scores.total, classes, METRICS_NOT_REVEALING_CLASS_SIZES if merged and sum(map(bool, scores.right)) > 1 else ()
+    )
+
+
+def _disclose_with_small_sites(total: int, sites: Sequence[ClassifierTestResults]) -> _PublishableTestScores:
+    """Select the parts of a pooled result that includes small sites. An exact total would reveal a withheld one."""
+    shows_totals = all(isinstance(_publishable_scores(site, merged=True).total, int) for site in sites)
+    return _PublishableTestScores(
+        total if shows_totals else f"≥{total - total % MIN_CLASS_SIZE_TO_DISCLOSE}",
+        dict.fromkeys(sites[0].classes, REDACTED_LARGE_COUNT_LABEL),
+        ("AUC", *METRICS_NOT_REVEALING_CLASS_SIZES),
     )
 
 
@@ -313,8 +323,8 @@ class _SiteResultsBuilder(ResultFormatter):
         return row | self.result_columns(result, best, is_redacted=owner in self._small_class_sites)
 
     def _pooled_rows(self, tested: EvaluatedModel, results: Mapping[Address, EvaluationResult]) -> Iterator[JsonObject]:
-        """Yield the table rows that combine several sites' test scores for one model. They reveal no more than the
-        sites' own rows.
+        """Yield the table rows that combine several sites' test scores for one model. Together with the sites' own
+        rows, they reveal no small count.
         """
         scores_by_site = {owner: result.scores for owner, result in results.items() if result.scores is not None}
         common_classes = [
@@ -332,7 +342,10 @@ class _SiteResultsBuilder(ResultFormatter):
             [owner for owner in scores_by_site if visible_metrics[owner] != ()],
             [owner for owner in scores_by_site if visible_metrics[owner] is None],
         )
-        for sites in (with_metrics, fully_disclosed) if with_metrics != fully_disclosed else (fully_disclosed,):
+        small = [scores for owner, scores in scores_by_site.items() if owner not in fully_disclosed]
+        shows_all = tested.trained_by is None and can_publish_together(small)
+        widest = [*scores_by_site] if shows_all else with_metrics
+        for sites in (widest, fully_disclosed) if widest != fully_disclosed else (fully_disclosed,):
             if len(sites) > 1:
                 site_scores = [scores_by_site[owner] for owner in sites]
                 classes = {
@@ -350,6 +363,8 @@ class _SiteResultsBuilder(ResultFormatter):
                 disclosure = (
                     _PublishableTestScores(total, classes, None)
                     if sites == fully_disclosed
+                    else _disclose_with_small_sites(total, site_scores)
+                    if shows_all
                     else _PublishableTestScores(total, {}, METRICS_NOT_REVEALING_CLASS_SIZES)
                 )
                 yield row | self._score_columns(disclosure, pooled_site_metrics(site_scores), {})

@@ -1,6 +1,6 @@
 """Layout of the results by site as tables. The terminal, the web page and the report all show the same cells."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -203,7 +203,7 @@ class _TableFormatter:
         )
 
     def comparison_table(
-        self, best: JsonObject, local_models: Iterable[JsonObject], metrics: Sequence[str]
+        self, best: JsonObject, local_models: Sequence[JsonObject], metrics: Sequence[str]
     ) -> DisplayTable:
         """Build the table that compares each site's locally trained model with the swarm's model on that site's test
         data.
@@ -223,6 +223,11 @@ class _TableFormatter:
             "Both models are evaluated on the site's own test data. If the confidence interval of the gain "
             "includes 0, the data does not show which model is better."
         )
+        if any(not model["alone"] for model in local_models):
+            note += (
+                " A last update has already learned from the swarm, so it does not show what a site gained by joining. "
+                "For that, the site trains a model with “swarmp2p run --local-only”."
+            )
         return DisplayTable("Swarm model compared with each site's local model", note, head, rows)
 
     def matrix_table(

@@ -43,7 +43,9 @@ from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, rend
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Phase
-from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
+from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.ml.merge.secure_aggregation import MaskedCodec, require_unclipped_scalers
+from swarmp2p.ml.merge.tensors import memory_map_model_file, read_schema, require_weights_match_schema
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
 from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
@@ -412,6 +414,8 @@ def dry_run_script_on_one_batch(
             _shared_budget(terms, planned_runs).require_fit(demand, ledger or runner.ledger_name)
         with mark_model_error_text_as_untrusted():
             validate_model_update_file(trained, read_schema(trained), terms.max_abs)
+            if model is not None and isinstance(codec := rule_from_draft(terms.rule).wire, MaskedCodec):
+                require_unclipped_scalers(codec, memory_map_model_file(trained), memory_map_model_file(model))
         learner.set_weights(trained)
         metrics = learner.evaluate() or {}
     return kind_of(program.files).describe_dry_run(samples, terms.metric.name, metrics)

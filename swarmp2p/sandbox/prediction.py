@@ -112,6 +112,11 @@ def read_predictions(classes: list[str] | None, file: Path, count: int) -> dict[
         values = np.array(read_weights(file)[PREDICTION_COLUMN], np.float64)
     except SwarmError as error:
         raise ValueError(error.args[0]) from None
+    return tabulate_predictions(classes, values, count)
+
+
+def tabulate_predictions(classes: list[str] | None, values: NDArray[Any], count: int) -> dict[str, NDArray[Any]]:
+    """Validate the predictions for `count` rows as `read_predictions` does, and return the output's columns by name."""
     if classes is not None and not _are_valid_class_label_names(classes):
         raise ValueError("the class names returned with the predictions are invalid")
     if values.shape not in ((count,), (count, len(classes)) if classes else None):

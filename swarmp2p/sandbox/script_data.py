@@ -34,6 +34,7 @@ def read_table(
     own: str | Path | None = None,
     *,
     labeled: bool = True,
+    by_patient: bool = False,
 ) -> "DataFrame":
     """Read this member's tabular data, and convert it to the column schema that all members share (the data
     dictionary).
@@ -51,6 +52,8 @@ def read_table(
             table, if it exists.
         labeled: Pass `False` to read rows for prediction. The label column may then be absent or empty and is left out
             of the result, which has one row for each row of the file, in order.
+        by_patient: Whether the index holds a number for each row's patient, for `split_patients`. It follows from the
+            dictionary's `patientId`, or else from the row's values. Values that seem mistyped then cause a warning.
 
     Returns:
         The table as a pandas `DataFrame`.
@@ -60,7 +63,9 @@ def read_table(
     """
     require_package_extra_installed("tables", "pandas")
     from swarmp2p.ml.tabular import reader
+    from swarmp2p.ml.tabular.patient_table import read_patient_table
 
+    read = read_patient_table if by_patient else None
     context = get_script_context()
     dictionary_path = Path(
         dictionary
@@ -69,16 +74,18 @@ def read_table(
     path = _find_sole_data_table_file() if path is None else Path(path)
     if labeled and context is not None and "new_rows" in context.peer_settings:
         with reader.silence_table_read_warnings():  # They would seem to concern the rows to predict for.
-            context.tables.append(reader.table(path, dictionary_path, own))
+            context.tables.append(reader.table(path, dictionary_path, own, read=read))
         return context.tables[-1].copy()
-    frame = reader.table(path, dictionary_path, own, labeled=labeled)
+    frame = reader.table(path, dictionary_path, own, labeled=labeled, read=read)
     if not labeled or context is None or not context.peer_settings.get("part"):
         return frame
     label = read_data_dictionary(dictionary_path).label
+    rows = frame.reset_index(drop=True)
     split = add_column_for_member_partitioning(
-        frame, context.peer_settings["part"]["partition"], path, dictionary_path, own
+        rows, context.peer_settings["part"]["partition"], path, dictionary_path, own
     )
-    return frame.iloc[_simulated_member_row_indices((split, frame[label]) if label else split)].reset_index(drop=True)
+    part = frame.iloc[_simulated_member_row_indices((split, rows[label]) if label else split)]
+    return part if by_patient else part.reset_index(drop=True)
 
 
 def add_column_for_member_partitioning(

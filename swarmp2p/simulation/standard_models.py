@@ -15,10 +15,14 @@ from sklearn.preprocessing import StandardScaler
 def predict_with_standard_models(x: pd.DataFrame, y: pd.Series, x_test: pd.DataFrame) -> dict[str, Any]:
     """Fit a linear model and gradient boosting, and return their predictions for `x_test` by the model's name.
 
+    The linear model has an indicator for each column with missing values.
     A categorical `y` gives one column of probabilities for each category, even if `y` lacks it.
     """
     inputs, test_inputs = (pd.get_dummies(rows.loc[:, x.notna().any()]) for rows in (x, x_test))
-    numeric = (make_pipeline(StandardScaler(), SimpleImputer()), make_column_selector(dtype_include="number"))
+    numeric = (
+        make_pipeline(StandardScaler(), SimpleImputer(add_indicator=True)),
+        make_column_selector(dtype_include="number"),
+    )
     scaler = make_column_transformer(numeric, remainder="passthrough")
     if y.dtype != "category":
         models = {

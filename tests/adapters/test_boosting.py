@@ -115,12 +115,13 @@ def test_trees_learn_what_a_line_cannot(task, tmp_path):
 def test_reported_equation_gives_the_predictions(task, tmp_path):
     train(sites := make_sites(task, max_trees=0))
     x = patients(task)[0]
-    columns = pd.get_dummies(x, dtype=float).assign(intercept=1.0)
+    x.iloc[0, x.columns.get_loc("dose")] = -500
+    columns = pd.get_dummies(x, dtype=float).assign(intercept=1.0, **{"noise is missing": x.noise.isna()})
     total = 0
-    for (term, _), (value, _), (fill, _) in (
-        describe(sites[0], tmp_path, shows_full_equation=True).coefficient_table().rows
-    ):
-        total += float(value.replace("−", "-")) * (columns[term].fillna(float(fill)) if term in x else columns[term])
+    for row in describe(sites[0], tmp_path, shows_full_equation=True).coefficient_table().rows:
+        term, *numbers = (text.replace("−", "-") for text, _ in row)
+        column = columns[term].fillna(float(numbers[1])).clip(*map(float, numbers[2:])) if term in x else columns[term]
+        total += float(numbers[0]) * column
     if task == "binary":
         assert [*1 / (1 + np.exp(-total))] == pytest.approx(sites[0].predict_proba(x)[:, 1], abs=1e-3)
     else:
@@ -211,7 +212,7 @@ def test_no_leaf_is_below_the_minimum(seed, rows, minimum, shape, levels, missin
     bins = rng.integers(levels, size=(rows, shape.inputs), dtype=np.uint8)
     bins[rng.random(bins.shape) < missing] = MISSING_BIN
     residuals = rng.standard_cauchy((rows, shape.outputs))  # Outliers reward the isolation of single rows.
-    tree = shape.grow(bins, residuals, rng.random(residuals.shape), minimum, rng)
+    tree = shape.grow(bins, residuals, rng.random(residuals.shape), np.arange(rows), minimum, rng)
     counts = np.bincount(shape.find_leaves(tree, bins), minlength=shape.splits + 1)
     assert shape.are_valid(tree[None]).all()
     assert not tree[shape.splits :].reshape(len(counts), -1)[counts < minimum].any()

@@ -15,7 +15,7 @@ TEMPLATES = Path(swarmp2p.__file__).parent / "project/templates"
 def test_each_row_is_tested_in_exactly_one_fold(monkeypatch, framework):
     frame = pd.DataFrame({"age": np.arange(23.0), "LABEL": np.arange(23.0) * 2})
     source = (TEMPLATES / f"table_{framework}.py").read_text().partition("\nwith SwarmCallback")[0]
-    monkeypatch.setattr(swarmp2p, "read_table", frame.copy)
+    monkeypatch.setattr(swarmp2p, "read_table", lambda by_patient: frame.copy())
     monkeypatch.setattr(swarmp2p, "run_learner", lambda *_, **__: None)
 
     def run(**params):

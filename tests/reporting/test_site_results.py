@@ -10,6 +10,7 @@ import pytest
 from swarmp2p import ClassificationResults
 from swarmp2p.control.audit.report import AuditDiscrepancy
 from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.ml.metrics import pooled_site_metrics
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTable, Statement, format_address_as_hex
 from swarmp2p.reporting.site_results import results_by_site
 from swarmp2p.reporting.site_tables import build_site_tables
@@ -94,6 +95,27 @@ def test_no_total_narrows_a_small_count_down() -> None:
             assert (row["cases"], row["metrics"]) == ("<10" if small + other < 10 else "withheld", {})
     assert min(counts_by_total) == 19
     assert all(counts_by_total[total] == {*range(10)} for total in range(19, 31))
+
+
+@pytest.mark.parametrize(
+    ("counts", "total"),
+    [
+        ([(40, 7), (35, 5), (30, 4)], 121),
+        ([(40, 7), (35, 8), (2, 1)], "≥90"),  # The exact total would give that of the last site.
+        ([(50, 60), (40, 7), (35, 5)], 197),
+        ([(40, 9), (35, 9)], None),  # Both sites would have nine events.
+        ([(50, 60), (40, 4), (35, 5)], None),  # Subtracting the first site would leave nine events.
+    ],
+)
+def test_small_sites_have_a_pooled_result_if_it_reveals_no_small_count(counts, total) -> None:
+    sites = [cases(*each) for each in counts]
+    board = board_with(*sites)
+    rows = [row for row in public_rows(board) if row["name"] == "together" and "AUC" in row["metrics"]]
+    assert [row["cases"] for row in rows] == [total] * (total is not None)
+    for row in rows:
+        expected = pooled_site_metrics([site.scores for site in sites])["AUC"].value
+        assert (row["metrics"]["AUC"]["value"], {*row["classes"].values()}) == (round(expected, 2), {"≥10"})
+        assert f"AUC {expected:.2f}" in report_of(board)["report.html"].partition("</header>")[0]
 
 
 def test_accuracy_of_a_constant_classifier_is_not_public() -> None:

@@ -192,7 +192,7 @@ def merging(board: DashboardState, slices: int) -> DashboardState:
 SWARM = ToldSwarm(4, 5, stops=True)
 
 
-def report_of(board: DashboardState, finding: AuditDiscrepancy | None = None) -> dict[str, str]:
+def report_of(board: DashboardState, finding: AuditDiscrepancy | None = None, **options: Any) -> dict[str, str]:
     from swarmp2p.reporting.html_report import render_report  # matplotlib takes a second
 
     manifest = board.manifest
@@ -200,4 +200,4 @@ def report_of(board: DashboardState, finding: AuditDiscrepancy | None = None) ->
         1, manifest.contract, manifest.digest, manifest.genesis, board.view.head, manifest.size, manifest.size
     )
     audit.finding = finding
-    return render_report(board, audit)
+    return render_report(board, audit, **options)

@@ -1,7 +1,7 @@
 """The bins on which trees split. They follow from each column's pooled mean and standard deviation alone.
 
-Some edges lie around the mean. The others grow geometrically from 0, for skewed laboratory values and for columns whose
-outliers inflate the deviation. All are exact binary fractions, so every machine computes the same bins.
+Some edges lie around the mean. The others grow geometrically from 0, for skewed laboratory values. All are exact binary
+fractions, so every machine computes the same bins.
 """
 
 import numpy as np

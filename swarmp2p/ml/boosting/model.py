@@ -1,4 +1,8 @@
-"""The tensors of a linear model with boosted trees, and its scores for a set of rows."""
+"""The tensors of a linear model with boosted trees, and its scores for a set of rows.
+
+Version 1 has no tensor `version`. Version 2 only adds tensors. It scales by winsorized moments, clips the standardized
+numbers, has terms for missing numbers, starts again for a late site, and records whether its fit failed.
+"""
 
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
@@ -7,12 +11,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.ml.boosting import missing
 from swarmp2p.ml.boosting.bins import assign_bins
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
 from swarmp2p.ml.boosting.trees import Bins, TreeFormat, Trees
-from swarmp2p.ml.tabular.scaling import FloatArray, column_means, compute_standardization_divisors
+from swarmp2p.ml.tabular.scaling import MAX_STANDARD_SCORE, FloatArray, column_means, compute_standardization_divisors
 
+VERSION = 2
 TARGET_PREFIX = "target."
+_MIN_COEFFICIENT_NORM = 0.003
+"""The length of the standardized coefficients below which a linear model predicts practically the same for all rows."""
 
 
 class Stage(IntEnum):
@@ -30,6 +38,11 @@ def read_count(model: Mapping[str, NDArray[Any]], name: str, maximum: int = 2**3
     return round(min(max(0.0, float(model[name][0])), maximum))
 
 
+def read_version(model: Mapping[str, Any]) -> int:
+    """Return the version of a model's format."""
+    return read_count(model, "version") if "version" in model else 1
+
+
 def read_stage(model: Tensors) -> Stage:
     """Return the stage of a model."""
     return Stage(read_count(model, "stage", Stage.FINISHED))
@@ -45,15 +58,47 @@ def kept_trees(model: Tensors) -> Trees:
     return grown_trees(model)[: read_count(model, "trees.kept")]
 
 
+def describe_failures(model: Tensors) -> list[str]:
+    """Return a clause about "the model" for each reason not to rely on it."""
+    if read_stage(model) is not Stage.FINISHED:
+        return ["the model is from before the end of training"]
+    has_not_converged, lacks_sites = model.get("fit.failures", np.zeros(2)) > 0.5
+    is_constant = not len(kept_trees(model)) and np.linalg.norm(read_coefficients(model)[1:]) < _MIN_COEFFICIENT_NORM
+    failures = {
+        "the model's linear fit did not converge": has_not_converged,
+        "the model's linear fit lacks a site that was absent or came too late": lacks_sites,
+        "the model predicts the same for every row": is_constant,
+    }
+    return [text for text, applies in failures.items() if applies]
+
+
+def read_statistics(model: Tensors, prefix: str = "") -> Tensors:
+    """Return the scaler's statistics for the numeric inputs, or with `TARGET_PREFIX` those for a numeric outcome."""
+    start = f"{prefix}scaler."
+    return {name.removeprefix(start): model[name] for name in model if name.startswith(start)}
+
+
 def read_scaling(model: Tensors, prefix: str = "") -> tuple[FloatArray, FloatArray]:
-    """Return the means and deviations of the numeric inputs, or with `TARGET_PREFIX` those of a numeric outcome."""
-    statistics = {name.removeprefix(f"{prefix}scaler."): model[name] for name in model}
+    """Return the means and deviations that follow from `read_statistics`."""
+    statistics = read_statistics(model, prefix)
     return column_means(statistics), compute_standardization_divisors(statistics)
 
 
+def read_limits(model: Tensors) -> tuple[FloatArray, FloatArray]:
+    """Return the lowest and highest value of each numeric input, to which the linear model clips it."""
+    means, deviations = read_scaling(model)
+    reach = deviations * (MAX_STANDARD_SCORE if read_version(model) > 1 else np.inf)
+    return means - reach, means + reach
+
+
+def read_coefficients(model: Tensors) -> FloatArray:
+    """Return the coefficients of the columns of `ScoredRows.design`."""
+    return missing.join_terms(model, (COEFFICIENTS_TENSOR,))[COEFFICIENTS_TENSOR]
+
+
 def unscaled_coefficients(model: Tensors) -> FloatArray:
-    """Return the intercepts and then the coefficients of each input, in the units of the columns and the outcome."""
-    coefficients = np.array(model[COEFFICIENTS_TENSOR], np.float64)
+    """Return `read_coefficients` in the units of the columns and the outcome."""
+    coefficients = np.array(read_coefficients(model), np.float64)
     means, deviations = read_scaling(model)
     numeric = coefficients[1 : 1 + len(means)]
     numeric /= deviations[:, None]
@@ -76,22 +121,29 @@ class ScoredRows:
     def __init__(self, inputs: FloatArray, tree_format: TreeFormat) -> None:
         self.inputs = inputs
         self._format = tree_format
-        self._design: tuple[FloatArray, FloatArray] | None = None
+        self._design: tuple[FloatArray, tuple[int, ...], FloatArray] | None = None
         self._bins: tuple[NDArray[np.int64], Bins] | None = None
         self._tree_sums: tuple[Trees, FloatArray] | None = None
 
     def design(self, model: Tensors) -> FloatArray:
-        """Return a column of ones and the standardized inputs, in which missing values have the mean."""
+        """Return a column of ones, the standardized inputs with 0 for missing values, and the indicators of gaps."""
         scaling = np.stack(read_scaling(model))
+        with_gaps = missing.find_columns_with_gaps(model)
+        layout = (read_version(model), *with_gaps.tolist())
         # Each merge changes the last digits of the statistics.
-        if self._design is None or (np.abs(scaling - self._design[0]) > 1e-10 * scaling[1]).any():
-            design = np.column_stack([np.ones(len(self.inputs)), self.inputs])
+        if (
+            self._design is None
+            or layout != self._design[1]
+            or (np.abs(scaling - self._design[0]) > 1e-10 * scaling[1]).any()
+        ):
+            design = np.column_stack([np.ones(len(self.inputs)), self.inputs, np.isnan(self.inputs[:, with_gaps])])
             numeric = design[:, 1 : 1 + scaling.shape[1]]
+            numeric.clip(*read_limits(model), out=numeric)
             numeric -= scaling[0]
             numeric /= scaling[1]
             numeric[np.isnan(numeric)] = 0
-            self._design = (scaling, design)
-        return self._design[1]
+            self._design = (scaling, layout, design)
+        return self._design[2]
 
     def bins(self, model: Tensors) -> Bins:
         """Return the inputs' bins."""
@@ -102,7 +154,7 @@ class ScoredRows:
 
     def scores(self, model: Tensors, trees: Trees) -> FloatArray:
         """Return the scores of the linear model plus those of `trees`."""
-        scores: FloatArray = self.design(model) @ model[COEFFICIENTS_TENSOR]
+        scores: FloatArray = self.design(model) @ read_coefficients(model)
         if not len(trees):
             return scores
         bins = self.bins(model)
@@ -119,7 +171,10 @@ class ScoredRows:
         """
         design = self.design(model)[:, 1:]
         differences = np.roll(design, 1, axis=0) - design
-        changes = np.stack([differences[:, each] @ model[COEFFICIENTS_TENSOR][1:][each] for each in predictors])
+        coefficients = read_coefficients(model)[1:]
+        changes = np.stack([differences[:, each] @ coefficients[each] for each in predictors])
+        inputs = self.inputs.shape[1]
+        changes[missing.find_columns_with_gaps(model)] += differences.T[inputs:, :, None] * coefficients[inputs:, None]
         starts = np.array([each.start for each in predictors])
         for tree in kept_trees(model):
             columns = self._format.split_columns(tree)
@@ -127,9 +182,9 @@ class ScoredRows:
             variants = np.tile(self.bins(model), (1 + len(used), 1, 1))
             for variant, index in zip(variants[1:], used, strict=True):
                 variant[:, predictors[index]] = np.roll(variant[:, predictors[index]], 1, axis=0)
-            scores = self._format.predict(tree[None], variants.reshape(-1, design.shape[1]))
+            scores = self._format.predict(tree[None], variants.reshape(-1, inputs))
             scores = scores.reshape(len(variants), len(design), -1)
             changes[used] += scores[1:] - scores[0]
-        importance = np.zeros(design.shape[1])
+        importance = np.zeros(inputs)
         importance[starts] = np.abs(changes).mean(axis=(1, 2))
         return importance

@@ -10,20 +10,35 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from swarmp2p.ml.boosting import linear, slots
+from swarmp2p.ml.boosting import linear, missing, scaling, slots
 from swarmp2p.ml.boosting.bins import choose_grid
 from swarmp2p.ml.boosting.linear import Tensors
-from swarmp2p.ml.boosting.model import Stage, grown_trees, read_count, read_scaling, read_stage
+from swarmp2p.ml.boosting.model import (
+    TARGET_PREFIX,
+    VERSION,
+    Stage,
+    grown_trees,
+    read_count,
+    read_scaling,
+    read_stage,
+    read_version,
+)
 from swarmp2p.ml.boosting.trees import TreeFormat, Trees
 
 MAX_TREE_ROUNDS = 60
-MAX_ROUNDS = 2 + linear.MAX_STEPS + MAX_TREE_ROUNDS
+_MAX_ROUNDS_BEFORE_TREES = scaling.MAX_ROUNDS + linear.MAX_STEPS
+LAST_RESTART_ROUND = _MAX_ROUNDS_BEFORE_TREES + MAX_TREE_ROUNDS + 2
+"""The last round in which a late site makes training start again. A first attempt always ends before it."""
+MAX_ROUNDS = LAST_RESTART_ROUND + _MAX_ROUNDS_BEFORE_TREES + 2
 """The number of merges within which training ends."""
+_START_SCALE = 32
+"""The divisor of the round in `fit.start`, which keeps its changes within the range of secure aggregation."""
 PATIENCE = 6
 MIN_RELATIVE_GAIN = 1e-3
 """The part of the validation loss that further trees must remove to be kept."""
 PROBE = 4 + np.pi / 2000
 """A number that every site sends. Secure aggregation changes it slightly, and 16-bit codecs by more than 0.001."""
+_SUMS = ("sums.", f"{missing.PREFIX}sums.")
 
 _log = logging.getLogger(__name__)
 
@@ -37,11 +52,11 @@ class Schedule:
     learning_rate: float
     l2: float
 
-    def initial_tensors(self, numeric_inputs: int) -> Tensors:
-        """Return the initial model without its scalers."""
+    def initial_tensors(self, numeric_inputs: int, classes: int, version: int = VERSION) -> Tensors:
+        """Return the initial model, which says nothing about any site's rows."""
         shape = self.tree_format
         scalars = ("stage", "round", "probe", "log_rows", "trees.grown", "trees.kept", "trees.rounds", "trees.stale")
-        return {
+        model = {
             **{name: np.zeros(1) for name in scalars},
             **linear.initial_tensors(shape.inputs, shape.outputs),
             "trees.grid": np.zeros((numeric_inputs, 2), np.int64),
@@ -50,6 +65,20 @@ class Schedule:
             "sums.trees": np.zeros((slots.SLOTS if self.max_trees else 0, shape.width)),
             "sums.validation": np.zeros(2),
             "sums.importance": np.zeros(shape.inputs),
+        }
+        scaled = {"": numeric_inputs} if classes else {"": numeric_inputs, TARGET_PREFIX: 1}
+        for prefix, columns in scaled.items():
+            model |= scaling.initial_tensors(prefix, columns)
+        if version == 1:
+            return model
+        return model | {
+            **_scalars({"version": version, "fit.start": 0}),
+            **missing.initial_tensors(model, numeric_inputs),
+            **{scaling.magnitudes_name(prefix): np.zeros((3, columns)) for prefix, columns in scaled.items()},
+            "names": np.zeros(shape.inputs + classes, np.int32),
+            "fit.failures": np.zeros(2),
+            "fit.sites": np.zeros(slots.SITE_FILTER_LENGTH),
+            "sums.sites": np.zeros(slots.SITE_FILTER_LENGTH),
         }
 
     def without_invalid_trees(self, merged: Tensors) -> Tensors:
@@ -61,7 +90,7 @@ class Schedule:
         _log.warning("Tree %d of the model is malformed. It and all later trees are left out.", count)
         kept = min(count, read_count(merged, "trees.kept"))
         counters = {"stage": Stage.TREES, "trees.grown": count, "trees.kept": kept, "trees.stale": 0, "trees.rounds": 0}
-        return _cleared(merged, "sums.") | _scalars(counters)
+        return _cleared(merged, *_SUMS) | _scalars(counters)
 
     def next_state(self, merged: Tensors, *, may_grow_trees: bool) -> Tensors:
         """Return the next state, with zeros in place of the sums."""
@@ -70,16 +99,33 @@ class Schedule:
         present_rows = slots.count_rows(merged["sums.slots"])
         rows = max(present_rows, 10 ** merged["log_rows"].clip(0, 12)[0])
         is_complete = present_rows > 0.98 * rows  # An absent site gets the rest of a stage's rounds to return.
-        state = _cleared(merged, "sums.") | _scalars({"round": rounds + 1, "probe": PROBE, "log_rows": np.log10(rows)})
-        if stage < Stage.LINEAR:
-            return state | _scalars({"stage": stage + 1})
+        state = _cleared(merged, *_SUMS) | _scalars({"round": rounds + 1, "probe": PROBE, "log_rows": np.log10(rows)})
+        if read_version(merged) == 1:
+            if stage < Stage.LINEAR:
+                return state | _scalars({"stage": stage + 1})
+        elif stage is not Stage.FINISHED:
+            known = merged["fit.sites"] > 0.5
+            present = merged["sums.sites"] > slots.MIN_SHARE
+            state["fit.sites"] = (known | present).astype(np.float64)
+            has_returned = is_complete and merged["fit.failures"][1] > 0.5
+            is_late = stage > Stage.SCALING and ((present & ~known).any() or has_returned)
+            if stage is Stage.INITIAL or (is_late and rounds <= LAST_RESTART_ROUND):
+                # The late site's values may lie beyond the limits, and the trees correct the earlier linear model.
+                fitted = ("scaler.", TARGET_PREFIX, "linear.", "search.", missing.PREFIX, "trees.", "fit.failures")
+                return _cleared(state, *fitted) | _begin(Stage.SCALING, merged)
+            if stage is Stage.SCALING:
+                return state | _continue_scaling(merged, is_complete=is_complete)
+            if is_late and stage is Stage.TREES:
+                state["fit.failures"] = np.array([merged["fit.failures"][0], 1])
         if stage is Stage.LINEAR:
-            state |= linear.take_step(merged, self.l2, rows)
+            state |= missing.separate_terms(linear.take_step(missing.join_terms(merged), self.l2, rows), merged)
             if not (linear.has_converged(state) and is_complete):
-                if rounds <= linear.MAX_STEPS:
+                if count_stage_rounds(merged) < linear.MAX_STEPS:
                     return state
                 _log.warning("The linear model has not converged on all sites' rows in %d steps.", linear.MAX_STEPS)
-            state = _cleared(state, "search.")
+                if read_version(merged) > 1:
+                    state["fit.failures"] = np.array([not linear.has_converged(state), not is_complete], np.float64)
+            state = _cleared(state, "search.", f"{missing.PREFIX}search.")
             if may_grow_trees:
                 return state | {"trees.grid": choose_grid(*read_scaling(merged))} | _scalars({"stage": Stage.TREES})
         elif stage is Stage.TREES and may_grow_trees:
@@ -95,7 +141,8 @@ class Schedule:
         rounds = read_count(merged, "trees.rounds") + 1
         trees = np.concatenate([trees, self._receive_trees(merged)])
         stage = Stage.TREES
-        if stale > PATIENCE or rounds >= MAX_TREE_ROUNDS or len(trees) > self.max_trees:
+        is_last_round = read_version(merged) > 1 and read_count(merged, "round") >= MAX_ROUNDS - 1
+        if stale > PATIENCE or rounds >= MAX_TREE_ROUNDS or len(trees) > self.max_trees or is_last_round:
             stage = Stage.FINISHED
             trees = trees[:kept]
         counters = {"trees.grown": len(trees), "trees.kept": kept, "trees.stale": stale, "trees.rounds": rounds}
@@ -113,8 +160,27 @@ class Schedule:
         return np.asarray(np.rint(trees[valid & trees.any(axis=1)]), np.int32)
 
 
-def _cleared(model: Tensors, prefix: str) -> Tensors:
-    return {name: np.zeros_like(value) if name.startswith(prefix) else value for name, value in model.items()}
+def count_stage_rounds(model: Tensors) -> int:
+    """Return the number of rounds that the sites have spent on scaling or on the linear fit, including this model's."""
+    start = {"start": model["fit.start"] * _START_SCALE} if read_version(model) > 1 else _scalars({"start": 1})
+    return read_count(model, "round") - read_count(start, "start")
+
+
+def _begin(stage: Stage, merged: Tensors) -> Tensors:
+    return _scalars({"stage": stage, "fit.start": read_count(merged, "round") / _START_SCALE})
+
+
+def _continue_scaling(merged: Tensors, *, is_complete: bool) -> Tensors:
+    rounds = count_stage_rounds(merged)
+    units: Tensors = {}
+    for prefix in ("", TARGET_PREFIX):
+        if scaling.magnitudes_name(prefix) in merged:
+            units |= scaling.improve_units(merged, prefix, rounds)
+    return units if (units or not is_complete) and rounds < scaling.MAX_ROUNDS else _begin(Stage.LINEAR, merged)
+
+
+def _cleared(model: Tensors, *prefixes: str) -> Tensors:
+    return {name: np.zeros_like(value) if name.startswith(prefixes) else value for name, value in model.items()}
 
 
 def _scalars(values: Mapping[str, float]) -> Tensors:

@@ -14,9 +14,11 @@ SLOTS = 64
 TAG_LENGTH = 4
 HEADER_LENGTH = 3 + TAG_LENGTH
 """A slot's header holds the 1, the site's number of rows, the squared length of its tag, and the tag."""
-_MIN_SHARE = 1e-4
+MIN_SHARE = 1e-4
 """The share below which a slot counts as free, because secure aggregation leaves rounding errors in it."""
 _TAG_TOLERANCE = 0.01
+SITE_FILTER_LENGTH = 1024
+"""The length of the Bloom filter by which sites notice a new one. Unlike the slots, it has no collisions to resolve."""
 
 
 def claim_slot(merged: FloatArray, tag: FloatArray, rows: int, rng: np.random.Generator) -> tuple[int, FloatArray]:
@@ -28,6 +30,13 @@ def claim_slot(merged: FloatArray, tag: FloatArray, rows: int, rng: np.random.Ge
     update = np.zeros_like(merged)
     update[slot] = [1, np.log10(rows), tag @ tag, *tag]
     return slot, update
+
+
+def mark_site(tag: FloatArray) -> FloatArray:
+    """Return the Bloom filter that contains only the site with this tag."""
+    marks = np.zeros(SITE_FILTER_LENGTH)
+    marks[(tag * SITE_FILTER_LENGTH).astype(np.intp)] = 1
+    return marks
 
 
 def count_rows(merged: FloatArray) -> float:
@@ -44,5 +53,5 @@ def read_slots(merged: FloatArray, contents: FloatArray) -> tuple[FloatArray, Fl
 
 
 def _read_headers(merged: FloatArray) -> tuple[NDArray[np.intp], FloatArray]:
-    used = np.flatnonzero(merged[:, 0] > _MIN_SHARE)
+    used = np.flatnonzero(merged[:, 0] > MIN_SHARE)
     return used, merged[used] / merged[used, :1]

@@ -30,6 +30,20 @@ SAMPLED_FRACTION = 1 / 16
 _ROWS_PER_BLOCK = 16_384
 
 
+def count_patients(patients: NDArray[np.intp]) -> int:
+    """Return the number of different patients, given the index of each row's patient."""
+    return int(np.count_nonzero(np.bincount(patients)))
+
+
+def _limit_rows_per_patient(patients: NDArray[np.intp]) -> NDArray[np.bool_]:
+    """Select each patient's first rows, up to the median number. A minimum of rows then implies one of patients."""
+    order = patients.argsort(kind="stable")
+    _, starts, counts = np.unique(patients[order], return_index=True, return_counts=True)
+    is_selected = np.empty(len(patients), bool)
+    is_selected[order] = np.arange(len(patients)) - starts.repeat(counts) < np.median(counts)
+    return is_selected
+
+
 @dataclass(frozen=True, slots=True)
 class TreeFormat:
     """The dimensions that all trees of a model share."""
@@ -85,15 +99,27 @@ class TreeFormat:
         return scores
 
     def grow(
-        self, bins: Bins, residuals: FloatArray, curvature: FloatArray, min_rows: int, rng: np.random.Generator
+        self,
+        bins: Bins,
+        residuals: FloatArray,
+        curvature: FloatArray,
+        patients: NDArray[np.intp],
+        min_patients: int,
+        rng: np.random.Generator,
     ) -> Trees:
-        """Fit a tree whose leaves are Newton steps over at least `min_rows` rows. Too few rows give only zeros."""
+        """Fit a tree whose leaves are Newton steps over at least `min_patients` patients. Too few give only zeros.
+
+        `patients` has the index of each row's patient.
+        """
         tree = np.zeros(self.width, np.int32)
-        if len(bins) < min_rows:
+        if count_patients(patients) < min_patients:
             return tree
-        size = max(MIN_SAMPLED_ROWS, int(SAMPLED_FRACTION * len(bins)), min_rows << self.depth)
+        size = max(MIN_SAMPLED_ROWS, int(SAMPLED_FRACTION * len(bins)), min_patients << self.depth)
         sample = rng.choice(len(bins), min(size, len(bins)), replace=False)
-        tree[: self.splits] = self._choose_splits(bins[sample], residuals[sample], curvature[sample], min_rows, rng)
+        sample = sample[_limit_rows_per_patient(patients[sample])]
+        tree[: self.splits] = self._choose_splits(
+            bins[sample], residuals[sample], curvature[sample], patients[sample], min_patients, rng
+        )
         leaves = self.find_leaves(tree, bins)
         residual_sums, curvature_sums = (
             np.column_stack([np.bincount(leaves, column, self.splits + 1) for column in values.T])
@@ -104,15 +130,24 @@ class TreeFormat:
         return tree
 
     def _choose_splits(
-        self, bins: Bins, residuals: FloatArray, curvature: FloatArray, min_rows: int, rng: np.random.Generator
+        self,
+        bins: Bins,
+        residuals: FloatArray,
+        curvature: FloatArray,
+        patients: NDArray[np.intp],
+        min_patients: int,
+        rng: np.random.Generator,
     ) -> Trees:
         from sklearn.tree import DecisionTreeRegressor  # The import takes seconds, and predictions do not need it.
 
-        values = np.where(bins == MISSING_BIN, np.float32("nan"), bins.astype(np.float32))
+        is_missing = bins == MISSING_BIN
+        with_gaps = np.flatnonzero(is_missing.any(axis=0))
+        # Before version 1.8, scikit-learn takes a column with one value and NaN for constant. So gaps get indicators.
+        values = np.hstack([np.where(is_missing, np.float32("nan"), bins.astype(np.float32)), is_missing[:, with_gaps]])
         weights = curvature.mean(axis=1) + MIN_CURVATURE
         regressor = DecisionTreeRegressor(
             max_depth=self.depth,
-            min_samples_leaf=min_rows,
+            min_samples_leaf=min_patients * int(np.bincount(patients).max()),
             max_features=COLUMN_FRACTION_PER_SPLIT,
             random_state=int(rng.integers(2**31)),
         )
@@ -126,9 +161,13 @@ class TreeFormat:
             column = fitted.feature[node]
             last_left = int(np.fmin(fitted.threshold[node], MISSING_BIN - 1))
             missing_right = not fitted.missing_go_to_left[node]
+            if column >= self.inputs:
+                column = with_gaps[column - self.inputs]
+                last_left = MISSING_BIN - 1
+                missing_right = True
             right = np.where(bins[rows, column] == MISSING_BIN, missing_right, bins[rows, column] > last_left)
             # The minimum protects patients, so it is checked for the split as it is sent.
-            if min_rows <= right.sum() <= len(rows) - min_rows:
+            if min(len(np.unique(patients[rows[side]])) for side in (right, ~right)) >= min_patients:
                 splits[position] = 512 * (column + 1) + 256 * missing_right + last_left
                 pending.append((fitted.children_left[node], 2 * position + 1, rows[~right]))
                 pending.append((fitted.children_right[node], 2 * position + 2, rows[right]))

@@ -4,6 +4,7 @@ Each masked update looks like noise, and only the sum of the updates reveals any
 """
 
 import hashlib
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -14,7 +15,7 @@ import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from swarmp2p.common.files import open_atomic_write
-from swarmp2p.core.errors import InvalidUpdate
+from swarmp2p.core.errors import ConfigError, InvalidUpdate
 from swarmp2p.core.tensor_schema import ModelFileSchema, canonical_model_file_schema
 from swarmp2p.core.types import Address, Digest, abi_word
 from swarmp2p.ml.merge.chunk_layout import (
@@ -29,6 +30,7 @@ from swarmp2p.ml.merge.chunk_layout import (
 from swarmp2p.ml.merge.codecs import Wire
 from swarmp2p.ml.merge.floats import FLOATS, LIMITS, TensorElementArray, as_compute_dtype, narrow
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
+from swarmp2p.ml.tabular.scaling import is_scaler_tensor
 
 MAX_FIXED_POINT_SUM = 2**30
 """The largest total that all members together may add to an element.
@@ -186,6 +188,9 @@ def write_masked_update(
 
     Returns:
         The number of floats that were clipped because they moved further from `head` than the codec's range.
+
+    Raises:
+        ConfigError: If the statistics of a feature scaler would be clipped.
     """
     weights_schema, model = schemas
     update, masks = codec.schema(weights_schema), [_AesMaskKeystream(mask) for mask in contribution.masks]
@@ -193,6 +198,7 @@ def write_masked_update(
     fraction = min(contribution.weight, codec.weight_cap) / codec.weight_cap / contribution.members
     with head.open("rb") as head_file, open_atomic_write(out, flush=False) as file:
         head_reader = MemoryMappedModelFile(model, head_file)
+        require_unclipped_scalers(codec, trained, head_reader)
         file.write(update.head)
         for mask in masks:
             mask.skip(len(update.head))
@@ -206,6 +212,22 @@ def write_masked_update(
                 mask.add_to(encoded)
             file.write(encoded.data)
     return clipped
+
+
+def require_unclipped_scalers(codec: MaskedCodec, trained: MemoryMappedModelFile, head: MemoryMappedModelFile) -> None:
+    """Raise `ConfigError` if masking would clip a feature scaler's statistics, which no later round would correct."""
+    tensors = tensors_by_name(trained.schema)
+    for name, tensor in tensors.items():
+        if tensor.dtype in FLOATS and is_scaler_tensor(name, tensors) and (count := math.prod(tensor.shape)):
+            changes = np.abs(_delta_from_global_model(TensorElementRange(tensor, 0, count), trained, head))
+            if changes.max() > codec.clip_range:
+                raise ConfigError(
+                    f"Secure aggregation would clip the statistics of the scaled column {changes.argmax()} (from 0) in "
+                    f"the tensor {name}. They differ by {changes.max():.3g} from the swarm's model, but `range` is "
+                    f"{codec.clip_range:g}.",
+                    "Check the column's unit. If it is right, create the swarm with a larger `range`, or at a site that "
+                    "has typical values in this column, or let the script divide the column by a typical value.",
+                )
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,8 @@ MODEL_DESCRIPTION_METADATA_KEYS = (
 )
 OPTIONAL_TENSORS_METADATA_KEY = "swarmp2p.optional"
 """The metadata key that lists tensors which a learner shares only if the swarm's model has them."""
+TABLE_METADATA_KEY = "swarmp2p.table"
+"""The metadata key of a JSON object with a table's numeric columns, the others' categories, and the classes."""
 FRAMEWORK_METADATA_KEY = "format"
 """The metadata key that names the framework. Transformers 4 refuses a file that has other metadata but not this key."""
 
@@ -323,7 +325,8 @@ def infer_weights_schema(weights: Weights) -> ModelFileSchema:
         kept_metadata = {
             key: text
             for key, text in file_schema.metadata.items()
-            if key in (NON_TRAINABLE_METADATA_KEY, OPTIONAL_TENSORS_METADATA_KEY, *MODEL_DESCRIPTION_METADATA_KEYS)
+            if key in (NON_TRAINABLE_METADATA_KEY, OPTIONAL_TENSORS_METADATA_KEY, TABLE_METADATA_KEY)
+            or key in MODEL_DESCRIPTION_METADATA_KEYS
         }
         return canonical_model_file_schema(_collect_tensor_names_dtypes_shapes(file_schema), kept_metadata)
     if not isinstance(weights, Mapping):

@@ -4,7 +4,7 @@ All members receive the draft, so it contains no identifiers, no words that few 
 column's minimum is one person's value. Every decision is explained in notes, which stay with the member.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,6 +25,7 @@ from swarmp2p.ml.tabular.data_dictionary import (
 )
 from swarmp2p.ml.tabular.draft_fields import MIN_PERSONS_PER_CATEGORY, format_column_toml, format_restoring_hint
 from swarmp2p.ml.tabular.draft_fields import MIN_PERSONS_PER_CLASS as MIN_PERSONS_PER_CLASS  # It was released here.
+from swarmp2p.ml.tabular.extreme_values import describe_extreme_columns
 from swarmp2p.ml.tabular.identifier_detection import FactorizedColumnCodes
 from swarmp2p.ml.tabular.reader import find_site_settings, read_table, silence_table_read_warnings
 from swarmp2p.ml.tabular.suspicions import suspect_undeclared_codes
@@ -61,7 +62,7 @@ def draft_data_dictionary_from_table(
     Args:
         path: The table file. The site's settings in an `own.toml` beside it are respected.
         label: The column to be learned. By default it is the last one that is not an identifier, a date or the site.
-        for_statistics: Whether to keep the rows without a label, and to name the patient identifier.
+        for_statistics: Whether the dictionary is for the built-in statistics, which keep the rows without a label.
 
     Raises:
         ConfigError: The table cannot be read, has no header, or has no usable label.
@@ -92,9 +93,11 @@ def draft_data_dictionary_from_table(
         text = f"{_DRAFT_FILE_HEADER_COMMENT}label = {toml_string(target.name)}  # the column that the model predicts\n"
         if for_statistics:
             text += 'unlabeledRows = "keep"  # each analysis counts the rows that it excludes\n'
-            text += _draft_patient_id(profiles, notes)
         else:
             text += 'unlabeledRows = "skip"  # each site sees how many of its rows lack the label\n'
+        patient_notes = notes if for_statistics else code_notes
+        withheld = () if for_statistics else private
+        text += _draft_patient_id(profiles, patient_notes, person_keys, withheld, for_statistics=for_statistics)
         if not for_statistics and (unlabeled := int((target.codes < 0).sum())):
             target.notes.append(
                 f"is the label and has no value in {unlabeled} rows, so these rows are skipped (see "
@@ -107,32 +110,60 @@ def draft_data_dictionary_from_table(
 
 
 def _describe_suspicious_codes(profiles: Sequence[ColumnProfile], settings: Path | None) -> Iterator[str]:
-    """Yield notes only, because one site's codes do not belong in the shared dictionary."""
-    for profile in profiles:
-        if not profile.exclusion_reason and (suspicion := suspect_undeclared_codes(profile.column, profile.values)):
+    """Yield notes only, because one site's codes and mistyped values do not belong in the shared dictionary."""
+    measurements = []
+    for profile in (each for each in profiles if not each.exclusion_reason):
+        if suspicion := suspect_undeclared_codes(profile.column, profile.values):
             yield f"Check the column {suspicion.describe(settings)}"
+        elif profile.numbers is not None and not identifier_detection.is_concept_column(profile.name):
+            measurements.append((profile.name, profile.values))
+    yield from (f"The {finding}." for finding in describe_extreme_columns(measurements))
 
 
-def _draft_patient_id(profiles: list[ColumnProfile], notes: list[str]) -> str:
+def _draft_patient_id(
+    profiles: list[ColumnProfile],
+    notes: list[str],
+    person_keys: Sequence[FactorizedColumnCodes],
+    private: Collection[str],
+    *,
+    for_statistics: bool,
+) -> str:
     """Return the line that names the patient identifier, and replace that column's profile with a note."""
     excluded = {profile.name: profile for profile in profiles if profile.exclusion_reason and profile.codes.max() > 0}
-    if not (name := identifier_detection.find_patient_id_column(excluded)):
+    candidates = [name for name in excluded if normalize_text(name) not in private]
+    name = identifier_detection.find_patient_id_column(candidates)
+    if not for_statistics:  # Keeping a repeated record's rows together does no harm, even if it is only one visit.
+        repeated = (each for each in candidates if _has_repeats(excluded[each].codes))
+        name = name or next(filter(identifier_detection.is_record_id_column, repeated), "")
+    if not name:
         notes.append(
             "No patient identifier was recognized, so each row counts as one patient. If that is wrong, set `patientId` "
             "in data.toml."
         )
+        for each in candidates:
+            if _has_repeats(codes := excluded[each].codes) and any(codes is key for key in person_keys):
+                notes.append(
+                    f"The values of {each!r} repeat, so it may be the identifier of patients with several rows."
+                )
         return '# patientId = "COLUMN"\n'
     codes = excluded[name].codes
     profiles[:] = [profile for profile in profiles if profile.name != name]
     notes.append(
         f"Column {name!r} is the patient identifier (`patientId` in data.toml). Its values never leave a site."
     )
-    if codes.max() + 1 < (codes >= 0).sum():
-        notes.append(
-            f"The {len(codes):,} rows belong to {codes.max() + 1:,} patients. Set `repeated_patients` in analysis.toml to "
-            f"say how to treat several rows of a patient."
+    if _has_repeats(codes):
+        consequence = (
+            "Set `repeated_patients` in analysis.toml to say how to treat several rows of a patient."
+            if for_statistics
+            else "All rows of a patient stay in the same part of the split, and each test patient is tested on one row."
         )
-    return f"patientId = {toml_string(name)}  # only used to count patients, and never sent\n"
+        notes.append(f"The {len(codes):,} rows belong to {codes.max() + 1:,} patients. {consequence}")
+    use = "count" if for_statistics else "count and split"
+    return f"patientId = {toml_string(name)}  # only used to {use} patients, and never sent\n"
+
+
+def _has_repeats(codes: FactorizedColumnCodes) -> bool:
+    return bool(codes.max() + 1 < (codes >= 0).sum())
 
 
 def draft_dictionary(path: Path) -> tuple[str, str]:

@@ -77,6 +77,11 @@ def find_patient_id_column(names: Iterable[str]) -> str:
     return next((name for pattern in _PATIENT_ID_PATTERNS for name in words if re.fullmatch(pattern, words[name])), "")
 
 
+def is_record_id_column(name: str) -> bool:
+    """Return whether a column's name means the number of a case or a record, which may be a patient or one visit."""
+    return bool(re.fullmatch(rf"(?!.*name)(case|fall|record) ?{_ID_SYNONYMS_REGEX}", split_column_name(name)))
+
+
 def is_free_text_column(name: str) -> bool:
     """Return whether a column's name suggests that it holds free text."""
     return bool(

@@ -36,6 +36,7 @@ WARNING_COLUMN, ROW_NUMBER_COLUMN = "warning", "row"
 _RECORD_ID_PATTERN = re.compile(r"(.* )?(id|uid|uuid|identifier|pseudonym)")
 _MAX_PROBLEMS_IN_SUMMARY = 10
 _MIN_ROWS_OF_EMPTY_COLUMN = 10
+_MIN_ROWS_OF_CONSTANT_MODEL = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +55,13 @@ class PredictionTable:
     is_usable: NDArray[np.bool_]
     unexpected: Sequence[UnexpectedCells]
 
-    def annotate(self, predictions: pd.DataFrame, verdicts: NDArray[Any]) -> pd.DataFrame:
+    def annotate(self, predictions: pd.DataFrame, verdicts: NDArray[Any], failures: Sequence[str] = ()) -> pd.DataFrame:
         """Append the identifiers and a warning for each row, and log one summary.
 
         Args:
             predictions: One row for each of `rows`.
             verdicts: The result of `compare_with_training`.
+            failures: The reasons not to rely on the model, which mark every row.
 
         Raises:
             ConfigError: An identifier has the name of another output column.
@@ -70,7 +72,11 @@ class PredictionTable:
         for text, found in self._find_problems(verdicts):
             if found.any():
                 problems[text] = found | problems.get(text, False)
-        warnings = np.full(len(self.identifiers), "", object)
+        if not failures and self._is_constant(predictions):
+            failures = ["the model predicts the same for all of these rows"]
+        for failure in failures:
+            log.warning("Do not rely on the predictions, because %s.", failure)
+        warnings = np.full(len(self.identifiers), "".join(f", {failure}" for failure in failures), object)
         for text, found in problems.items():
             warnings[found] += f", {text}"
         if summary := " ".join(self._summarize(problems, verdicts)):
@@ -78,6 +84,15 @@ class PredictionTable:
         predictions = predictions.set_axis(np.flatnonzero(self.is_usable)).reindex(range(len(self.identifiers)))
         output = pd.concat([predictions, self.identifiers.reset_index(drop=True)], axis=1)
         return output.assign(**{WARNING_COLUMN: [text.removeprefix(", ") for text in warnings]})
+
+    def _is_constant(self, predictions: pd.DataFrame) -> bool:
+        """Return whether many different rows get the same numbers. A sound model may ignore the columns that vary."""
+        numbers = predictions.select_dtypes("number")
+        if numbers.empty or (numbers != numbers.iloc[0]).any(axis=None):
+            return False
+        return (
+            bool((self.rows.nunique() != 1).all()) and len(self.rows.drop_duplicates()) >= _MIN_ROWS_OF_CONSTANT_MODEL
+        )
 
     def _find_problems(self, verdicts: NDArray[Any]) -> Iterator[tuple[str, NDArray[np.bool_]]]:
         for cells in self.unexpected:

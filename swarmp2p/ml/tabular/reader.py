@@ -5,7 +5,7 @@ values can cause a warning or an error that names the fix, but never change that
 """
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -54,9 +54,16 @@ class TableReading:
 
 
 def table(
-    path: str | Path, dictionary: str | Path = "data.toml", own: str | Path | None = None, *, labeled: bool = True
+    path: str | Path,
+    dictionary: str | Path = "data.toml",
+    own: str | Path | None = None,
+    *,
+    labeled: bool = True,
+    read: Callable[[Path, DataDictionary, SiteSettings], pd.DataFrame] | None = None,
 ) -> pd.DataFrame:
     """Read a table file into a DataFrame that follows the data dictionary, as `swarmp2p.read_table` documents.
+
+    `read` takes the place of this module's `read_table`.
 
     Raises:
         ConfigError: The table does not fit the dictionary. The error gives the row, column, value and fix.
@@ -66,8 +73,9 @@ def table(
     settings_path = Path(own) if own else find_site_settings(path)
     site = read_site_settings(settings_path, data_dictionary) if settings_path else SiteSettings()
     check_unused_settings(path, data_dictionary, site, is_whole_dataset=labeled)
+    read = read or read_table
     if not labeled:
-        return read_table(
+        return read(
             path,
             DataDictionary(
                 tuple(definition for definition in data_dictionary.fields if definition.name != data_dictionary.label)
@@ -75,7 +83,7 @@ def table(
             site,
         )
     warn_of_missing_booleans(data_dictionary, site, settings_path)
-    frame = read_table(path, data_dictionary, site)
+    frame = read(path, data_dictionary, site)
     loaded_data_dictionary_paths[text] = Path(dictionary).absolute()
     return frame
 

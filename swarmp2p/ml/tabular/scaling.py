@@ -4,9 +4,9 @@ The statistics are arrays with one value per column, in units of 2 ** `exponent`
 `mean` and `square` give the mean and the mean square of the values' differences from `origin`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakSet
 
 import numpy as np
@@ -16,6 +16,18 @@ FloatArray = NDArray[np.float64]
 
 ZERO_VARIANCE_TOLERANCE = 1e-12
 """The fraction of the mean square below which a variance is treated as the rounding error of a constant column."""
+MAX_STANDARD_SCORE = 8.0
+"""The distance from the mean, in standard deviations, at which robust scaling clips a value."""
+_UNIT_TENSORS = ("exponent", "origin", "first")
+"""The last parts of the names by which the tensors of a `swarm_scaler` are recognized, whatever their prefix."""
+
+
+class ColumnMoments(NamedTuple):
+    """A site's fraction of rows that have a value, the mean and the variance of each column."""
+
+    present: FloatArray
+    mean: FloatArray
+    variance: FloatArray
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +50,12 @@ class ColumnScaler(Protocol):
 
 live_scalers = WeakSet[ColumnScaler]()
 """The scalers of this process, through which `predict` learns about the other sites' data."""
+
+
+def is_scaler_tensor(name: str, names: Collection[str]) -> bool:
+    """Return whether the tensor `name` belongs to a scaler, given the names of all tensors of its model."""
+    layer, dot, _ = name.rpartition(".")
+    return all(layer + dot + each in names for each in _UNIT_TENSORS)
 
 
 def column_means(statistics: Mapping[str, NDArray[Any]]) -> FloatArray:

@@ -51,6 +51,8 @@ _log = logging.getLogger(__name__)
 
 MODEL_FETCH_RETRY_DELAYS = (1.0, 2.0, 4.0, 0.0)
 """Seconds to wait after each attempt to fetch a model. The final 0 marks the last attempt."""
+MAX_ROUNDS_ALONE = 1000
+"""The limit on the steps of a local model whose learner never finishes, in a swarm without an end."""
 FINAL_REPORTS_TIMEOUT_AS_FRACTION_OF_LINGER = 0.25
 """How long the evaluation of the best model waits for reports on the last model. Some members may never send one."""
 
@@ -188,10 +190,16 @@ class _FinalEvaluation:
         with ScratchFiles(ctx.content.scratch) as scratch:
             copy, prepared = scratch.new_path(), list[tuple[EvaluatedModel, Path]]()
 
-            async def prepare_local() -> None:
-                prepared.append(await self._prepare_local_model(local_model, copy))
+            # The last update of a learner that takes one step per merge is the swarm's model.
+            trains_alone = ctx.learner.capabilities.manages_rounds and self._disclosure_level in ("numbers", "table")
 
-            if self._disclosure_level != "sums" and local_model.exists():
+            async def prepare_local() -> None:
+                source = local_model
+                if trains_alone and not await self._has_usable_local_model():
+                    await self._train_alone(source := scratch.new_path())
+                prepared.append(await self._prepare_local_model(source, copy))
+
+            if trains_alone or (self._disclosure_level != "sums" and local_model.exists()):
                 await _run_and_log_failure(f"Could not evaluate the local model {local_model}", prepare_local)
             elif table.shares_model:
                 _log.warning(
@@ -206,6 +214,44 @@ class _FinalEvaluation:
                     f"Could not evaluate the local model {local_model}", lambda: self._evaluate(*prepared[0])
                 )
         local_done.set()
+
+    async def _has_usable_local_model(self) -> bool:
+        """Return whether the member has named a local model with the swarm's tensors, and not with those of another
+        version of the learner.
+        """
+        file, schema = self._ctx.disclosure.local_model, await self._ctx.models.weights_schema()
+        return file is not None and read_schema(file).by_name().keys() == schema.by_name().keys()
+
+    async def _train_alone(self, output: Path) -> None:
+        """Train from the initial model as the only member, and then restore the learner's weights."""
+        ctx, schema = self._ctx, await self._ctx.models.weights_schema()
+        forget_model = ctx.learner.capabilities.forget_model
+        if forget_model is None and not await ctx.models.has_model(ctx.config.genesis):
+            await self._fetch(ctx.config.genesis, ctx.config.size)
+
+        def train_in_thread(learner: Learner) -> None:
+            with ScratchFiles(ctx.content.scratch) as scratch:
+
+                def load(model: Path) -> None:
+                    assert ctx.learner.weights_template is not None
+                    template = ctx.learner.weights_template
+                    learner.set_weights(load_model_as_arrays_or_file(template, model, schema, scratch.new_path))
+
+                try:
+                    if forget_model is None:
+                        load(ctx.content.path(ctx.config.genesis))
+                    else:
+                        forget_model()
+                    for _ in range(min(ctx.manifest.max_rounds, MAX_ROUNDS_ALONE)):
+                        learner.train(ctx.manifest.sync_interval)
+                        save_learner_weights(learner, output, schema)
+                        load(output)
+                        if ctx.learner.capabilities.has_finished() or not self.is_current():
+                            break
+                finally:
+                    load(ctx.content.path(self._view.head))
+
+        await ctx.learner.call(train_in_thread)
 
     async def _prepare_local_model(self, local_model: Path, copy: Path) -> tuple[EvaluatedModel, Path]:
         """Copy this member's own model to a file with the same safetensors header as the swarm's models. If it is
@@ -232,7 +278,8 @@ class _FinalEvaluation:
         if self._table.shares_model:
             ctx.pinned_digests |= {digest}
             path = await trio.to_thread.run_sync(add_to_store)
-        model, alone = cid_text(digest, schema.size), ctx.disclosure.local_model is not None
+        model = cid_text(digest, schema.size)
+        alone = ctx.disclosure.local_model is not None or ctx.learner.capabilities.manages_rounds
         return EvaluatedModel(
             model=model, round=self._view.round, trained_by=format_address_as_hex(ctx.store.me), alone=alone
         ), path
@@ -304,7 +351,7 @@ class _FinalEvaluation:
         numbers, cases, details = await ctx.learner.call(evaluate_in_thread)
         if numbers:
             self._table.record(tested, numbers, cases, self._best_cases if tested.trained_by else None, details)
-        if cases is not None and not ctx.disclosure.sums_only:
+        if cases is not None and not ctx.disclosure.sums_only and not self._table.keeps_shared_results:
             await trio.to_thread.run_sync(
                 predictions.save_predictions, self._statement_sync.statement_store, tested, cases
             )

@@ -9,6 +9,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.types import Digest, Phase
 from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.peer.context import Context
@@ -45,6 +46,10 @@ class LocalEvaluationResults:
         """The local model that this member shares, once it can be fetched."""
         self.share: SecureSumContribution | None = None
         """This member's contribution to the masked sum over all sites, if it has one."""
+        self._shared_earlier: dict[str | int, EvaluationResult] = {}
+        """The results that this member had shared before its restart."""
+        self._contradicted_head: Digest | None = None
+        """The latest model at the time at which one of those results could not be repeated."""
         self._published_table: ResultsTable | None = None
         self._published_inputs: tuple[object, ...] = ()
         """The values from which the published table was last built."""
@@ -57,9 +62,43 @@ class LocalEvaluationResults:
         for table in statements_of_kind(self._statement_sync.statements, ResultsTable):
             if table.member == self._ctx.store.me:
                 self.share = table.says.share
-                self.results = {
-                    result.trained_by or result.round: result for result in table.says.results
-                } | self.results
+                self._shared_earlier = {result.trained_by or result.round: result for result in table.says.results}
+        recorded = self.results
+        self.results = self._shared_earlier | recorded
+        for result in recorded.values():
+            self._compare_with_shared(result)
+
+    @property
+    def keeps_shared_results(self) -> bool:
+        """Whether new results are dropped, because a project's script no longer gives those of its finished swarm.
+
+        Its table may have changed, so that it now tests on rows that it has trained on. A program with its own learner
+        decides for itself when its test data changes.
+        """
+        view = self._ctx.view
+        is_finished = view.phase is Phase.STOPPED and view.head == self._contradicted_head
+        return is_finished and self._ctx.learner.capabilities.is_subprocess
+
+    def _compare_with_shared(self, result: EvaluationResult) -> None:
+        """Warn once if a merged model's result contradicts the one that this member has shared, and restore that one if
+        `keeps_shared_results`.
+        """
+        ctx, shared = self._ctx, self._shared_earlier.get(result.round)
+        if result.trained_by or shared is None or shared.model != result.model:
+            return
+        if self._contradicted_head == ctx.view.head or not _are_different(shared, result, ctx.manifest.metric.name):
+            return
+        self._contradicted_head = ctx.view.head
+        if self.keeps_shared_results:
+            self.results = dict(self._shared_earlier)
+        _log.warning(
+            "The model of round %d no longer gives the test results that this member has shared, as happens when the "
+            "data has changed. %s",
+            result.round,
+            "The shared results stay as they were. To test the model on new patients, use `swarmp2p predict`."
+            if self.keeps_shared_results
+            else "The new results replace them. Check that no training samples have become test samples.",
+        )
 
     def record(
         self,
@@ -78,16 +117,20 @@ class LocalEvaluationResults:
             best: The best merged model's predictions for the same cases, from which correlations are computed.
             details: Its detailed results. If they are omitted, those that were recorded for the same model are kept.
         """
+        if self.keeps_shared_results:
+            return
         earlier = self.results.get(tested.trained_by or tested.round)
         if details is None and earlier is not None and earlier.model == tested.model:
             details = earlier.details
-        self.results[tested.trained_by or tested.round] = EvaluationResult(
+        result = EvaluationResult(
             **tested.model_dump(),
             numbers=select_reportable_metrics(numbers),
             scores=None if cases is None else cases.scores,
             correlations={} if cases is None or best is None else best.correlations(cases),
             details=details,
         )
+        self.results[tested.trained_by or tested.round] = result
+        self._compare_with_shared(result)
         for round_ in sorted(key for key in self.results if isinstance(key, int))[:-RECENT_ROUNDS_IN_RESULTS_TABLE]:
             if round_ != self._ctx.view.best_round:
                 del self.results[round_]
@@ -132,3 +175,11 @@ class LocalEvaluationResults:
     def _packages(self) -> dict[str, str]:
         published = getattr(self._published_table, "packages", None)
         return published or dict((self._ctx.learner.capabilities.packages_in_use or imported_package_versions)())
+
+
+def _are_different(shared: EvaluationResult, new: EvaluationResult, metric: str) -> bool:
+    """Return whether two results for one model differ in their cases, or by more than a rounding error in `metric`."""
+    if shared.scores is not None and new.scores is not None and shared.scores.cases != new.scores.cases:
+        return True
+    values = [result.numbers[metric] for result in (shared, new) if metric in result.numbers]
+    return len(values) == 2 and not math.isclose(values[0], values[1], rel_tol=1e-4)

@@ -235,7 +235,7 @@ class ModelLoader:
         mixes_own = ctx.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
         self._merge_count += ctx.learner.state.has_trained_weights and validate
         saves_local_model = ctx.learner.state.has_trained_weights and ctx.disclosure.evaluates_last_update
-        saves_local_model &= not ctx.learner.state.has_linked_local_model
+        saves_local_model &= not (ctx.learner.state.has_linked_local_model or ctx.learner.capabilities.manages_rounds)
         compare = (
             ctx.learner.state.has_trained_weights
             and validate

@@ -496,7 +496,7 @@ class LocalUpdateTrainer:
         Returns:
             Whether the file was linked. If not, the learner's weights are saved before the next merged model is loaded.
         """
-        if not self._ctx.disclosure.evaluates_last_update:
+        if not self._ctx.disclosure.evaluates_last_update or self._ctx.learner.capabilities.manages_rounds:
             return False
         folder, link = (
             shared_evaluations_folder(self._ctx.home.path, self._ctx.manifest.contract),

@@ -6,20 +6,20 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from swarmp2p import ClassificationResults, read_table, run_config, run_learner, swarm_scaler  # Needs swarmp2p 0.3
+# This script needs a later swarmp2p than 0.3.0.
+from swarmp2p import ClassificationResults, read_table, run_config, run_learner, split_patients, swarm_scaler
 
 # YOUR DATA: the table in data/, as defined by data.toml. The label's type selects classification or regression.
-patients = read_table()
+patients = read_table(by_patient=True)
 label = patients.pop("LABEL")
 classes = [*label.cat.categories] if label.dtype == "category" else []
-rows = np.random.default_rng(0).permutation(len(patients))
-test_rows, train_rows = np.split(rows, [max(1, len(patients) // 4)])
-if "fold" in run_config():  # A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
-    folds = np.array_split(rows, run_config().get("folds", 5))
-    test_rows = folds.pop(run_config()["fold"])
-    train_rows = np.concatenate(folds)
-if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
-    test_rows = rows
+# A quarter of the patients are tested, each on one row. Other rows have no influence on who is among them.
+# A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
+fold = run_config().get("fold")
+folds = run_config().get("folds", 5)
+train_rows, _, test_rows = split_patients(patients.index, fold=fold, folds=folds, one_test_row=True)
+if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its patients are tested.
+    test_rows = split_patients(patients.index, test=1, one_test_row=True).test
 
 
 def encode(frame: pd.DataFrame) -> pd.DataFrame:
@@ -35,8 +35,8 @@ class Model:
 
     def __init__(self) -> None:
         self.arrays = {"weight": np.zeros((x.shape[1], y.shape[1])), "bias": np.zeros(y.shape[1])}
-        # Scalers use the mean and standard deviation of all members' data. Missing values get the mean.
-        self.scalers = {"x.": swarm_scaler(x.iloc[train_rows], fill_missing=True)}
+        # Scalers use the mean and standard deviation of all members' data. Gaps get the mean, and outliers are clipped.
+        self.scalers = {"x.": swarm_scaler(x.iloc[train_rows], fill_missing=True, robust=True)}
         if not classes:
             self.scalers["y."] = swarm_scaler(y[train_rows])
 
@@ -63,7 +63,9 @@ class Model:
             return pd.DataFrame(outputs, columns=classes)
         return outputs[:, 0] * self.scalers["y."].scale_ + self.scalers["y."].mean_
 
-    def evaluate(self) -> Mapping[str, float]:
+    def evaluate(self) -> Mapping[str, float] | None:
+        if not len(test_rows):
+            return None
         predicted = self.predict(patients.iloc[test_rows])
         if classes:
             return ClassificationResults(

@@ -4,28 +4,30 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from swarmp2p import ClassificationResults, read_table, run_config, run_learner  # Needs swarmp2p 0.3
+# This script needs a later swarmp2p than 0.3.0.
+from swarmp2p import ClassificationResults, read_table, run_config, run_learner, split_patients
 from swarmp2p.adapters.boosting import BoostingLearner
 
 # YOUR DATA: the table in data/, as defined by data.toml. The label's type selects classification or regression.
-patients = read_table()
+patients = read_table(by_patient=True)
 label = patients.pop("LABEL")
-rows = np.random.default_rng(0).permutation(len(patients))
-test_rows, train_rows = np.split(rows, [max(1, len(patients) // 4)])
-if "fold" in run_config():  # A study can set `fold` and `folds` for cross-validation, and `l2` and `lr` below.
-    folds = np.array_split(rows, run_config().get("folds", 5))
-    test_rows = folds.pop(run_config()["fold"])
-    train_rows = np.concatenate(folds)
-if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
-    test_rows = rows
+# A quarter of the patients are tested, each on one row. Other rows have no influence on who is among them.
+# A study can set `fold` and `folds` for cross-validation, and `l2` and `lr` below.
+fold = run_config().get("fold")
+folds = run_config().get("folds", 5)
+train_rows, _, test_rows = split_patients(patients.index, fold=fold, folds=folds, one_test_row=True)
+if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its patients are tested.
+    test_rows = split_patients(patients.index, test=1, one_test_row=True).test
 x = patients.iloc[train_rows]
 y = label.iloc[train_rows]
 x_test = patients.iloc[test_rows]
 y_test = label.iloc[test_rows]
 
 
-def evaluate() -> Mapping[str, float]:
+def evaluate() -> Mapping[str, float] | None:
     """Report on the test rows. The learner chooses its number of trees on a part of the training rows instead."""
+    if not len(test_rows):
+        return None
     if model.classes_:
         return ClassificationResults(
             y_test, model.predict_proba(x_test), classes=model.classes_, rows=test_rows, calibration=True
@@ -39,6 +41,7 @@ def evaluate() -> Mapping[str, float]:
 model = BoostingLearner(
     x,
     y,
+    patients=x.index,
     l2=run_config().get("l2", 1.0),
     max_trees=1000,
     learning_rate=run_config().get("lr", 0.5),  # This applies only to the trees.

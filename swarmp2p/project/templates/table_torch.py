@@ -8,20 +8,20 @@ import pandas as pd
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from swarmp2p import ClassificationResults, SwarmCallback, read_table, run_config, swarm_scaler  # Needs swarmp2p 0.3
+# This script needs a later swarmp2p than 0.3.0.
+from swarmp2p import ClassificationResults, SwarmCallback, read_table, run_config, split_patients, swarm_scaler
 
 # YOUR DATA: the table in data/, as defined by data.toml. The label's type selects classification or regression.
-patients = read_table()
+patients = read_table(by_patient=True)
 label = patients.pop("LABEL")
 classes = [*label.cat.categories] if label.dtype == "category" else []
-rows = np.random.default_rng(0).permutation(len(patients))
-test_rows, train_rows = np.split(rows, [max(1, len(patients) // 4)])
-if "fold" in run_config():  # A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
-    folds = np.array_split(rows, run_config().get("folds", 5))
-    test_rows = folds.pop(run_config()["fold"])
-    train_rows = np.concatenate(folds)
-if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its rows are test data.
-    test_rows = rows
+# A quarter of the patients are tested, each on one row. Other rows have no influence on who is among them.
+# A study can set `fold` and `folds` for cross-validation, and the learning rate `lr`.
+fold = run_config().get("fold")
+folds = run_config().get("folds", 5)
+train_rows, _, test_rows = split_patients(patients.index, fold=fold, folds=folds, one_test_row=True)
+if run_config().get("validation_site"):  # Such a site of a study never trains, so all of its patients are tested.
+    test_rows = split_patients(patients.index, test=1, one_test_row=True).test
 
 
 def encode(frame: pd.DataFrame) -> torch.Tensor:
@@ -33,9 +33,9 @@ def encode(frame: pd.DataFrame) -> torch.Tensor:
 x, y = encode(patients), encode(label.to_frame())
 loader = DataLoader(TensorDataset(x[train_rows], y[train_rows]), batch_size=32, shuffle=True)
 
-# YOUR MODEL. Scalers use the mean and standard deviation of all members' data. Missing values get the mean.
+# YOUR MODEL. Scalers use the mean and standard deviation of all members' data. Gaps get the mean, and outliers are clipped.
 layers = torch.nn.Linear(x.shape[1], 16), torch.nn.ReLU(), torch.nn.Linear(16, y.shape[1])
-network = torch.nn.Sequential(swarm_scaler(x[train_rows], fill_missing=True), *layers)
+network = torch.nn.Sequential(swarm_scaler(x[train_rows], fill_missing=True, robust=True), *layers)
 target_scaler = None if classes else swarm_scaler(y[train_rows])
 model = torch.nn.ModuleDict({"network": network, "target": target_scaler or torch.nn.Identity()}).double()
 optimizer = torch.optim.Adam(model.parameters(), lr=run_config().get("lr", 0.01), weight_decay=0.003)
@@ -49,7 +49,9 @@ def predict(frame: pd.DataFrame) -> Any:
     return outputs[:, 0].numpy() * target_scaler.scaler.scale_ + target_scaler.scaler.mean_
 
 
-def evaluate() -> Mapping[str, float]:
+def evaluate() -> Mapping[str, float] | None:
+    if not len(test_rows):
+        return None
     predicted = predict(patients.iloc[test_rows])
     if classes:
         return ClassificationResults(

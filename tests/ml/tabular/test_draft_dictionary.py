@@ -56,7 +56,7 @@ def test_new_project_reads_the_table_with_the_drafted_dictionary(tmp_path: Path)
     CliRunner().invoke(new_command, [str(folder), "--for", "sklearn", "--data", str(path)], catch_exceptions=False)
     assert read_table(path, folder / "program/data.toml").chol[1] == 1.5
     program = (folder / "program/train.py").read_text()
-    assert "patients = read_table()" in program
+    assert "patients = read_table(by_patient=True)" in program
     assert (folder / "data/mine.csv").resolve() == path
     assert 'patients.pop("ill")' in program
     assert not (folder / "program/made_up.csv").exists()

@@ -8,8 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 import trio
+from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import roc_auc_score
 
 from swarmp2p import ClassificationResults, ConfigError, SampleScores
+from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import PeerUnreachable
@@ -320,6 +323,35 @@ async def test_reopened_swarm_is_evaluated_again(tmp_path: Path) -> None:
             assert after.final == str(alice.head) != before.final
             assert results_in(swarm, after)["alice"].model == tables(swarm, "bob")["alice"].loan.model
             assert results_in(swarm, after)["alice"].model != results_in(swarm, before)["alice"].model
+
+
+async def test_a_learner_that_manages_its_rounds_is_compared_with_one_that_trained_alone(tmp_path: Path) -> None:
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(900, 10))
+    y = (x.sum(axis=1) / 3 > rng.logistic(size=900)).astype(int)
+
+    def make_learner(rows: slice) -> BoostingLearner:
+        def evaluate() -> ClassificationResults:
+            return ClassificationResults(y[500:], learner.predict_proba(x[500:]))
+
+        learner = BoostingLearner(x[rows], y[rows], classes=[0, 1], max_trees=0, evaluate=evaluate)
+        return learner
+
+    learners = {"alice": make_learner(slice(470)), "bob": make_learner(slice(470, 500))}
+    async with open_memory_swarm(learners["alice"].get_weights(), NAMES[:2], rounds=30, folder=tmp_path) as swarm:
+        await run(swarm, learners, alice=TABLE | {"weight": 470}, bob=TABLE | {"weight": 30})
+        results = results_in(swarm, tables(swarm, "alice")["bob"])
+    alone = LogisticRegression().fit((x[470:500] - x[470:500].mean(0)) / x[470:500].std(0), y[470:500])
+    expected = roc_auc_score(y[500:], x[500:] @ (alone.coef_[0] / x[470:500].std(0)))
+    assert (results["bob"].alone, results["bob"].numbers["AUC"]) == (True, pytest.approx(expected, abs=0.002))
+    assert learners["bob"].evaluate()["AUC"] == learners["alice"].evaluate()["AUC"] > expected + 0.03
+
+
+async def test_a_restart_warns_if_a_model_no_longer_gives_the_shared_result(tmp_path, caplog) -> None:
+    async with open_memory_swarm(FIRST, NAMES[:1], rounds=2, folder=tmp_path) as swarm:
+        for number, warnings in ((2, 0), (2, 0), (3, 1)):
+            await run(swarm, {"alice": Site(number)}, alice=TABLE | {"settings": replace(QUICK, linger=0.2)})
+            assert caplog.text.count("no longer gives the test results") == warnings
 
 
 async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None:

@@ -1,0 +1,24 @@
+"""Recognizes the default script for tables. It passes the columns on unchanged, so its model predicts without it."""
+
+import hashlib
+import re
+from importlib import resources
+
+_RELEASED_DIGESTS = frozenset({"fb4794d9d09148a9db7c8e91d644497ca0ba75cddd99cf0320d5cdee2137d027"})
+"""The results of `_digest` for the templates of earlier releases, which are so far those of 0.3.0."""
+_IGNORED_PATTERN = re.compile(
+    r'#[^\n"]*$|^ *#.*$|(?<=^label = patients\.pop\()"(?:[^"\\]|\\.)*"(?=\)$)'
+    r"|^    (?:l2|max_trees|learning_rate|max_depth|min_samples_leaf|validation_fraction)=.*$",
+    re.MULTILINE,
+)
+
+
+def is_default_script(script: bytes) -> bool:
+    """Return whether a script is a default one, apart from its comments, its label and the learner's settings."""
+    template = resources.files("swarmp2p.project.templates").joinpath("table_sklearn.py").read_bytes()
+    return _digest(script) in {_digest(template), *_RELEASED_DIGESTS}
+
+
+def _digest(script: bytes) -> str:
+    text = _IGNORED_PATTERN.sub("", script.decode(errors="replace").replace("\r\n", "\n"))
+    return hashlib.sha256("\n".join(filter(None, map(str.rstrip, text.splitlines()))).encode()).hexdigest()
