@@ -22,13 +22,14 @@ from unittest.mock import patch
 import numpy as np
 import pandas as pd
 from scipy.special import logit
-from sklearn.linear_model import LogisticRegression
+from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import r2_score, roc_auc_score
 
 import swarmp2p
 from benchmarks.learning.public_tables import TABLES, PublicTable
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
+from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
 from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, build_script_project_files
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits
@@ -73,14 +74,18 @@ def mistype(table: pd.DataFrame, measured: Sequence[str], rng: np.random.Generat
 
 
 def fit_pooled_reference(scripts: Sequence[dict[str, Any]], x_test: pd.DataFrame) -> Any:
-    """Return the predictions of scikit-learn's linear model for the pooled rows, clipped to the swarm's limits."""
-    limits = scripts[0]["model"].scaling_
+    """Return the predictions of scikit-learn's linear model for the pooled rows, scaled and clipped as in the swarm."""
+    scaling = scripts[0]["model"].scaling_
     x, y = (pd.concat([script[name] for script in scripts], ignore_index=True) for name in ("x", "y"))
-    x, x_test = (
-        rows.assign(**{name: rows[name].clip(limit.lowest, limit.highest) for name, limit in limits.iterrows()})
-        for rows in (x, x_test)
-    )
-    return next(iter(predict_with_standard_models(x, y, x_test).values()))
+
+    def encode(rows: pd.DataFrame) -> Any:
+        numbers = rows[scaling.index].clip(scaling.lowest, scaling.highest, axis=1)
+        scaled = (numbers - scaling["mean"]) / scaling.deviation
+        return np.hstack([scaled.fillna(0), scaled.isna(), pd.get_dummies(rows).drop(columns=scaling.index)])
+
+    if y.dtype != "category":
+        return Ridge().fit(encode(x), y).predict(encode(x_test))
+    return LogisticRegression(max_iter=1000, tol=1e-6).fit(encode(x), y.cat.codes).predict_proba(encode(x_test))
 
 
 def score(y: pd.Series, predicted: Any) -> float:
@@ -99,14 +104,28 @@ def calibration_slope(y: pd.Series, predicted: Any) -> float:
     return float(np.mean([fit.coef_ for fit in fits]))
 
 
+def is_readable_with_draft(folder: Path, label: str) -> bool:
+    """Return whether the dictionary that the founder drafts has the common categories of all sites."""
+    (folder / "draft.data.toml").write_text(
+        draft_data_dictionary_from_table(folder / "founder.csv", label).text, "utf-8"
+    )
+    try:
+        swarmp2p.read_table(folder / "all.csv", folder / "draft.data.toml")
+    except swarmp2p.ConfigError:
+        return False
+    return True
+
+
 def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
     """Return the figures for one random split of a table."""
     rows, sites = source.load()
     is_test = np.random.default_rng(seed).random(len(rows)) < 0.25
     counts = sites[~is_test].value_counts()
-    at_site = [~is_test & (sites == name) for name in counts.index[counts > 1]]
+    at_site = [~is_test & (sites == name).to_numpy() for name in counts.index[counts > 1]]
     rows.to_csv(folder / "all.csv", index=False)
     rows[at_site[0]].to_csv(folder / "founder.csv", index=False)
+    if not is_readable_with_draft(folder, source.label):  # The partners would ask for their categories to be added.
+        rows[~is_test].to_csv(folder / "founder.csv", index=False)
     (folder / "program").mkdir()
     figures: dict[str, float] = {"rows": len(rows)}
     for name, template in (("swarm linear", "sklearn"), ("swarm", BOOSTING_TEMPLATE)):
@@ -122,7 +141,7 @@ def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
         predicted = scripts[0]["model"].table_predictor()[0](x_test)
         figures[name] = score(y_test, predicted)
         if template == "sklearn":
-            figures["clipped linear"] = score(y_test, fit_pooled_reference(scripts, x_test))
+            figures["same linear"] = score(y_test, fit_pooled_reference(scripts, x_test))
     measured = [field.name for field in read_data_dictionary(folder / "program/data.toml").fields if field.is_numeric]
     dirty = mistype(table, measured, np.random.default_rng([seed, 1]))
     model = train_draft(folder, [dirty[selected] for selected in at_site])[0][0]["model"]
@@ -153,7 +172,7 @@ def main() -> int:
             with TemporaryDirectory() as folder:
                 splits.append(measure(TABLES[name], seed, Path(folder)))
         mean = pd.DataFrame(splits).mean()
-        gap = max(abs(split["swarm linear"] - split["clipped linear"]) for split in splits)
+        gap = max(abs(split["swarm linear"] - split["same linear"]) for split in splits)
         failed |= gap > MAX_LINEAR_GAP
         misses = [place for place in ("pooled", "largest") if mean["swarm"] < mean.filter(like=place).max() - AIMED_GAP]
         misses += ["mistyped"] * int(mean["mistyped"] < mean["swarm"] - AIMED_GAP)

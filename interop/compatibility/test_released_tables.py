@@ -50,6 +50,12 @@ def test_boosted_trees_predict_as_before(file, tmp_path):
     assert [*learner.predict_proba(rows)[:, 1]] == [*now.probability_yes]
 
 
+def test_a_script_of_0_3_0_still_starts_models_that_its_release_can_join(tmp_path):
+    folder = unpack(UNFINISHED_ARCHIVES / "a5528a94.tar.xz", tmp_path) / "founder/heart"
+    run_in_process(folder, "simulate", "--members", 1, "--rounds", 3, "--export", "new.safetensors", "--no-sandbox")
+    assert load_file(folder / "new.safetensors").keys() == load_weights(folder / "me").keys()
+
+
 @pytest.mark.parametrize(("name", "guesses"), [("founder", 0), ("partner", 2)])
 def test_a_site_reads_and_predicts_as_before(disks, caplog, name, guesses):
     site = disks / name

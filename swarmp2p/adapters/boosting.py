@@ -17,6 +17,7 @@ from swarmp2p.adapters.feature_scaler import SwarmScaler, compute_column_moments
 from swarmp2p.adapters.table_encoding import TableEncoder, encode_outcome
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.common.extras import require_package_extra_installed
+from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.boosting import linear, missing, scaling, slots
 from swarmp2p.ml.boosting.linear import Tensors
@@ -54,6 +55,7 @@ MAX_DEPTH = 10
 MAX_ROWS_FOR_IMPORTANCE = 500
 _OUTCOME_FENCE_WIDTHS = 3
 """The reach of a numeric outcome's fences. It is long, because clipping real values would bias the predictions."""
+_RELEASE_0_3_COMMENT = "# Needs swarmp2p 0.3"
 _MERGE_RULE_HINT = (
     'Use rule = "weighted_mean", with or without secure aggregation, and apply = "replace". For other settings, create '
     "the project with `--for numpy` or `--for torch`."
@@ -161,6 +163,9 @@ class BoostingLearner(BoostedModel):
             prefix: compute_column_moments(winsorize(table.to_numpy(), repeated), [*map(str, table)])
             for prefix, table in self._scaled.items()
         }
+        if _must_suit_release_0_3():
+            self._hold_out(1)
+            self._model = self._initial_tensors(1) | self._version_1_scaler_tensors()
         self._has_compared_columns = False
         self._has_reported_failures = False
         live_scalers.add(self)
@@ -168,6 +173,27 @@ class BoostingLearner(BoostedModel):
             for table in self._scaled.values():
                 for finding in describe_extreme_columns(table.items()):
                     _log.warning("The %s.", finding)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Unpickle a learner. One of release 0.3.0 has other attributes, so it is created again."""
+        if "_encode" in state:
+            vars(self).update(state)
+            return
+        classes, targets, schedule = state["classes_"], state["_targets"], state["_schedule"]
+        codes = targets[:, 0].astype(int) if len(classes) <= 2 else targets.argmax(axis=1)
+        BoostingLearner.__init__(
+            self,
+            state["_x"],
+            pd.Categorical.from_codes(codes, classes) if classes else targets[:, 0],
+            l2=schedule.l2,
+            max_trees=schedule.max_trees,
+            learning_rate=schedule.learning_rate,
+            max_depth=schedule.tree_format.depth,
+            min_samples_leaf=state["_min_rows"],
+            validation_fraction=min(0.5, (len(state["_validation"]) + 0.5) / len(targets)),
+            evaluate=state["_evaluate"],
+        )
+        self.set_weights(state["_model"])
 
     def _hold_out(self, version: int) -> None:
         """Choose the validation rows. Those of an unfinished model of version 1 must stay the same."""
@@ -182,6 +208,10 @@ class BoostingLearner(BoostedModel):
     @cached_property
     def _version_1_scalers(self) -> dict[str, SwarmScaler]:
         return {prefix: SwarmScaler(table) for prefix, table in self._scaled.items()}
+
+    def _version_1_scaler_tensors(self) -> Tensors:
+        scalers = self._version_1_scalers.items()
+        return {prefix + name: value for prefix, scaler in scalers for name, value in scaler.get_weights().items()}
 
     def train(self, interval: int) -> None:
         """Compute this member's part of the next step. There is one step per merge, whatever `interval` is."""
@@ -210,8 +240,9 @@ class BoostingLearner(BoostedModel):
         if read_version(state) > 1:
             state["sums.sites"] = slots.mark_site(tag)
         else:
-            for prefix, scaler in self._version_1_scalers.items():
-                state |= {prefix + name: value for name, value in scaler.get_weights().items()}
+            for scaler in self._version_1_scalers.values():
+                scaler.used()
+            state |= self._version_1_scaler_tensors()
         self._update = state
 
     def _compare_columns(self, state: Tensors) -> None:
@@ -352,6 +383,21 @@ def _number_patients(patients: Any, inputs: FloatArray, targets: FloatArray) -> 
 def _require_positive(name: str, value: Any, maximum: float) -> None:
     if not isinstance(value, Real) or not 0 < float(value) <= maximum:
         raise ConfigError(f"Invalid value for `{name}`: {value!r}.", f"Pass a number above 0 and at most {maximum:g}.")
+
+
+def _must_suit_release_0_3() -> bool:
+    """Return whether the project's script promises to run with that release, whose members know only version 1."""
+    if (context := get_script_context()) is None:
+        return False
+    script = context.folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE
+    if not script.is_file() or _RELEASE_0_3_COMMENT not in script.read_text(errors="replace"):
+        return False
+    _log.warning(
+        "The script has the comment %r, so its model has the format of that release, which one mistyped value can "
+        "spoil. For your next swarm, create a new project or delete the comment.",
+        _RELEASE_0_3_COMMENT,
+    )
+    return True
 
 
 def _check_project_rule() -> bool:

@@ -69,7 +69,7 @@ MAX_JOBS_WITHOUT_PROGRESS = 3
 SCRIPT_RESPONSE_TIMEOUT = 3600.0
 """Seconds that a training script may take to start or to answer one request."""
 WEIGHTS_FILE_EXTRA_METADATA_BYTES = 1 << 20
-"""Bytes by which a script's weights file may exceed the swarm's model size, since it may have more metadata."""
+"""Bytes by which a script's weights file may exceed twice the model's size, with optional tensors and metadata."""
 MAX_PREDICTIONS_BYTES = 1 << 30
 """The size limit of a script's file of test cases or predictions."""
 
@@ -478,7 +478,7 @@ class TrainingScriptProxyLearner:
 
     def _max_weights_bytes(self, channel: TrainingScriptIpcChannel) -> int:
         size = self._terms.size
-        return size + WEIGHTS_FILE_EXTRA_METADATA_BYTES if size else shutil.disk_usage(channel.folder).free
+        return 2 * size + WEIGHTS_FILE_EXTRA_METADATA_BYTES if size else shutil.disk_usage(channel.folder).free
 
     def _check_header(self, channel: TrainingScriptIpcChannel, schema: ModelFileSchema) -> None:
         with self._stream_weights(channel, ()) as read:

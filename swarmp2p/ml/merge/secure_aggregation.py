@@ -216,9 +216,9 @@ def write_masked_update(
 
 def require_unclipped_scalers(codec: MaskedCodec, trained: MemoryMappedModelFile, head: MemoryMappedModelFile) -> None:
     """Raise `ConfigError` if masking would clip a feature scaler's statistics, which no later round would correct."""
-    tensors = tensors_by_name(trained.schema)
-    for name, tensor in tensors.items():
-        if tensor.dtype in FLOATS and is_scaler_tensor(name, tensors) and (count := math.prod(tensor.shape)):
+    shared = tensors_by_name(head.schema)
+    for name, tensor in tensors_by_name(trained.schema).items():
+        if tensor.dtype in FLOATS and is_scaler_tensor(name, shared) and (count := math.prod(tensor.shape)):
             changes = np.abs(_delta_from_global_model(TensorElementRange(tensor, 0, count), trained, head))
             if changes.max() > codec.clip_range:
                 raise ConfigError(

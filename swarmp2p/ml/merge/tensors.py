@@ -65,7 +65,7 @@ MODEL_DESCRIPTION_METADATA_KEYS = (
 )
 OPTIONAL_TENSORS_METADATA_KEY = "swarmp2p.optional"
 """The metadata key that lists tensors which a learner shares only if the swarm's model has them."""
-TABLE_METADATA_KEY = "swarmp2p.table"
+TABLE_METADATA_KEY = "swarmp2p.inputs"
 """The metadata key of a JSON object with a table's numeric columns, the others' categories, and the classes."""
 FRAMEWORK_METADATA_KEY = "format"
 """The metadata key that names the framework. Transformers 4 refuses a file that has other metadata but not this key."""

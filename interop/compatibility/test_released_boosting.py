@@ -1,0 +1,57 @@
+"""`BoostingLearner` takes the same steps as release 0.3.0 in a swarm of that release, and opens its pickles."""
+
+import pickle
+
+import numpy as np
+import pytest
+
+from swarmp2p.adapters.boosted_model import BoostedModel
+from swarmp2p.ml.boosting.model import Stage, read_stage
+from tests.adapters.test_boosting import TASKS, make_sites, patients
+from tools.revisions import checkout, run_script
+
+RELEASE = "a5528a94"
+RECORD = """
+import pickle, sys
+from swarmp2p.ml.merge.tensors import write_weights
+from tests.adapters.test_boosting import TASKS, make_sites, merge_round, patients
+
+folder = sys.stdin.read()
+for task in TASKS:
+    sites = make_sites(task, max_trees=9)
+    model, steps = dict(sites[0].get_weights()), []
+    while not sites[1].finished:
+        merged = merge_round(sites, model)
+        steps.append((model, dict(sites[1].get_weights())))
+        model = merged
+    write_weights(sites[1].get_weights(), f"{folder}/{task}.safetensors")
+    with open(f"{folder}/{task}.pickle", "wb") as file:
+        pickle.dump((steps, sites[1], sites[1].table_predictor()[0](patients(task, 1)[0])), file)
+"""
+
+
+@pytest.fixture(scope="module")
+def recorded(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("boosting")
+    (folder / "record.py").write_text(RECORD)
+    with checkout(RELEASE) as tree:
+        run_script(folder / "record.py", tree, str(folder))
+    return folder
+
+
+@pytest.mark.real_start
+@pytest.mark.parametrize("task", TASKS)
+def test_a_member_upgrades_in_any_round(recorded, task):
+    steps, unpickled, expected = pickle.loads((recorded / f"{task}.pickle").read_bytes())
+    assert {read_stage(model) for model, _ in steps} == {*Stage}
+    site = make_sites(task, max_trees=9)[1]
+    for model, update in steps:
+        site.set_weights(model)
+        site.train(1)
+        sent = site.get_weights()
+        assert sent.keys() == update.keys()
+        for name in update.keys() - {"sums.trees"}:  # Each site chooses its own splits.
+            np.testing.assert_allclose(sent[name], update[name], rtol=1e-9, atol=1e-12, err_msg=name)
+    for model in (site, unpickled, BoostedModel.load(recorded / f"{task}.safetensors")):
+        predict = model.predict if task == "numeric" else model.predict_proba
+        np.testing.assert_allclose(predict(patients(task, 1)[0]), expected, rtol=1e-12)
