@@ -14,6 +14,7 @@ from interop.support.cli_runner import Site, edit, run_in_process, tickets_of
 from swarmp2p.cli import cli
 from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.boosting.model import Stage, read_stage
+from swarmp2p.ml.boosting.slots import read_training_sites
 from swarmp2p.ml.tabular.scaling import column_means
 from tests.ml.tabular.reader import save
 
@@ -105,3 +106,26 @@ def test_a_partners_own_codes_limits_and_patients_need_only_the_printed_line(tmp
     predicted = pd.read_csv(tmp_path / "out.csv")
     assert predicted.warning.isna().all()
     assert (predicted.prediction == theirs.outcome).mean() > 0.85
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("consents", [False, True])
+def test_a_partner_with_few_events_only_evaluates_unless_it_consents(consents: bool, tmp_path: Path) -> None:
+    theirs = patients("binary", seed=2)
+    theirs = theirs[(theirs.outcome == theirs.outcome.iloc[0]) | (theirs.groupby("outcome").cumcount() < 8)]
+    with ExitStack() as stack:
+        founder, partner = Site(stack, tmp_path / "a"), Site(stack, tmp_path / "b")
+        run_in_process(founder.folder, "new", "heart", "--data", save(patients("binary"), tmp_path / "ours.csv"))
+        founder.cd("heart")
+        opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
+        said = partner("accept", *tickets_of(opened, "south"), "--data", save(theirs, tmp_path / "t.csv"), given="y\n")
+        assert "only evaluates" in said.partition("[y/N]")[0]
+        assert "only evaluates" in (partner.cd("heart") / "REVIEW.md").read_text()
+        if consents:
+            (partner.folder / "data/own.toml").write_text(re.findall(r"send_small_groups = \[.*\]", said)[0])
+        output = partner("run")
+        opened.until(BEST)
+        print(said, output, partner("sites"))
+    assert ("only evaluates" in output) != consents
+    assert "its AUC is 0." in output or "its AUC is 1" in output
+    assert read_training_sites(load_file(founder.folder / "best_model.safetensors")["sums.sites"])[0] == 1 + consents

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from swarmp2p.adapters.boosted_model import BoostedModel, describe_table, require_known_version
 from swarmp2p.adapters.feature_scaler import SwarmScaler, compute_column_moments, warn_if_columns_differ
-from swarmp2p.adapters.table_encoding import TableEncoder, encode_outcome
+from swarmp2p.adapters.table_encoding import encode_training_table
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
@@ -37,6 +37,9 @@ from swarmp2p.ml.boosting.model import (
 )
 from swarmp2p.ml.boosting.schedule import PROBE, Schedule, count_stage_rounds
 from swarmp2p.ml.boosting.trees import TreeFormat, count_patients
+from swarmp2p.ml.disclosure import sums
+from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum
+from swarmp2p.ml.disclosure.training_rows import CheckedRows, TrainingTable, check_design, check_training_rows
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import TABLE_METADATA_KEY, WeightsWithMetadata, compare_model_metadata
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
@@ -50,6 +53,7 @@ from swarmp2p.ml.tabular.patient_split import number_patients, split_patients
 from swarmp2p.ml.tabular.scaling import MAX_STANDARD_SCORE, FloatArray, ScaledColumn, live_scalers
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.sandbox.script_api import get_script_context
+from swarmp2p.sandbox.site_minimum import find_site_minimum
 
 MAX_DEPTH = 10
 MAX_ROWS_FOR_IMPORTANCE = 500
@@ -86,6 +90,11 @@ class BoostingLearner(BoostedModel):
         min_samples_leaf: The minimum number of this member's patients in each leaf of its trees.
         validation_fraction: The part of the patients that chooses the number of trees, and on which no tree is grown.
         evaluate: A function that returns the manifest's metric on local test data. It has no influence on the model.
+        send_small_groups: Whether this member consents to sums over fewer than ten patients. Otherwise, the learner
+            leaves out what is too small and logs that. In a project, only the site's `own.toml` can consent.
+
+    Attributes:
+        min_count: The number of patients that this member requires behind each sum. It is 1 with consent.
 
     Raises:
         ConfigError: If the data or a setting is invalid.
@@ -116,26 +125,30 @@ class BoostingLearner(BoostedModel):
         min_samples_leaf: int = 10,
         validation_fraction: float = 0.15,
         evaluate: Callable[[], Any] | None = None,
+        send_small_groups: bool = False,
     ) -> None:
         _require_positive("l2", l2, 1e12)
         _require_positive("learning_rate", learning_rate, 1)
         _require_positive("max_depth", max_depth, MAX_DEPTH)
         _require_positive("validation_fraction", validation_fraction, 0.5)
-        self._min_patients = parse_integer_option("min_samples_leaf", min_samples_leaf)
+        self._minimum = find_site_minimum(send_small_groups)
+        self.min_count = self._minimum.required
+        self._min_patients = max(self.min_count, parse_integer_option("min_samples_leaf", min_samples_leaf))
         self._evaluate = require_callable("evaluate", evaluate)
         self._is_masked = _check_project_rule()
         if max_trees and not self._is_masked:  # Otherwise, a member would fail only after the linear rounds.
             require_package_extra_installed("sklearn", "sklearn")
         self._x = x
-        self._encoder = TableEncoder.from_table(x)
-        inputs = self._encoder.encode(x)
-        class_names, self._targets = encode_outcome(y, classes)
-        if not inputs.size or len(inputs) != len(self._targets):
-            raise ConfigError(
-                f"`x` has the shape {np.shape(x)}, and `y` has {len(self._targets)} labels.",
-                "Pass at least one row and one predictor, and one label for each row.",
-            )
-        self.weight = len(inputs)
+        self._encoder, table = encode_training_table(x, y, classes, patients)
+        self._all_targets = table.targets
+        class_names = table.classes
+        checked = self._check_rows(table)
+        inputs = checked.inputs
+        self._group = checked.group
+        self._is_wide = bool(checked.warning)
+        self._checked_design: tuple[FloatArray, NDArray[np.bool_]] | None = None
+        self._targets = table.targets[checked.group.rows]
+        self.weight = max(1, len(inputs))
         depth = parse_integer_option("max_depth", max_depth)
         tree_format = TreeFormat(depth, inputs.shape[1], Loss(len(class_names)).outputs)
         self._schedule = Schedule(tree_format, parse_integer_option("max_trees", max_trees, 0), learning_rate, l2)
@@ -148,9 +161,10 @@ class BoostingLearner(BoostedModel):
 
         # The seed differs between members and survives a restart. It is too short to confirm a guess of many rows.
         self._seed = zlib.crc32(inputs[:1000].tobytes() + self._targets.tobytes()) % 2**24
-        self._order = np.random.default_rng(0).permutation(len(inputs))
+        order = np.random.default_rng(0).permutation(len(table.inputs))
+        self._order = (np.cumsum(checked.group.rows) - 1)[order[checked.group.rows[order]]]
         self._rows = ScoredRows(inputs, tree_format)
-        self._patient_numbers = _number_patients(patients, inputs, self._targets)
+        self._patient_numbers = _number_patients(patients, table)[checked.group.rows]
         self._patients = pd.factorize(self._patient_numbers)[0]
         self._validation_fraction = validation_fraction
         self._hold_out(VERSION)
@@ -158,10 +172,9 @@ class BoostingLearner(BoostedModel):
         self._scaled = {"": pd.DataFrame(inputs[:, : len(numeric)], columns=numeric, copy=False)}
         if not class_names:
             self._scaled[TARGET_PREFIX] = pd.DataFrame(self._targets, columns=[getattr(y, "name", None) or "y"])
-        repeated = self._patients if count_patients(self._patients) < len(inputs) else None
         self._moments = {
-            prefix: compute_column_moments(winsorize(table.to_numpy(), repeated), [*map(str, table)])
-            for prefix, table in self._scaled.items()
+            prefix: compute_column_moments(winsorize(columns.to_numpy(), self._group.patients), [*map(str, columns)])
+            for prefix, columns in self._scaled.items()
         }
         if _must_suit_release_0_3():
             self._hold_out(1)
@@ -170,9 +183,27 @@ class BoostingLearner(BoostedModel):
         self._has_reported_failures = False
         live_scalers.add(self)
         if patients is None or get_script_context() is None:  # Otherwise, `read_table` has named them with their rows.
-            for table in self._scaled.values():
-                for finding in describe_extreme_columns(table.items()):
-                    _log.warning("The %s.", finding)
+            columns = [*zip(numeric, table.inputs.T, strict=False)]
+            columns += [] if class_names else [(self._scaled[TARGET_PREFIX].columns[0], table.targets[:, 0])]
+            for finding in describe_extreme_columns(columns):
+                _log.warning("The %s.", finding)
+
+    def _check_rows(self, table: TrainingTable) -> CheckedRows:
+        """Return the rows to train on, and log what this site leaves out."""
+        checked = check_training_rows(table, self.min_count)
+        if self._minimum.is_predicting:
+            return checked
+        if checked.omissions:
+            _log.warning("%s %s", " ".join(checked.omissions), self._minimum.consent_hint)
+        if checked.warning:
+            _log.warning("%s", checked.warning)
+        if self._minimum.is_simulated and check_training_rows(table, self._minimum.count).omissions:
+            _log.warning(
+                "A real site of this size would leave out groups of fewer than %d patients, or only evaluate. The "
+                "simulation assumes that all members consent to sending them.",
+                self._minimum.count,
+            )
+        return checked
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Unpickle a learner. One of release 0.3.0 has other attributes, so it is created again."""
@@ -207,7 +238,9 @@ class BoostingLearner(BoostedModel):
 
     @cached_property
     def _version_1_scalers(self) -> dict[str, SwarmScaler]:
-        return {prefix: SwarmScaler(table) for prefix, table in self._scaled.items()}
+        return {
+            prefix: SwarmScaler(table, send_small_groups=self.min_count == 1) for prefix, table in self._scaled.items()
+        }
 
     def _version_1_scaler_tensors(self) -> Tensors:
         scalers = self._version_1_scalers.items()
@@ -218,32 +251,82 @@ class BoostingLearner(BoostedModel):
         if self._update is not None or self.finished:
             return
         state = self._schedule.next_state(self._model, may_grow_trees=self._may_grow_trees())
+        self._require_hidden_among_others()
         rng = np.random.default_rng([self._seed, read_count(state, "round")])
         tag = np.random.default_rng(self._seed).random(slots.TAG_LENGTH)
-        slot, state["sums.slots"] = slots.claim_slot(self._model["sums.slots"], tag, self.weight, rng)
-        match read_stage(state):
-            case Stage.SCALING if read_version(state) > 1:
-                for prefix, moments in self._moments.items():
-                    state |= scaling.local_sums(state, prefix, moments, is_first_round=count_stage_rounds(state) == 1)
-            case Stage.LINEAR:
-                self._compare_columns(state)
-                design = self._rows.design(state)
-                sums = linear.local_sums(missing.join_terms(state), design, self._scale_targets(state), self._loss)
-                state |= missing.separate_terms(sums, state)
-            case Stage.TREES:
-                self._add_tree(state, slot, self._scale_targets(state), rng)
-            case Stage.FINISHED:
-                rows = self._order[:MAX_ROWS_FOR_IMPORTANCE]
-                if count_patients(self._patients[rows]) >= self._min_patients:
-                    sample = ScoredRows(self._rows.inputs[rows], self._format)
-                    state["sums.importance"] = sample.importance(state, self._encoder.predictors)
-        if read_version(state) > 1:
-            state["sums.sites"] = slots.mark_site(tag)
-        else:
+        slot, headers = slots.claim_slot(self._model["sums.slots"], tag, self.weight, rng)
+        update = {name: sums.declare_shared(values) for name, values in state.items()}
+        update["sums.slots"] = self._group.summarize(headers)
+        if self._group.size:
+            update |= self._sum_rows(state, slot, rng)
+        if read_version(state) == 1:
             for scaler in self._version_1_scalers.values():
                 scaler.used()
-            state |= self._version_1_scaler_tensors()
-        self._update = state
+            update |= {name: self._group.summarize(value) for name, value in self._version_1_scaler_tensors().items()}
+        elif self._group.size:
+            update["sums.sites"] = self._group.summarize(slots.mark_site(tag))
+        self._update = sums.release_large(update, self.min_count)
+
+    def _sum_rows(self, state: Tensors, slot: int, rng: np.random.Generator) -> dict[str, PatientSum]:
+        """Return this member's sums for the stage of `state`."""
+        match read_stage(state):
+            case Stage.SCALING if read_version(state) > 1:
+                is_first = count_stage_rounds(state) == 1
+                return {
+                    name: self._group.summarize_columns(values, self._scaled[prefix].notna().to_numpy())
+                    for prefix, moments in self._moments.items()
+                    for name, values in scaling.local_sums(state, prefix, moments, is_first_round=is_first).items()
+                }
+            case Stage.LINEAR:
+                self._compare_columns(state)
+                return self._sum_gradients(state)
+            case Stage.TREES:
+                return self._grow_tree(state, slot, self._scale_targets(state), rng)
+            case Stage.FINISHED:
+                rows = self._order[:MAX_ROWS_FOR_IMPORTANCE]
+                if (group := self._select(rows)).size >= self._min_patients:
+                    sample = ScoredRows(self._rows.inputs[rows], self._format)
+                    return {"sums.importance": group.summarize(sample.importance(state, self._encoder.predictors))}
+        return {}
+
+    def _select(self, rows: NDArray[np.intp]) -> PatientGroup:
+        return self._group.where(np.bincount(rows, minlength=len(self._targets)) > 0)
+
+    def _sum_gradients(self, state: Tensors) -> dict[str, PatientSum]:
+        """Check the design once more for each scaling, because clipping to another site's limits can isolate patients."""
+        design = self._rows.design(state)
+        targets = self._scale_targets(state)
+        if self._checked_design is None or self._checked_design[0] is not design:
+            group = check_design(self._group, design, targets, self.classes_, 1 if self._is_wide else self.min_count)
+            self._checked_design = (design, group.rows[self._group.rows])
+            if group.size < self._group.size:
+                _log.warning("The linear fit leaves out patients of this site whom the swarm's scaling singles out.")
+        if not (kept := self._checked_design[1]).any():
+            return {}
+        design = design if kept.all() else design[kept]
+        joined = linear.local_sums(
+            missing.join_terms(state), self._group.where(kept), design, targets[kept], self._loss
+        )
+        return missing.separate_sums(joined, state)
+
+    def _require_hidden_among_others(self) -> None:
+        """Raise `ConfigError` if sites that only evaluate leave secure aggregation too few updates to hide one among."""
+        is_masked = self._is_masked or abs(self._model["probe"][0] - PROBE) >= 1e-13
+        if not is_masked or self.min_count == 1 or read_stage(self._model) is Stage.INITIAL:
+            return
+        context = get_script_context()
+        needed = 2 + (1 if context is None else max(1, context.terms.f))
+        if read_version(self._model) == 1:  # Members on 0.3.0 would not notice.
+            is_exposed = not self._group.size
+        else:
+            sites, share = slots.read_training_sites(self._model["sums.sites"])
+            is_exposed = bool(self._group.size) and 0 < sites < needed and share < 1 - slots.MIN_SHARE / 2
+        if is_exposed:
+            raise ConfigError(
+                f"Secure aggregation needs {needed} sites that train, but a site has too few patients and only evaluates, so "
+                "the others' updates might not be hidden.",
+                f"Add a larger site, or have the small site consent. {self._minimum.consent_hint}",
+            )
 
     def _compare_columns(self, state: Tensors) -> None:
         if read_version(state) > 1 and not self._has_compared_columns:
@@ -275,17 +358,24 @@ class BoostingLearner(BoostedModel):
             _log.warning("Secure aggregation cannot hide trees, so only the linear model is trained.")
         return is_exact and self._schedule.max_trees > 0
 
-    def _add_tree(self, state: Tensors, slot: int, targets: FloatArray, rng: np.random.Generator) -> None:
+    def _grow_tree(
+        self, state: Tensors, slot: int, targets: FloatArray, rng: np.random.Generator
+    ) -> dict[str, PatientSum]:
         scores = self._rows.scores(state, grown_trees(state))
+        update = {"sums.trees": sums.declare_shared(np.zeros_like(state["sums.trees"]))}
         if len(self._validation):
             compared = (self._validation_rows.scores(state, kept_trees(state)), scores[self._validation])
-            state["sums.validation"][:] = [self._loss.mean(each, targets[self._validation]) for each in compared]
+            losses = [self._loss.mean(each, targets[self._validation]) for each in compared]
+            update["sums.validation"] = self._select(self._validation).summarize(losses)
         predicted = self._loss.predict(scores.take(self._growing, axis=0))
         residuals = targets.take(self._growing, axis=0) - predicted
         bins = self._rows.bins(state).take(self._growing, axis=0)
         patients = self._patients[self._growing]
-        curvature = self._loss.curvature(predicted)
-        state["sums.trees"][slot] = self._format.grow(bins, residuals, curvature, patients, self._min_patients, rng)
+        tree = self._format.grow(bins, residuals, self._loss.curvature(predicted), patients, self._min_patients, rng)
+        if tree.any():
+            leaves = self._format.find_leaves(tree, bins)
+            update["sums.trees"][slot] = self._select(self._growing).summarize(tree, leaves)
+        return update
 
     def evaluate(self) -> Any:
         """Return the result of the `evaluate` function, or `None` if there is none."""
@@ -297,7 +387,9 @@ class BoostingLearner(BoostedModel):
 
     def table_predictor(self) -> tuple[Callable[[Any], Any], Any, FloatArray | None]:
         """Return the prediction function, the training rows and any numeric targets, for `swarmp2p predict`."""
-        return (self.predict_proba, self._x, None) if self.classes_ else (self.predict, self._x, self._targets[:, 0])
+        return (
+            (self.predict_proba, self._x, None) if self.classes_ else (self.predict, self._x, self._all_targets[:, 0])
+        )
 
     def untrained(self) -> list[str]:
         """Return the names of all tensors, because neither momentum nor quantization may change them."""
@@ -368,16 +460,11 @@ def _checksum(name: Any) -> int:
     return zlib.crc32(normalize_text(str(name)).encode(errors="replace")) >> 1
 
 
-def _number_patients(patients: Any, inputs: FloatArray, targets: FloatArray) -> NDArray[np.uint64]:
-    if patients is None:
-        return number_patients(
-            pd.DataFrame(inputs, copy=False).assign(outcome=targets @ np.arange(1, targets.shape[1] + 1))
-        )
-    if len(numbers := number_patients(patients)) != len(inputs):
-        raise ConfigError(
-            f"`x` has {len(inputs)} rows, but `patients` has {len(numbers)} identifiers.", "Pass one for each row."
-        )
-    return numbers
+def _number_patients(patients: Any, table: TrainingTable) -> NDArray[np.uint64]:
+    if patients is not None:
+        return number_patients(patients)
+    outcome = table.targets @ np.arange(1, table.targets.shape[1] + 1)
+    return number_patients(pd.DataFrame(table.inputs, copy=False).assign(outcome=outcome))
 
 
 def _require_positive(name: str, value: Any, maximum: float) -> None:

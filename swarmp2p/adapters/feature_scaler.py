@@ -10,6 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.ml.disclosure.rare_values import hide_rare_numbers
+from swarmp2p.ml.disclosure.sums import release_large, whole_site
+from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 from swarmp2p.ml.tabular.extreme_values import winsorize
 from swarmp2p.ml.tabular.scaling import (
     MAX_STANDARD_SCORE,
@@ -22,6 +25,7 @@ from swarmp2p.ml.tabular.scaling import (
     live_scalers,
     power_of_two_scaled_std_devs,
 )
+from swarmp2p.sandbox.site_minimum import find_site_minimum
 
 _log = logging.getLogger(__name__)
 
@@ -52,24 +56,34 @@ class SwarmScaler:
         x: This member's training data as a numeric table, with NaN for missing values.
         fill_missing: Whether `transform` replaces missing values with 0, which is the scaled mean.
         robust: Whether the statistics are those of the winsorized columns, and `transform` clips its result.
+        send_small_groups: Whether this member consents to statistics of fewer than ten rows.
+
+    Attributes:
+        min_count: The number of rows that this member requires behind each statistic. It is 1 with consent.
 
     Raises:
         ConfigError: If `x` is not a numeric table or contains an infinite value.
     """
 
-    robust = False  # Pickles of earlier releases lack this attribute.
+    # Pickles of earlier releases lack these attributes.
+    robust = False
+    min_count = MIN_CLASS_SIZE_TO_DISCLOSE
+    _shared_moments: ColumnMoments | None = None
 
-    def __init__(self, x: Any, *, fill_missing: bool = False, robust: bool = False) -> None:
+    def __init__(
+        self, x: Any, *, fill_missing: bool = False, robust: bool = False, send_small_groups: bool = False
+    ) -> None:
         self.fill_missing = fill_missing
         self.robust = robust
         table, self._has_compared = to_numeric_table(x), False
         self._column_names = [describe_column_for_error(x, index) for index in range(table.shape[1])]
-        self._present_fraction, self._mean, self._variance = compute_column_moments(table, self._column_names)
+        moments = compute_column_moments(table, self._column_names)
         if robust:
-            self._present_fraction, self._mean, self._variance = compute_column_moments(
-                winsorize(table), self._column_names
-            )
-        exponent, origin = _choose_column_scale_and_offset(self._mean, self._variance)
+            table = winsorize(table)
+            moments = compute_column_moments(table, self._column_names)
+        self._present_fraction, self._mean, self._variance = moments
+        self._shared_moments = shared = self._check_moments(table, moments, send_small_groups)
+        exponent, origin = _choose_column_scale_and_offset(shared.mean, shared.variance)
         self._statistics: dict[str, NDArray[Any]] = {
             "exponent": exponent,
             "origin": origin,
@@ -78,6 +92,31 @@ class SwarmScaler:
         self._use_local_statistics(np.ones(len(exponent), np.bool_))
         self._has_names = hasattr(x, "columns")
         live_scalers.add(self)
+
+    def _check_moments(self, table: NDArray[Any], moments: ColumnMoments, send_small_groups: bool) -> ColumnMoments:
+        """Return the moments that this member may send, and log the columns in which they differ from its own."""
+        minimum = find_site_minimum(send_small_groups)
+        self.min_count = minimum.required
+        site = whole_site(len(table))
+        values = np.array(moments)
+        is_present = np.empty(table.shape, np.bool_)
+        changed = []
+        for index, name in enumerate(self._column_names):
+            column = table[:, index].astype(np.float64)
+            if hide_rare_numbers(site, column, self.min_count):
+                values[:, index] = np.ravel(compute_column_moments(column[:, None], [name]))
+                changed.append(name)
+            is_present[:, index] = ~np.isnan(column)
+        if changed and not minimum.is_predicting:
+            _log.warning(
+                "The scaler's statistics leave out values of fewer than %d rows in the columns %.500s. %s",
+                self.min_count,
+                ", ".join(changed),
+                minimum.consent_hint,
+            )
+        return ColumnMoments(
+            *release_large({"moments": site.summarize_columns(values, is_present)}, self.min_count)["moments"]
+        )
 
     def describe_columns(self) -> list[ScaledColumn]:
         """Return the current statistics of the input columns."""
@@ -186,15 +225,12 @@ class SwarmScaler:
         """Set the scaling statistics of the selected columns from this member's own data, skipping columns in which it
         has no values.
         """
-        columns = columns & (self._present_fraction > 0)
+        own = self._shared_moments or ColumnMoments(self._present_fraction, self._mean, self._variance)
+        columns = columns & (own.present > 0)
         exponent, origin = self._statistics["exponent"], self._statistics["origin"]
-        mean = np.ldexp(self._mean, -exponent) - origin
-        square = np.ldexp(self._variance, -2 * exponent) + mean * mean
-        local = {
-            "present": self._present_fraction,
-            "mean": self._present_fraction * mean,
-            "square": self._present_fraction * square,
-        }
+        mean = np.ldexp(own.mean, -exponent) - origin
+        square = np.ldexp(own.variance, -2 * exponent) + mean * mean
+        local = {"present": own.present, "mean": own.present * mean, "square": own.present * square}
         for name, value in local.items():
             previous = self._statistics.get(name, np.zeros_like(value))
             self._statistics[name] = np.where(columns, value, previous).astype(np.float64)

@@ -12,14 +12,18 @@ if TYPE_CHECKING:
 
 
 @overload
-def swarm_scaler(x: "torch.Tensor", *, fill_missing: bool = False, robust: bool = False) -> "ScalerLayer": ...
+def swarm_scaler(
+    x: "torch.Tensor", *, fill_missing: bool = False, robust: bool = False, send_small_groups: bool = False
+) -> "ScalerLayer": ...
 
 
 @overload
-def swarm_scaler(x: Any, *, fill_missing: bool = False, robust: bool = False) -> "SwarmScaler": ...
+def swarm_scaler(
+    x: Any, *, fill_missing: bool = False, robust: bool = False, send_small_groups: bool = False
+) -> "SwarmScaler": ...
 
 
-def swarm_scaler(x: Any, *, fill_missing: bool = False, robust: bool = False) -> Any:
+def swarm_scaler(x: Any, *, fill_missing: bool = False, robust: bool = False, send_small_groups: bool = False) -> Any:
     """Create a scaler that standardizes each column with the mean and standard deviation of all members' data.
 
     The result is what scikit-learn's `StandardScaler` would give on the pooled data. The scaler starts with the
@@ -36,6 +40,8 @@ def swarm_scaler(x: Any, *, fill_missing: bool = False, robust: bool = False) ->
         robust: Whether to limit the influence of mistyped values. Each member then winsorizes its columns before it
             computes their statistics, and scaled values are clipped to ±8. All members must make the same choice, and so
             must a program that loads the model.
+        send_small_groups: Whether this member consents to statistics of fewer than ten rows. Otherwise, it leaves out
+            the values of a column that fewer rows have, and logs that. In a project, only `own.toml` can consent.
 
     Returns:
         A `ScalerLayer` to use as a model's first layer if `x` is a PyTorch tensor, and otherwise a `SwarmScaler`.
@@ -52,5 +58,9 @@ def swarm_scaler(x: Any, *, fill_missing: bool = False, robust: bool = False) ->
     if torch is not None and isinstance(x, torch.Tensor):
         from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 
-        return ScalerLayer(SwarmScaler(x.detach().cpu().numpy(), fill_missing=fill_missing, robust=robust))
-    return SwarmScaler(x, fill_missing=fill_missing, robust=robust)
+        return ScalerLayer(
+            SwarmScaler(
+                x.detach().cpu().numpy(), fill_missing=fill_missing, robust=robust, send_small_groups=send_small_groups
+            )
+        )
+    return SwarmScaler(x, fill_missing=fill_missing, robust=robust, send_small_groups=send_small_groups)

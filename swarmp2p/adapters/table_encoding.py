@@ -9,6 +9,8 @@ import pandas as pd
 
 from swarmp2p.adapters.feature_scaler import to_numeric_table
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.training_rows import TrainingTable
+from swarmp2p.ml.tabular.patient_split import number_patients
 from swarmp2p.ml.tabular.scaling import FloatArray
 
 _COLUMNS_HINT = "Pass the columns of the training rows."
@@ -74,6 +76,31 @@ class TableEncoder:
             )
         parts += [_indicators(frame[name], values, f"Column {name}") for name, values in self.categories.items()]
         return np.concatenate(parts, axis=1, dtype=np.float64)
+
+
+def encode_training_table(
+    x: Any, y: Any, classes: Iterable[Any] | None, patients: Any
+) -> tuple[TableEncoder, TrainingTable]:
+    """Encode the arguments of `BoostingLearner`, or raise `ConfigError` if they are invalid."""
+    encoder = TableEncoder.from_table(x)
+    inputs = encoder.encode(x)
+    class_names, targets = encode_outcome(y, classes)
+    if not inputs.size or len(inputs) != len(targets):
+        raise ConfigError(
+            f"`x` has the shape {np.shape(x)}, and `y` has {len(targets)} labels.",
+            "Pass at least one row and one predictor, and one label for each row.",
+        )
+    owners = None
+    if patients is not None:
+        owners, distinct = pd.factorize(number_patients(patients))
+        if len(owners) != len(inputs):
+            raise ConfigError(
+                f"`x` has {len(inputs)} rows, but `patients` has {len(owners)} identifiers.", "Pass one for each row."
+            )
+        owners = owners if len(distinct) < len(owners) else None
+    names = [name for name, values in encoder.categories.items() if len(values)]
+    categorical = dict(zip(names, encoder.predictors[len(encoder.numeric) :], strict=True))
+    return encoder, TrainingTable(inputs, encoder.numeric, categorical, targets, class_names, owners)
 
 
 def encode_outcome(y: Any, classes: Iterable[Any] | None) -> tuple[list[Any], FloatArray]:

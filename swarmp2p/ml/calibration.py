@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum, concatenate, declare_counts, declare_shared
+from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum, concatenate, declare_binned, declare_counts
 from swarmp2p.ml.metrics import Z_SCORE_95_PERCENT_CONFIDENCE, EstimateWithConfidenceInterval, wilson_interval
 
 RISK_BIN_EDGES = tuple(tenths / 10 for tenths in range(11))
@@ -188,7 +188,7 @@ def sum_calibration(
     """Return the vector of `CalibrationTotals` for sending. Its sums of risks are those of `coarsen_risks`."""
     counted = CalibrationTotals.from_predictions(outcomes, risks)
     coarse = np.bincount(_find_bins(risks), coarsen_risks(risks, edges, keeps_total=keeps_total), len(counted.cases))
-    expected = cases.summarize(coarse) if keeps_total else declare_shared(coarse)
+    expected = cases.summarize(coarse) if keeps_total else declare_binned(coarse)
     return concatenate([declare_counts([*counted.cases, *counted.events]), expected])
 
 

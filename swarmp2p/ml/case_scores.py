@@ -11,7 +11,12 @@ from numpy.typing import NDArray
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.cases import _to_numpy
 from swarmp2p.ml.detailed_results import MAX_CASE_SCORES, MAX_SCORE_MAGNITUDE, DetailedResults, ScoreMoments
-from swarmp2p.ml.metrics import MAX_CLASS_OR_METRIC_NAME_LENGTH, is_valid_class_or_metric_name
+from swarmp2p.ml.disclosure.sums import declare_binned, release_large, whole_site
+from swarmp2p.ml.metrics import (
+    MAX_CLASS_OR_METRIC_NAME_LENGTH,
+    MIN_CLASS_SIZE_TO_DISCLOSE,
+    is_valid_class_or_metric_name,
+)
 
 
 class SampleScores(Mapping[str, float]):
@@ -19,7 +24,7 @@ class SampleScores(Mapping[str, float]):
 
     The object maps each score's name to its mean. Site evaluation shows each mean with its number of cases and its 95%
     confidence interval. A site shares only each score's count and moments, but those determine the values of up to
-    three cases.
+    three cases. With fewer than ten cases, they are therefore computed from values with two significant digits.
 
     Args:
         scores: One value per test case for each score's name, as an array, a tensor or a list. Leave out the cases for
@@ -45,7 +50,7 @@ class SampleScores(Mapping[str, float]):
         self.per_case = {name: _parse_score(name, values) for name, values in scores.items()}
         """The values of each score in float64."""
         moments = {
-            name: ScoreMoments.from_values(name, values)
+            name: _summarize_score(name, values)
             for name, values in self.per_case.items()
             if (abs(values) <= MAX_SCORE_MAGNITUDE).all()
         }
@@ -79,6 +84,14 @@ class SampleScores(Mapping[str, float]):
         extended = copy(self)
         extended._metrics = self._metrics | dict(metrics)
         return extended
+
+
+def _summarize_score(name: str, values: NDArray[np.float64]) -> ScoreMoments:
+    is_small = len(values) < MIN_CLASS_SIZE_TO_DISCLOSE
+    moments = ScoreMoments.from_values(name, np.array([float(f"{x:.2g}") for x in values]) if is_small else values)
+    figures = [moments.mean, moments.squares, moments.cubes]
+    declared = declare_binned(figures) if is_small else whole_site(len(values)).summarize(figures)
+    return ScoreMoments(name, len(values), *release_large({name: declared}, MIN_CLASS_SIZE_TO_DISCLOSE)[name].tolist())
 
 
 def _parse_score(name: Any, value: Any) -> NDArray[np.float64]:

@@ -4,7 +4,6 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
-from dataclasses import replace
 from functools import cached_property
 from numbers import Real
 from typing import Any
@@ -14,7 +13,7 @@ from numpy.typing import NDArray
 
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.calibration import CalibrationTotals
+from swarmp2p.ml.calibration import CalibrationTotals, coarsen_risks, sum_calibration
 from swarmp2p.ml.detailed_results import (
     MAX_GROUPS_PER_VARIABLE,
     MAX_SUBGROUP_VARIABLES,
@@ -24,6 +23,8 @@ from swarmp2p.ml.detailed_results import (
     SubgroupResults,
     ThresholdCounts,
 )
+from swarmp2p.ml.disclosure import sums
+from swarmp2p.ml.disclosure.leverage import find_isolated_sets
 from swarmp2p.ml.metrics import (
     MAX_CLASS_OR_METRIC_NAME_LENGTH,
     MAX_CLASSES,
@@ -46,7 +47,8 @@ class ClassificationResults(Mapping[str, float]):
 
     The object is a mapping of the metrics `accuracy`, `balanced accuracy`, `AUC`, `Brier` and `loss`, and with two
     classes also `sensitivity` and `specificity`. A metric that is undefined for these cases is NaN. A peer builds the
-    per-site results table from it, and discloses none of it unless it is configured to.
+    per-site results table from it, and discloses none of it unless it is configured to. With fewer than ten cases,
+    `Brier` and `loss` are rounded to two decimals, because an exact risk can reveal a patient's predictors.
 
     Args:
         y_true: The true class of each test case, as an item of `classes`. Indices into `classes` are accepted if all
@@ -112,14 +114,14 @@ class ClassificationResults(Mapping[str, float]):
         """For each subgroup variable, the names of its groups and each case's index into them."""
         self.shares_details = bool(calibration or self.threshold is not None or self.groups)
         """Whether `details` may be shared. Scripts must ask for this, so that an upgrade never discloses more data."""
-        self.scores = self._compute_scores() if np.isfinite(self.probabilities).all() else None
+        self.scores = self._compute_scores(self._average_brier()) if np.isfinite(self.probabilities).all() else None
         """The counts and scores of these cases, or None if the model has diverged."""
         self._metrics = dict.fromkeys([*list_classification_metric_names(class_count), "loss"], math.nan)
         if self.scores is not None:
             true_class_probabilities = self.probabilities[np.arange(count), self.y_true]
-            self._metrics |= self.scores.values() | {
-                "loss": float(-np.log(np.maximum(true_class_probabilities, LOG_LOSS_MIN_PROBABILITY)).mean())
-            }
+            losses = -np.log(np.maximum(true_class_probabilities, LOG_LOSS_MIN_PROBABILITY))
+            loss = _release({"loss": _average(sums.whole_site(count), losses)})["loss"]
+            self._metrics |= self.scores.values() | {"loss": float(loss)}
         self._metrics |= metrics or {}
 
     def __getitem__(self, name: str) -> float:
@@ -152,35 +154,54 @@ class ClassificationResults(Mapping[str, float]):
         """The calibration, decision counts and subgroup results, or None if the model has diverged."""
         if self.scores is None:
             return None
-        subgroups = tuple(
-            self._summarize_subgroup(variable, name, indices == index)
+        selections = {
+            (variable, name): indices == index
             for variable, (names, indices) in self.groups.items()
             for index, name in enumerate(names)
-        )
+        }
+        coarse = self._coarsen_if_isolated([*selections.values()]) if selections else None
+        subgroups = tuple(self._summarize_subgroup(*key, selected, coarse) for key, selected in selections.items())
         return DetailedResults(
             self._count_risks() if len(self.classes) == 2 else None, self._count_decisions(), subgroups
         )
 
     def _count_risks(self) -> RiskDistribution:
         risks = self.probabilities[:, 1]
-        totals, bins = (
-            CalibrationTotals.from_predictions(self.y_true, risks),
-            np.searchsorted(ROC_BIN_EDGES, risks, "right"),
+        cases = sums.whole_site(len(risks))
+        bins = np.searchsorted(ROC_BIN_EDGES, risks, "right")
+        counts = [np.bincount(bins[self.y_true == outcome], minlength=len(ROC_BIN_EDGES) + 1) for outcome in (1, 0)]
+        calibration = sum_calibration(cases, self.y_true, risks, ROC_BIN_EDGES, keeps_total=_is_large(cases))
+        sent = _release({"calibration": calibration, "bins": sums.declare_counts(counts)})
+        return RiskDistribution(
+            CalibrationTotals.from_vector(sent["calibration"]), *map(tuple, _to_integers(sent["bins"]))
         )
-        non_events, events = (
-            tuple(np.bincount(bins[self.y_true == outcome], minlength=len(ROC_BIN_EDGES) + 1).tolist())
-            for outcome in (0, 1)
-        )
-        totals = replace(totals, risks=tuple(map(_round_if_few_cases, totals.risks, totals.cases)))
-        return RiskDistribution(totals, events, non_events)
 
     def _count_decisions(self) -> ThresholdCounts | None:
         if self.threshold is None:
             return None
         cells = 2 * (self.probabilities[:, 1] < self.threshold) + (self.y_true == 0)
-        return ThresholdCounts(self.threshold, *np.bincount(cells, minlength=4).tolist())
+        return ThresholdCounts(
+            self.threshold,
+            *_to_integers(_release({"cells": sums.declare_counts(np.bincount(cells, minlength=4))})["cells"]),
+        )
 
-    def _summarize_subgroup(self, variable: str, name: str, selected: NDArray[np.bool_]) -> SubgroupResults:
+    def _coarsen_if_isolated(self, subgroups: list[NDArray[np.bool_]]) -> NDArray[np.float64] | None:
+        """Return probabilities that follow from counts, if a subgroup or a combination of subgroups has few cases.
+
+        They must then stand in for all subgroups, because the large ones give the small ones by subtraction.
+        """
+        is_small = min(map(np.count_nonzero, subgroups)) < MIN_CLASS_SIZE_TO_DISCLOSE
+        if not (is_small or find_isolated_sets(np.array(subgroups, np.float64).T, MIN_CLASS_SIZE_TO_DISCLOSE)):
+            return None
+        if len(self.classes) > 2:
+            return np.column_stack([coarsen_risks(x, ROC_BIN_EDGES, keeps_total=False) for x in self.probabilities.T])
+        is_large = _is_large(sums.whole_site(len(self.y_true)))
+        risks = coarsen_risks(self.probabilities[:, 1], ROC_BIN_EDGES, keeps_total=is_large)
+        return np.column_stack([1 - risks, risks])
+
+    def _summarize_subgroup(
+        self, variable: str, name: str, selected: NDArray[np.bool_], coarse: NDArray[np.float64] | None
+    ) -> SubgroupResults:
         part = ClassificationResults(
             self.y_true[selected],
             self.probabilities[selected],
@@ -188,29 +209,31 @@ class ClassificationResults(Mapping[str, float]):
             positions=True,
             threshold=self.threshold,
         )
-        assert part.scores is not None
-        count, is_binary = len(part.y_true), len(self.classes) == 2
-        scores = replace(part.scores, brier=_round_if_few_cases(part.scores.brier, count))
-        expected = _round_if_few_cases(float(part.probabilities[:, 1].sum()), count) if is_binary else None
+        probabilities = (self.probabilities if coarse is None else coarse)[selected]
+        terms = np.column_stack([_compute_brier_terms(part.y_true, probabilities), probabilities[:, -1]])
+        if coarse is None:
+            totals = sums.whole_site(len(selected)).where(selected).sum(terms)
+        else:
+            totals = sums.declare_binned(terms.sum(axis=0))
+        scores = part._compute_scores(sums.combine(lambda both: both[0] / len(terms), totals))
+        expected = min(float(_release({"totals": totals})["totals"][1]), len(terms)) if len(self.classes) == 2 else None
         return SubgroupResults(variable, name, scores, expected, part._count_decisions())
 
     def _is_correct(self) -> NDArray[np.bool_]:
         correct: NDArray[np.bool_] = self.probabilities.argmax(1) == self.y_true
         return correct
 
-    def _compute_scores(self) -> ClassifierTestResults:
+    def _average_brier(self) -> sums.PatientSum:
+        return _average(sums.whole_site(len(self.y_true)), _compute_brier_terms(self.y_true, self.probabilities))
+
+    def _compute_scores(self, brier: sums.PatientSum) -> ClassifierTestResults:
         class_count = len(self.classes)
-        squares = (self.probabilities**2).sum() - 2 * self.probabilities[np.arange(len(self.y_true)), self.y_true].sum()
-        return ClassifierTestResults(
-            self.classes,
-            tuple(np.bincount(self.y_true, minlength=class_count).tolist()),
-            tuple(np.bincount(self.y_true[self._is_correct()], minlength=class_count).tolist()),
-            tuple(
-                None if (auc_result := self._auc_with_influences(class_index)) is None else auc_result[0]
-                for class_index in range(class_count)
-            ),
-            min(1.0, max(0.0, float(squares / len(self.y_true) + 1) / 2)),
-        )
+        aucs = [math.nan if each is None else each[0] for each in map(self._auc_with_influences, range(class_count))]
+        counts = [np.bincount(each, minlength=class_count) for each in (self.y_true, self.y_true[self._is_correct()])]
+        sent = _release({"counts": sums.declare_counts(counts), "AUC": sums.declare_binned(aucs), "Brier": brier})
+        cases, right = map(tuple, _to_integers(sent["counts"]))
+        auc = tuple(None if math.isnan(value) else value for value in sent["AUC"].tolist())
+        return ClassifierTestResults(self.classes, cases, right, auc, min(1.0, float(sent["Brier"])))
 
     def _auc_with_influences(self, class_index: int) -> tuple[float, NDArray[np.float64]] | None:
         """Return a class's one-vs-rest AUC and each test sample's influence on it (DeLong's method).
@@ -268,9 +291,27 @@ class ClassificationResults(Mapping[str, float]):
         }
 
 
-def _round_if_few_cases(value: float, cases: int) -> float:
-    """Round a summary of few cases, because the exact risk of a case could reveal its predictors to a holder of the model."""
-    return round(value, 2) if cases < MIN_CLASS_SIZE_TO_DISCLOSE else value
+def _is_large(cases: sums.PatientGroup) -> bool:
+    return cases.size >= MIN_CLASS_SIZE_TO_DISCLOSE
+
+
+def _release(declared: Mapping[str, sums.PatientSum]) -> dict[str, NDArray[Any]]:
+    return sums.release_large(declared, MIN_CLASS_SIZE_TO_DISCLOSE)
+
+
+def _average(cases: sums.PatientGroup, terms: NDArray[np.float64]) -> sums.PatientSum:
+    """Return the mean of one term per case, which is rounded if the cases are few."""
+    return cases.sum(terms / len(terms)) if _is_large(cases) else sums.declare_binned(terms.mean().round(2))
+
+
+def _compute_brier_terms(y_true: NDArray[np.int64], probabilities: NDArray[np.float64]) -> NDArray[np.float64]:
+    errors = probabilities.copy()
+    errors[np.arange(len(y_true)), y_true] -= 1
+    return np.asarray(np.square(errors).sum(axis=1) / 2)
+
+
+def _to_integers(counts: NDArray[Any]) -> Any:
+    return counts.astype(np.int64).tolist()
 
 
 def _compute_percentile_rank_fractions(values: NDArray[np.float64], others: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -54,7 +54,7 @@ def test_one_cell_moves_neither_the_scale_nor_the_trees(wrong, caplog):
     model = finish(divide(x[:1500], y[:1500]))
     assert model.scaling_.deviation.ph == pytest.approx(0.07, rel=0.05)
     assert (model.predict(x[1500:]) == y[1500:]).mean() > 0.9
-    assert [f"'ph' has a value far from this site's others: {wrong}" in text for text in caplog.messages] == [True]
+    assert caplog.text.count(f"'ph' has a value far from this site's others: {wrong}") == 1
 
 
 def test_a_mistyped_outcome_is_bounded_but_real_costs_keep_their_mean():
@@ -86,7 +86,7 @@ def test_scales_are_the_pooled_ones_in_any_unit(rule, rows):
     x[::3, 0] = np.nan  # The founder lacks a column.
     x[1::3, 5] *= 1000
     x[:, 6] = np.arange(len(x)) % 3
-    sites = divide(x, np.arange(len(x)) % 2, classes=[0, 1], max_trees=0)
+    sites = divide(x, np.arange(len(x)) % 2, classes=[0, 1], max_trees=0, send_small_groups=rows < 20)
     train(sites, rule=rule, rounds=scaling.MAX_ROUNDS + 1)
     varies = np.arange(7) != 4
     deviations = np.nanstd(x, axis=0)[varies]

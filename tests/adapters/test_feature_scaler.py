@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +14,14 @@ import trio
 from safetensors.numpy import load_file
 from sklearn.preprocessing import StandardScaler
 
-from swarmp2p import swarm_scaler
+import swarmp2p
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.long_runs import long_cases
 
+swarm_scaler = partial(swarmp2p.swarm_scaler, send_small_groups=True)
+"""The scaler of a consenting member, because some of these tables have only a few rows."""
 ROWS = {"alice": 31, "bob": 50, "carol": 8}
 OFFSETS = np.array([0.0, 54.0, 2020.0, 1.7e9, 1e-7, 0.0])
 DEVIATIONS = np.array([1.0, 9.0, 3.0, 3e6, 1e-9, 40.0])

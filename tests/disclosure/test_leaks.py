@@ -1,14 +1,31 @@
-"""No array that a site really sends describes a few patients. interop/compatibility has the leaks of 0.3.0."""
+"""No array that a site really sends describes a few patients, and the same search finds the leaks of release 0.3.0."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
+from swarmp2p.ml.boosting.model import Stage
+from tests.disclosure import training_senders as training
 from tests.disclosure.statistics_senders import CASES, find_statistics_leaks
+from tools.revisions import checkout
 
 PLANTED = [case for case, (_, planted) in CASES.items() if planted]
+RELEASE = "a5528a94"
+RELEASED_LEAKS = {
+    "statistics_senders.find_statistics_leaks": PLANTED,
+    "training_senders.find_model_leaks": ["one event", "rare category", "dose beside arm"],
+    "training_senders.find_scaler_leaks": ["sparse column"],
+    "training_senders.find_evaluation_leaks": training.EVALUATION_CASES,
+}
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("case", [*PLANTED, "cohort"])
+@pytest.mark.parametrize("case", PLANTED)
 def test_the_last_round_of_an_analysis_has_no_leak(case):
     assert find_statistics_leaks(case) == []
 
@@ -17,3 +34,43 @@ def test_the_last_round_of_an_analysis_has_no_leak(case):
 @pytest.mark.parametrize("case", CASES)
 def test_no_round_of_an_analysis_has_a_leak(case):
     assert find_statistics_leaks(case, slice(None)) == []
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("case", ["one event", "rare category"])
+def test_the_first_gradients_of_the_default_model_have_no_leak(case):
+    assert training.find_model_leaks(case) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("case", training.MODEL_CASES)
+def test_no_stage_of_the_default_model_has_a_leak(case):
+    assert training.find_model_leaks(case, [*Stage][1:]) == []
+
+
+@pytest.mark.parametrize("case", training.SCALER_CASES)
+def test_the_scaler_has_no_leak(case):
+    assert training.find_scaler_leaks(case) == []
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("case", training.EVALUATION_CASES)
+def test_the_evaluation_has_no_leak(case):
+    assert training.find_evaluation_leaks(case) == []
+
+
+@pytest.mark.long
+@pytest.mark.real_start
+def test_the_search_finds_the_leaks_of_an_earlier_release():
+    calls = [f"{function}({case!r})" for function, cases in RELEASED_LEAKS.items() for case in cases]
+    program = "import json; from tests.disclosure import statistics_senders, training_senders\n"
+    program += f"print(json.dumps([{', '.join(calls)}]))"
+    with checkout(RELEASE) as tree:
+        shutil.copytree(Path(__file__).parent, tree / "tests/disclosure")
+        variables = os.environ | {"PYTHONPATH": str(tree)}
+        output = subprocess.run(
+            [sys.executable, "-c", program], cwd=tree, env=variables, stdout=subprocess.PIPE, check=True
+        )
+    leaks = dict(zip(calls, json.loads(output.stdout), strict=True))
+    print(*(f"{call}: {found[:2]}" for call, found in leaks.items()), sep="\n")
+    assert [call for call, found in leaks.items() if not found] == []

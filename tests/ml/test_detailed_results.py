@@ -79,11 +79,8 @@ def test_sites_agree_on_group_names_despite_missing_values():
 
 def test_the_exact_risk_of_a_single_case_is_not_in_the_details():
     details = ClassificationResults([0, 1], [0.123456, 0.8], groups=["a", "b"]).details
-    assert (details.risks.calibration.risks[1], details.subgroups[0].expected, details.subgroups[0].scores.brier) == (
-        0.12,
-        0.12,
-        0.02,
-    )
+    assert details.risks.calibration.risks[1] == details.subgroups[0].expected == 0.125  # The middle of its bin.
+    assert details.subgroups[0].scores.brier == 0.125**2
 
 
 @pytest.mark.parametrize(

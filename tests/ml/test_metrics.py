@@ -24,7 +24,7 @@ def pairwise_auc(said: Any, inside: Any) -> float:
 
 
 def test_binary_metrics_match_their_definitions_with_ties() -> None:
-    truth, said = np.array([0, 0, 0, 1, 1]), np.array([0.1, 0.6, 0.4, 0.6, 0.9])
+    truth, said = np.array([0, 0, 0, 1, 1] * 2), np.array([0.1, 0.6, 0.4, 0.6, 0.9] * 2)
     found = ClassificationResults(truth, said)
     assert dict(found) == pytest.approx(
         {
@@ -146,7 +146,7 @@ def test_pairing_narrows_the_interval_of_a_difference() -> None:
 
 
 def test_pooled_site_metrics_match_the_pooled_cases_with_a_stratified_auc() -> None:
-    sites = [cases(30, 5, seed=1), cases(10, 50, seed=2), cases(0, 9, seed=3)]
+    sites = [cases(30, 5, seed=1), cases(10, 50, seed=2), cases(0, 10, seed=3)]
     found, whole = pooled_site_metrics([each.scores for each in sites]), pooled(sites).scores.estimates()
     for name in whole.keys() - {"AUC"}:
         assert found[name] == pytest.approx(whole[name])

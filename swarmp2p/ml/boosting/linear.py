@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.ml.boosting.losses import Loss
+from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum, combine, stack
 from swarmp2p.ml.tabular.scaling import FloatArray
 
 Tensors: TypeAlias = dict[str, NDArray[Any]]
@@ -43,21 +44,27 @@ def initial_tensors(inputs: int, outputs: int) -> Tensors:
     }
 
 
-def local_sums(model: Tensors, design: FloatArray, targets: FloatArray, loss: Loss) -> Tensors:
+def local_sums(
+    model: Tensors, group: PatientGroup, design: FloatArray, targets: FloatArray, loss: Loss
+) -> dict[str, PatientSum]:
     """Return a site's means along the search direction. The first column of `design` is all ones."""
     start = design @ model[COEFFICIENTS_TENSOR]
     change = design @ model["search.direction"]
     losses = np.array([loss.mean(start + size * change, targets) for size in STEP_SIZES])
     errors = np.concatenate([(loss.predict(start + size * change) - targets).T for size in STEP_SIZES])
-    gradients = (errors @ design).reshape(len(STEP_SIZES), loss.outputs, -1).transpose(0, 2, 1)
+    gradients = group.sum_products(errors.T, design)
     curvature = loss.curvature(loss.predict(start))
     squares = np.column_stack([np.einsum("ij,ij,i->j", design, design, column) for column in curvature.T])
-    means = {
-        "sums.losses": losses - losses[0],
-        "sums.gradients": gradients / len(design),
-        "sums.curvature": np.stack([design.T @ curvature, squares]) / len(design),
+    sums = {
+        "sums.losses": group.summarize((losses - losses[0]) * len(design)),
+        "sums.gradients": combine(lambda x: x.reshape(len(STEP_SIZES), loss.outputs, -1).transpose(0, 2, 1), gradients),
+        "sums.curvature": stack([group.sum_products(design, curvature), group.summarize(squares)]),
     }
-    return {name: np.clip(_SUM_SCALE * value, -_MAX_VALUE, _MAX_VALUE) for name, value in means.items()}
+
+    def scale(total: FloatArray) -> FloatArray:
+        return np.clip(_SUM_SCALE * total / len(design), -_MAX_VALUE, _MAX_VALUE)
+
+    return {name: combine(scale, total) for name, total in sums.items()}
 
 
 def take_step(merged: Tensors, l2: float, rows: float) -> Tensors:

@@ -4,11 +4,14 @@ They have tensors of their own, so that all other tensors keep the shapes of ver
 in which both kinds are joined.
 """
 
+from functools import partial
+
 import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
 from swarmp2p.ml.boosting.slots import MIN_SHARE
+from swarmp2p.ml.disclosure.sums import PatientSum, combine
 
 PREFIX = "missing."
 _TENSORS = (COEFFICIENTS_TENSOR, "search.direction", "search.history", "sums.gradients", "sums.curvature")
@@ -41,4 +44,16 @@ def separate_terms(joined: Tensors, model: Tensors) -> Tensors:
             separated[name], indicators = np.split(joined[name], [-len(columns)], -2)
             separated[PREFIX + name] = np.zeros_like(model[PREFIX + name])
             separated[PREFIX + name][..., columns, :] = indicators
+    return separated
+
+
+def separate_sums(joined: dict[str, PatientSum], model: Tensors) -> dict[str, PatientSum]:
+    """Apply `separate_terms` to a site's sums."""
+
+    def select(name: str, part: str, values: NDArray[np.float64]) -> NDArray[np.float64]:
+        return separate_terms({name: values}, model)[part]
+
+    separated = {name: combine(partial(select, name, name), each) for name, each in joined.items()}
+    for name in joined.keys() & _TENSORS if len(find_columns_with_gaps(model)) else ():
+        separated[PREFIX + name] = combine(partial(select, name, PREFIX + name), joined[name])
     return separated

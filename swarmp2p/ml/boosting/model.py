@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from swarmp2p.ml.boosting import missing
+from swarmp2p.ml.boosting import missing, slots
 from swarmp2p.ml.boosting.bins import assign_bins
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
 from swarmp2p.ml.boosting.trees import Bins, TreeFormat, Trees
@@ -62,6 +62,8 @@ def describe_failures(model: Tensors) -> list[str]:
     """Return a clause about "the model" for each reason not to rely on it."""
     if read_stage(model) is not Stage.FINISHED:
         return ["the model is from before the end of training"]
+    if not slots.has_training_site(model["sums.slots"]):
+        return ["no site had enough patients to train the model without its consent to small groups"]
     has_not_converged, lacks_sites = model.get("fit.failures", np.zeros(2)) > 0.5
     is_constant = not len(kept_trees(model)) and np.linalg.norm(read_coefficients(model)[1:]) < _MIN_COEFFICIENT_NORM
     failures = {

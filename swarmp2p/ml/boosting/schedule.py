@@ -176,7 +176,12 @@ def _continue_scaling(merged: Tensors, *, is_complete: bool) -> Tensors:
     for prefix in ("", TARGET_PREFIX):
         if scaling.magnitudes_name(prefix) in merged:
             units |= scaling.improve_units(merged, prefix, rounds)
-    return units if (units or not is_complete) and rounds < scaling.MAX_ROUNDS else _begin(Stage.LINEAR, merged)
+    if (units or not is_complete) and rounds < scaling.MAX_ROUNDS:
+        return units
+    # The weight of a site that only evaluates must not look like missing values.
+    share = slots.read_training_sites(merged["sums.sites"])[1]
+    names = [name for name in merged if name.endswith(("scaler.present", "scaler.mean", "scaler.square"))]
+    return _begin(Stage.LINEAR, merged) | {name: merged[name] / share for name in names if 0 < share < 1 - 1e-5}
 
 
 def _cleared(model: Tensors, *prefixes: str) -> Tensors:

@@ -34,9 +34,18 @@ def claim_slot(merged: FloatArray, tag: FloatArray, rows: int, rng: np.random.Ge
 
 def mark_site(tag: FloatArray) -> FloatArray:
     """Return the Bloom filter that contains only the site with this tag."""
-    marks = np.zeros(SITE_FILTER_LENGTH)
-    marks[(tag * SITE_FILTER_LENGTH).astype(np.intp)] = 1
-    return marks
+    return np.bincount((tag * SITE_FILTER_LENGTH).astype(np.intp), minlength=SITE_FILTER_LENGTH).astype(np.float64)
+
+
+def read_training_sites(marks: FloatArray) -> tuple[int, float]:
+    """Return the number of sites in the mean of their filters, and their share. A site that only evaluates has none."""
+    present = marks[marks > MIN_SHARE]
+    return -(-len(present) // TAG_LENGTH), float(present.sum()) / TAG_LENGTH
+
+
+def has_training_site(merged: FloatArray) -> bool:
+    """Return whether any slot has more than the one row that a site claims if it only evaluates."""
+    return bool((_read_headers(merged)[1][:, 1] > np.log10(1.5)).any())
 
 
 def count_rows(merged: FloatArray) -> float:

@@ -54,6 +54,8 @@ class PatientGroup:
 
     def where(self, selected: NDArray[np.bool_]) -> "PatientGroup":
         """Return the group of the `selected` rows."""
+        if selected.all():
+            return self
         rows = self.rows.copy()
         rows[self.rows] = selected
         return PatientGroup(rows, None if self.patients is None else self.patients[selected])
@@ -72,6 +74,11 @@ class PatientGroup:
         Every value must depend on all rows of the group, or on all rows that have the same number in `parts`.
         """
         return PatientSum(values, [self] if parts is None else (self.where(parts == part) for part in np.unique(parts)))
+
+    def summarize_columns(self, values: ArrayLike, is_present: NDArray[np.bool_]) -> PatientSum:
+        """Declare statistics of a table's columns, each of which depends on all rows in which that column is present."""
+        patterns = {column.tobytes(): column for column in self._require_own(is_present).T}
+        return PatientSum(values, map(self.where, patterns.values()))
 
     def _require_own(self, terms: NDArray[Any]) -> NDArray[Any]:
         if len(terms) != np.count_nonzero(self.rows):
@@ -94,6 +101,11 @@ def declare_counts(counts: ArrayLike) -> PatientSum:
 
 def declare_shared(values: ArrayLike) -> PatientSum:
     """Declare values to which no patient of this site contributes, such as zeros, noise or the last merged state."""
+    return PatientSum(values, ())
+
+
+def declare_binned(values: ArrayLike) -> PatientSum:
+    """Declare values that follow from counts by bin or by rank, such as an AUC or a number that was rounded coarsely."""
     return PatientSum(values, ())
 
 
@@ -124,6 +136,11 @@ def release(sums: Mapping[str, PatientSum], is_cleared: Callable[[PatientGroup],
         if not all(map(is_cleared, each.groups)):
             raise UncheckedArrayError(f"The array {name!r} has patients who were not checked, so it is not sent.")
     return {name: each._values for name, each in sums.items()}
+
+
+def release_large(sums: Mapping[str, PatientSum], minimum: int) -> dict[str, NDArray[Any]]:
+    """Return the values to send, or raise `UncheckedArrayError` unless each of their groups has `minimum` patients."""
+    return release(sums, lambda group: group.size >= minimum)
 
 
 def sum_by_patient(values: NDArray[np.float64], patients: Patients) -> NDArray[np.float64]:

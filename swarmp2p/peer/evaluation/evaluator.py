@@ -21,6 +21,7 @@ from swarmp2p.core.round_rules import best_model, round_of_best_model
 from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.content.interface import remove_file_from_store
 from swarmp2p.dataplane.content.unixfs import Hashed, cid_text, hash_file, parse_cid
+from swarmp2p.ml.boosting.slots import has_training_site
 from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
@@ -28,6 +29,7 @@ from swarmp2p.ml.merge.tensors import (
     FRAMEWORK_METADATA_KEY,
     load_model_as_arrays_or_file,
     read_schema,
+    read_weights,
     require_weights_match_schema,
 )
 from swarmp2p.ml.tied_tensors import copy_without_aliases
@@ -252,6 +254,9 @@ class _FinalEvaluation:
                     load(ctx.content.path(self._view.head))
 
         await ctx.learner.call(train_in_thread)
+        headers = (await trio.to_thread.run_sync(read_weights, output)).get("sums.slots")
+        if headers is not None and not has_training_site(headers):
+            raise SwarmError("This site has too few patients to train a model, so there is none to compare with.")
 
     async def _prepare_local_model(self, local_model: Path, copy: Path) -> tuple[EvaluatedModel, Path]:
         """Copy this member's own model to a file with the same safetensors header as the swarm's models. If it is

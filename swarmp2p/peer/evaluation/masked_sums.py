@@ -10,13 +10,14 @@ import logging
 from collections.abc import Sequence
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from swarmp2p.common.identity import Key
 from swarmp2p.ml.calibration import RISK_BIN_EDGES, CalibrationTotals
 from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import RiskDistribution
-from swarmp2p.ml.metrics import ClassifierTestResults
+from swarmp2p.ml.disclosure.sums import declare_counts, release_large
+from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE, ClassifierTestResults
 from swarmp2p.peer.evaluation.signed_results import (
     ResultsTable,
     SecureSumContribution,
@@ -51,7 +52,7 @@ def predictions_to_count_vector(cases: ClassificationResults) -> NDArray[np.uint
     correct predictions and histograms of the predicted probabilities, and then the summed Brier score.
     """
     assert cases.scores is not None
-    rows = []
+    rows: list[ArrayLike] = []
     for class_index, correct in enumerate(cases.scores.right):
         bins, is_positive = (
             AUC_HISTOGRAM_BIN_EDGES.searchsorted(cases.probabilities[:, class_index]),
@@ -62,9 +63,8 @@ def predictions_to_count_vector(cases: ClassificationResults) -> NDArray[np.uint
             np.bincount(bins[is_positive], minlength=AUC_HISTOGRAM_BIN_COUNT),
             np.bincount(bins[~is_positive], minlength=AUC_HISTOGRAM_BIN_COUNT),
         ]
-    return np.concatenate([*rows, [round(cases.scores.brier * cases.scores.total * BRIER_FIXED_POINT_SCALE)]]).astype(
-        "<u8"
-    )
+    counts = release_large({"counts": declare_counts(np.concatenate(rows))}, MIN_CLASS_SIZE_TO_DISCLOSE)["counts"]
+    return np.append(counts, round(cases.scores.brier * cases.scores.total * BRIER_FIXED_POINT_SCALE)).astype("<u8")
 
 
 def mask_site_metric_counts(

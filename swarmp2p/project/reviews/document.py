@@ -55,6 +55,7 @@ from swarmp2p.project.reviews.script import (
     source_code_section,
 )
 from swarmp2p.project.reviews.summary import summary_section
+from swarmp2p.project.reviews.training_data import small_training_groups_section
 from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     placeholder_founder_address,
@@ -125,6 +126,7 @@ def build_membership_review(
             is_founder=membership.inviter is None,
         )
         + describe_boosting_disclosure(membership.program, terms)[1],
+        **small_training_groups_section(runner.folder, program, terms),
         "Enforced and unenforced guarantees": privacy_guarantees_section(
             terms, sandboxed=runner.sandboxed, max_weight=membership.max_weight
         ),
@@ -190,6 +192,7 @@ def build_script_change_review(
             *join_paragraphs("The member who proposes the change wrote the added lines, including the comments."),
             *code_block(new.diff(old).split("\n"), "diff"),
         ],
+        **small_training_groups_section(runner.folder, new, terms),
         "The new training script": script_file_list_section(new),
         "What the training script can access": [
             join_lines(sandbox_section(runner, new)) + data_links.removesuffix("\n")

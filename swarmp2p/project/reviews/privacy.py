@@ -62,14 +62,25 @@ def summarize_training_disclosure(
     }
 
 
+def uses_default_model(program: TrainingScriptBundle) -> bool:
+    """Return whether a script names `BoostingLearner`."""
+    return any(b"BoostingLearner" in code for name, code in program.files.items() if name.endswith(".py"))
+
+
 def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest) -> tuple[dict[str, str], list[str]]:
     """Return a topic for the summary and paragraphs for `data_disclosure_section`, if the script names `BoostingLearner`."""
-    if not any(b"BoostingLearner" in code for name, code in program.files.items() if name.endswith(".py")):
+    if not uses_default_model(program):
         return {}, []
     linear = (
-        "The script uses `BoostingLearner`. Its weights include this site's exact number of training rows, which secure "
-        "aggregation does not hide, and its mean losses, gradients and importance of each predictor. The gradients for "
-        "a category that only one row has can reveal that row's outcome and, over many rounds, its other values."
+        "The script uses `BoostingLearner`. Its weights consist of the shared model and of the following. In every round: "
+        "this site's exact number of training rows and a random tag, which secure aggregation does not hide. For scaling: "
+        "the share of missing values, the mean, the mean square and the order of magnitude of each numeric column, and of "
+        "a numeric outcome. For the linear model: the mean loss and gradient at seven points, and each input's mean and "
+        "mean square weighted by the loss's curvature. These give the number of patients in each class and category and in "
+        "each class within a category, and each input's mean by class. With trees: one tree and two validation losses per "
+        "round. At the end: the importance of each predictor. Without this site's consent, the learner first leaves out "
+        "classes, values and combinations of columns that describe few patients. **These are checks against known kinds of "
+        "disclosure. Only differential privacy gives a bound, and this learner does not support it.**"
     )
     if terms.masked:
         trees = "Secure aggregation cannot hide trees, so `BoostingLearner` trains only its linear model."
@@ -79,7 +90,8 @@ def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest)
     )
     return {"Trees": summary}, join_paragraphs(
         linear,
-        f"**{summary}** Each leaf reveals that at least `min_samples_leaf` rows (10 by default) meet its conditions, "
+        f"**{summary}** Each leaf reveals that at least `min_samples_leaf` patients (10 by default, and never "
+        "fewer than this site's `min_count` without its consent) meet its conditions, "
         "and how far their mean outcome is from the prediction. That can show that all of them had the same outcome, "
         "and overlapping leaves can narrow a group further. Thresholds lie on a grid that follows from the pooled "
         "means and standard deviations, and are not copied from any row. The trees remain in the trained model.",

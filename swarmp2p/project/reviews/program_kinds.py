@@ -12,6 +12,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.project.reviews.privacy import describe_test_result_sharing, summarize_training_disclosure
 from swarmp2p.project.reviews.statistics import adapt_review_to_statistics, summarize_statistics_disclosure
+from swarmp2p.project.reviews.training_data import describe_small_training_groups
 from swarmp2p.project.statistics_site import (
     identify_site,
     pin_format_version,
@@ -57,7 +58,7 @@ class Script:
         self, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, study_sites: Sequence[str]
     ) -> list[str]:
         """Return what the operator must decide about the site's data, or raise `ConfigError` if the site refuses."""
-        return []
+        return describe_small_training_groups(folder, program, terms)
 
     def replacement_warning(self, new: TrainingScriptBundle) -> str:
         """Return a warning about the guarantees that end if `new` replaces the program, or an empty string."""

@@ -71,6 +71,9 @@ class Model:
             return ClassificationResults(
                 label.iloc[test_rows], predicted, classes=classes, rows=test_rows, calibration=True
             )
+        # The errors of a few patients would reveal their outcomes.
+        if len(test_rows) < self.scalers["y."].min_count:
+            return None
         error = predicted - y[test_rows, 0]
         return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
 

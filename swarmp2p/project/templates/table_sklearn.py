@@ -32,6 +32,9 @@ def evaluate() -> Mapping[str, float] | None:
         return ClassificationResults(
             y_test, model.predict_proba(x_test), classes=model.classes_, rows=test_rows, calibration=True
         )
+    # The errors of a few patients would reveal their outcomes.
+    if len(test_rows) < model.min_count:
+        return None
     error = model.predict(x_test) - y_test
     return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
 

@@ -57,6 +57,9 @@ def evaluate() -> Mapping[str, float] | None:
         return ClassificationResults(
             label.iloc[test_rows], predicted, classes=classes, rows=test_rows, calibration=True
         )
+    # The errors of a few patients would reveal their outcomes.
+    if target_scaler and len(test_rows) < target_scaler.scaler.min_count:
+        return None
     error = predicted - y[test_rows, 0].numpy()
     return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
 

@@ -28,6 +28,7 @@ from swarmp2p.project.reviews.script import (
     script_requires_packages,
 )
 from swarmp2p.project.reviews.summary import summary_section
+from swarmp2p.project.reviews.training_data import small_training_groups_section
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.studies.chain.choice import chain_for_study
 from swarmp2p.studies.documents import Study
@@ -90,6 +91,7 @@ def build_study_review(
     disclosure, sent, guarantees = _describe_disclosure(study, terms, program, runner.sandboxed)
     names = study.store.names()
     parties = [names[site] for site in plan.sites]
+    only_validates = study.store.site.id in plan.validation_sites
     sections = {
         "Summary": summary_section(
             terms,
@@ -108,6 +110,7 @@ def build_study_review(
         "Runs": _runs_section(study, terms),
         "What an approval means": _consequences_section(study),
         "Data that leaves this site in each run": sent,
+        **({} if only_validates else small_training_groups_section(runner.folder, program, terms)),
         "Enforced and unenforced guarantees": guarantees,
         "Network access": _network_section(plan, program),
         **({"The blockchain": chain.describe()} if chain else {}),
