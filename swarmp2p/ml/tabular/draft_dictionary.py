@@ -150,6 +150,7 @@ def _draft_patient_id(
     profiles[:] = [profile for profile in profiles if profile.name != name]
     notes.append(
         f"Column {name!r} is the patient identifier (`patientId` in data.toml). Its values never leave a site."
+        + ("" if for_statistics else " They must be the same in every export, because they decide who is tested.")
     )
     if _has_repeats(codes):
         consequence = (
