@@ -2,6 +2,7 @@
 
 import lzma
 import re
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -57,5 +58,13 @@ def test_a_plan_keeps_the_archived_tensors_and_counts(version, tmp_path):
 
 def test_archived_evaluation_details_and_policy_decisions_open():
     result = EvaluationResult.model_validate_json((ARCHIVES / "1" / "evaluation_result.json").read_text())
-    assert result.details == example_details()
+    stored, today = result.details, example_details()
+    assert (stored.risks.events, stored.risks.non_events) == (today.risks.events, today.risks.non_events)
+    # Today, the risks of so few cases follow from counts. The archived ones must stay exact.
+    assert stored.risks.calibration == replace(today.risks.calibration, risks=(0, 0.1, 0, 0.3, 0, 0, 0.6, 0, 0, 0.9))
+    assert stored.subgroups == tuple(
+        replace(group, scores=replace(group.scores, brier=brier), expected=expected)
+        for group, brier, expected in zip(today.subgroups, (0.41, 0.22), (1.0, 0.9), strict=True)
+    )
+    assert replace(stored, risks=today.risks, subgroups=today.subgroups) == today
     assert read_saved_command_state(ARCHIVES / "1" / POLICY_DECISION_FILE) == {"approved": 1_800_000_000.0}
