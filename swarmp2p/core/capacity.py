@@ -1,7 +1,7 @@
 """What members announce about their links, from which each derives the merge plan (docs/reference/protocol.md, section 5)."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 MAX_RATE_CLASS = 40
 """The largest rate class in an announcement. It stands for 8 Tbit/s."""
@@ -43,12 +43,28 @@ class CapacityAnnouncement:
 def may_replace(known: CapacityAnnouncement | None, new: CapacityAnnouncement, round_: int, *, is_sealed: bool) -> bool:
     """Return whether a member's `new` announcement counts during a round.
 
-    A known capacity is final once the round is sealed, because each change of the plan can cancel merges.
+    A known capacity is final once the round is sealed, because each change of the plan can cancel merges. Only its
+    relayed paths may still grow, because a new swarm's members are still connecting at the first seal.
     """
     if known is None:
         return True
-    is_final = is_sealed and known.capacity_in(round_) is not None
-    return known.round <= new.round and not (is_final and known.capacity_in(round_) != new.capacity_in(round_))
+    if new.round < known.round:
+        return False
+    before, after = known.capacity_in(round_), new.capacity_in(round_)
+    return (
+        not is_sealed
+        or before is None
+        or before == after
+        or (after is not None and has_more_relayed_paths(before, after))
+    )
+
+
+def has_more_relayed_paths(before: Capacity, after: Capacity) -> bool:
+    """Return whether a capacity differs from an earlier one only by further paths through its relay."""
+    relay = before.relay if before.relayed_paths else after.relay
+    return after.relayed_paths > before.relayed_paths and after == replace(
+        before, relayed_paths=after.relayed_paths, relay=relay
+    )
 
 
 def classify_rate(bytes_per_second: float, previous: int | None) -> int:

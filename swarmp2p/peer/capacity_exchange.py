@@ -4,10 +4,20 @@ A member announces with its update and at the seal, and in a new swarm whenever 
 It stays silent while no member has anything to report, as on a single machine.
 """
 
+import math
 from collections import Counter, deque
 from dataclasses import replace
 
-from swarmp2p.core.capacity import ROUNDS_ANNOUNCED_AHEAD, Capacity, CapacityAnnouncement, classify_rate, may_replace
+import trio
+
+from swarmp2p.core.capacity import (
+    ROUNDS_ANNOUNCED_AHEAD,
+    Capacity,
+    CapacityAnnouncement,
+    classify_rate,
+    has_more_relayed_paths,
+    may_replace,
+)
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.types import Address, Phase
@@ -20,6 +30,10 @@ ROUNDS_PER_PEAK_RATE = 4
 """The number of recent measurements whose highest counts. Other traffic on a link only ever lowers a measurement."""
 SETTLING_MERGES = 2
 """The number of a swarm's first merges for which measurements are not announced ahead."""
+CONNECTION_CHECK_INTERVAL = 1.0
+"""Seconds between counts of the relayed connections until then."""
+MIN_PATHS_TO_EXTRAPOLATE = 2
+"""The relayed connections after which a member without a direct one expects its missing ones to be relayed too."""
 
 
 class CapacityExchange:
@@ -71,12 +85,14 @@ class CapacityExchange:
                     ctx.store.capacities[ctx.store.me] = self._latest
                     ctx.notify_change()
                     self._delivery.send_transient(CAPACITY_TOPIC, encode_capacity_announcement(self._latest))
-            await changed.wait()
+            with trio.move_on_after(
+                CONNECTION_CHECK_INTERVAL if is_running and self._is_settling() and ctx.tls else math.inf
+            ):
+                await changed.wait()
 
     def _is_settling(self) -> bool:
         """Return whether measurements apply at once, because the swarm has too few of them to keep a plan steady."""
-        view = self._ctx.view
-        return view.phase is Phase.COLLECTING and view.merged_rounds < SETTLING_MERGES
+        return self._ctx.view.merged_rounds < SETTLING_MERGES
 
     def _update_announcement(self) -> None:
         round_ = self._ctx.view.round
@@ -84,7 +100,8 @@ class CapacityExchange:
             self._latest = CapacityAnnouncement(round_, self._latest.next, self._measure())
         if self._is_settling():
             capacity = self._with_relayed_paths(self._latest.next)
-            self._latest = CapacityAnnouncement(round_, capacity, capacity)
+            if self._ctx.view.phase is Phase.COLLECTING or has_more_relayed_paths(self._latest.current, capacity):
+                self._latest = CapacityAnnouncement(round_, capacity, capacity)
 
     def _should_speak(self) -> bool:
         """Return whether any member has something to report. The others then show that they follow the plan too."""
@@ -112,6 +129,11 @@ class CapacityExchange:
             return capacity
         # A relay without an update in the round cannot merge, so no plan would relieve it.
         trainers = {member.address: member.index for member in ctx.view.members if not member.is_observer}
-        relays = Counter(ctx.tls.dialer.relay_to(address) for address in trainers.keys() & ctx.host.connected())
+        dialer = ctx.tls.dialer
+        others = trainers.keys() - {ctx.store.me}
+        relays = Counter(dialer.relay_to(address) for address in others & ctx.host.connected())
         paths, relay = max(((relays[address], index) for address, index in trainers.items()), default=(0, 0))
+        direct = {trainers[address] for address in others if dialer.path_to(address) == "direct"}
+        if self._is_settling() and paths >= MIN_PATHS_TO_EXTRAPOLATE and direct <= {relay}:
+            paths = len(others) - 1
         return replace(capacity, relayed_paths=paths, relay=relay if paths else 0)

@@ -118,6 +118,19 @@ def test_capacity_is_final_once_the_round_is_sealed(announced_in):
     assert may_replace(known, CapacityAnnouncement(5, link(20), link(1000)), 5, is_sealed=True)
 
 
+def test_only_further_paths_through_the_same_relay_count_after_the_seal():
+    def may_become(before, after):
+        return may_replace(
+            CapacityAnnouncement(1, before, before), CapacityAnnouncement(1, after, after), 1, is_sealed=True
+        )
+
+    some = Capacity(relayed_paths=2, relay=3)
+    assert may_become(Capacity(), some)
+    assert may_become(some, Capacity(relayed_paths=4, relay=3))
+    for other in (Capacity(), Capacity(relayed_paths=4, relay=1), link(20, relayed_paths=4, relay=3)):
+        assert not may_become(some, other)
+
+
 def announce(view, store, capacities, round_):
     for index, capacity in enumerate(capacities):
         store.capacities[view.member_at(index).address] = CapacityAnnouncement(round_, Capacity(), capacity)
