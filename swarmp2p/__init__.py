@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.events import MergedModel
     from swarmp2p.peer.hosting.keywords import Terms
+    from swarmp2p.peer.hosting.membership_report import MemberInfo, Order
     from swarmp2p.peer.nested import BlockingNestedPeer, NestedPeer, Outer
     from swarmp2p.peer.saved_models import load_weights
     from swarmp2p.project.trained_model import load_model
@@ -96,9 +97,11 @@ __all__ = [
     "InvitationRefused",
     "Learner",
     "LearnerFailed",
+    "MemberInfo",
     "MergedModel",
     "NestedPeer",
     "NotAMember",
+    "Order",
     "Outer",
     "PeerSettings",
     "PortInUse",
@@ -155,6 +158,7 @@ _MODULE_BY_EXPORTED_NAME = (
     }
     | dict.fromkeys(("BlockingNestedPeer", "NestedPeer", "Outer"), "swarmp2p.peer.nested")
     | {"split_patients": "swarmp2p.ml.tabular.patient_split"}
+    | dict.fromkeys(("MemberInfo", "Order"), "swarmp2p.peer.hosting.membership_report")
     | dict.fromkeys(("SwarmInfo", "swarm_info"), "swarmp2p.sandbox.script_info")
     | dict.fromkeys(("run_config", "partition_indices", "read_table"), "swarmp2p.sandbox.script_data")
     | dict.fromkeys(("SwarmCallback", "save_initial_model"), "swarmp2p.adapters.torch")

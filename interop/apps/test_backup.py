@@ -1,42 +1,25 @@
-"""The files that docs/guides/operations/run-a-node.md lists for a backup are enough to restore a member of a folder's
-swarm.
-"""
+"""The files that docs/guides/operations/run-a-node.md lists for a backup are enough to restore every kind of home."""
 
 import json
 import re
 import shutil
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
-from interop.support.cli_runner import Site, edit, tickets_of
+from interop.released.make_hosted import FLEET_DRAFT, ROUNDS, found_fleet, start_device, start_fleet
+from interop.support import embedded_app, mean_learner
+from interop.support.backups import restore_from_backup
+from interop.support.cli_runner import Site, edit, run_in_process, tickets_of
 from interop.support.namespaces import Namespace, require_tools
+from swarmp2p import load_weights
+from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
-from tests.docs_support import rows
+from swarmp2p.testing.local_swarm import local_swarm
+from tools.revisions import ROOT
 
 SPENT = LedgerEntry(noise=0.8, rate=0.05, steps=400)
 TIMING = "timing.interval = 1\ntiming.collect_timeout = 10\ntiming.grace = 5\ntiming.merge_timeout = 10"
-
-
-def restore_from_backup(site: Site, user: Path) -> None:
-    """Copy the listed files, delete everything else of the `user` directory, and put the copies back."""
-    patterns = [
-        name
-        for row in rows("guides/operations/run-a-node.md", "## Back up and restore")
-        for name in re.findall("`(.+?)`", row[0])
-    ]
-    assert "me/key" in patterns
-    backup = user.with_name(f"{user.name}-backup")
-    for pattern in patterns:
-        base = user if pattern.startswith("~/") else site.folder
-        for path in base.glob(pattern.removeprefix("~/").rstrip("/")):
-            copy = backup / path.relative_to(user)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copytree(path, copy, symlinks=True) if path.is_dir() else shutil.copy2(path, copy)
-    shutil.rmtree(user)
-    backup.rename(user)
-    assert not [name for name in ("journal.sqlite", "content") if (site.folder / "me" / name).exists()]
 
 
 def ledger_of(site: Site) -> Ledger:
@@ -77,7 +60,7 @@ def test_a_partner_and_then_the_founder_are_restored_and_train_on(tmp_path):
         for name in ("partner", "founder"):
             merged = json.loads(founder("status", "--json"))["merged_rounds"]
             nodes[name].kill() if name == "partner" else nodes[name].interrupt()
-            restore_from_backup(sites[name], users[name])
+            restore_from_backup(users[name], sites[name].folder, sites[name].folder / "me")
             nodes[name] = sites[name].start("run")
             first = int(nodes[name].until(r"round number (\d+) ")[1])
             assert first >= merged
@@ -88,3 +71,65 @@ def test_a_partner_and_then_the_founder_are_restored_and_train_on(tmp_path):
 
         west.start("accept", ticket, "--yes").until("Waiting for existing members to sign your invitation")
         assert json.loads(founder("audit", "--json"))["finding"] is None
+
+
+@pytest.mark.long
+def test_apps_are_restored_with_their_earlier_experiment(tmp_path):
+    settings = {"members": 2, "listen": f"127.0.0.1:{free_ports(1)[0]}", "tickets": {"south": None}}
+    with ExitStack() as stack:
+        north, south = (Site(stack, tmp_path / name) for name in ("north", "south"))
+
+        def train(rounds, **options):
+            founder = north.start("python", embedded_app.__file__, json.dumps(settings | options | {"rounds": rounds}))
+            ticket = founder.until(r"ticket south (\S+)\n")[1]
+            member = south.start("python", embedded_app.__file__, json.dumps(options), ticket)
+            assert len({re.search(rf"result {rounds} (\S+)", each.ends())[1] for each in (founder, member)}) == 1
+
+        train(1)
+        train(2, experiment="second")
+        for site in (north, south):
+            restore_from_backup(site.folder, site.folder / "state", site.folder / "state")
+        train(4)
+        for site in (north, south):
+            assert load_weights(site.folder / "state")["rounds"] >= 3
+            assert load_weights(site.folder / "state", experiment="default")["rounds"] == 1
+
+
+@pytest.mark.long
+def test_a_device_and_then_the_founder_of_a_fleet_are_restored(tmp_path):
+    with ExitStack() as stack:
+        draft = FLEET_DRAFT.replace(f"max_rounds = {ROUNDS}", 'max_rounds = "unlimited"') + "timing.every = 2\n"
+        node, (founder, press, lathe, spare) = found_fleet(stack, tmp_path, ROOT, draft)
+        start_device(lathe)
+        device = start_device(press)
+        device.until("round number 1 ")
+        device.kill()
+        restore_from_backup(press.folder, press.folder, press.folder / "home")
+        shutil.copy(mean_learner.__file__, press.folder)
+        start_device(press).until("included 2")
+
+        node.interrupt()
+        restore_from_backup(founder.folder, founder.folder, founder.folder / ".swarmp2p")
+        start_fleet(founder)
+        start_device(spare).until("included 3")
+        assert "Revoked lathe" in founder("fleet", "--revoke", "lathe")
+
+
+@pytest.mark.long
+def test_a_manually_invited_member_is_restored(tmp_path):
+    with ExitStack() as stack:
+        swarm = stack.enter_context(
+            local_swarm(mean_learner.genesis(), ["ann", "bob"], folder=tmp_path, rounds=100_000)
+        )
+        site = Site(stack, tmp_path)
+        shutil.copy(mean_learner.__file__, tmp_path)
+
+        def start(name, *options):
+            return site.start("run", "mean_learner:MeanLearner", "--home", name, "--listen", "127.0.0.1:0", *options)
+
+        _, bob = (start(name, "--invitation", swarm.invitation(name)) for name in ("ann", "bob"))
+        bob.until("round number 2 ")
+        bob.kill()
+        restore_from_backup(tmp_path / "bob", tmp_path / "bob", tmp_path / "bob")
+        start("bob").until(r"(?s)(round number \d+ [^\n]*included 2.*){3}")
+        assert json.loads(run_in_process(tmp_path, "audit", "swarm.toml", "--json"))["finding"] is None

@@ -18,10 +18,10 @@ from interop.support.cli_runner import Site
 from interop.support.namespaces import ROOT, Namespace, require_tools
 from interop.support.study_sites import Consortium
 from swarmp2p import ContentUnavailable, load_weights
+from swarmp2p.common.home import key_of
 from swarmp2p.control.devchain.embedded.process import is_chain_running
 from swarmp2p.control.validator.health import read_chain_health
-from swarmp2p.peer.hosting.admission import order_extension
-from swarmp2p.peer.hosting.orders import ORDERS_FILE, Orders
+from swarmp2p.peer.hosting.founder_records import OLD_ORDERS_FILE, FounderRecords
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 
@@ -94,7 +94,7 @@ def app_of_0_3_0(stack, disks):
 
 def fleet_of_0_3_0(stack, disks):
     extract_archive(RELEASED / "fleets_with_orders/a5528a94.tar.xz", disks)
-    (disks / "founder/.swarmp2p" / ORDERS_FILE).unlink()
+    (disks / "founder/.swarmp2p" / OLD_ORDERS_FILE).unlink()
     founder, *devices = Consortium(stack, disks, FLEET[:3], namespaces=True).sites
     return [Member(founder, ".swarmp2p"), *(Member(site, "home") for site in devices)], {"chain", "tickets"}, set()
 
@@ -139,14 +139,15 @@ def wait_for_model(home):
 def test_founders_and_ticket_holders_have_the_same_duties_at_every_entry_point(tmp_path, prepare):
     with ExitStack() as stack:
         (founder, holder, trainer), founders_duties, holders_duties = prepare(stack, tmp_path)
-        trainer.start("run")  # Without a member that trains, the others would vote to stop.
+        trainer.start("run")
         for entry_points_ in zip(FOUNDER, TICKET_HOLDER, strict=True):
             for member, entry_point in zip((founder, holder), entry_points_, strict=True):
                 member.start(entry_point)
             founder.wait_until_started()
             holder.wait_until_started()
-            order_extension(founder.path, MAX_MEMBERSHIP_DAYS)
-            holder.site(*holder.program("renewal", Orders.load(founder.path).members_until))
+            records = FounderRecords(founder.path, key_of(founder.path))
+            records.extend(MAX_MEMBERSHIP_DAYS)
+            holder.site(*holder.program("renewal", records.roster.current.expiries[key_of(holder.path).address]))
             assert (founder.duties(), holder.duties()) == (founders_duties, holders_duties), entry_points_
             holder.stop()
             founder.stop()

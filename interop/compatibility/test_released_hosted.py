@@ -12,9 +12,11 @@ from interop.released import app
 from interop.released.make_hosted import (
     APP_MEMBERS,
     FLEET,
+    FLEET_DRAFT,
     OPEN_PORTS,
     ROUNDS,
     SEATS,
+    found_fleet,
     start_device,
     start_fleet,
     start_founding_app,
@@ -22,12 +24,15 @@ from interop.released.make_hosted import (
     start_site,
 )
 from interop.released.make_studies import extract_archive
+from interop.support.cli_runner import use_code
 from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
 from swarmp2p import load_weights
 from swarmp2p.common.home import key_of
-from swarmp2p.peer.hosting.orders import Orders
+from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.saved_models import ModelKind
+from tests.long_runs import long_cases
+from tools.revisions import ROOT, checkout
 
 
 def each_archive(kind):
@@ -77,14 +82,20 @@ def test_apps_resume_and_keep_their_best_model_until_a_better_one_comes(tmp_path
     assert audit["rounds"][app.ARCHIVED_ROUNDS - 1]["merged"] == read_archived_status(tmp_path)["head"]
 
 
+@pytest.mark.real_start
+@pytest.mark.parametrize("not_upgraded", [("lathe",), *long_cases([((),), (("founder", "lathe"),)])], ids=str)
 @each_archive("fleets_with_orders")
-def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path: Path, path: Path) -> None:
+def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path, path, not_upgraded):
     extract_archive(path, tmp_path)
     then = read_archived_status(tmp_path)
     addresses = {name: f"0x{key_of(tmp_path / name / 'home').address.hex()}" for name in FLEET[1:]}
     expiry_then = {member["address"]: member["expires"] for member in then["members"]}
     with ExitStack() as stack:
         founder, press, lathe, spare = Consortium(stack, tmp_path, FLEET, namespaces=True).sites
+        release = stack.enter_context(checkout(path.name.partition(".")[0]))
+        for site in (founder, press, lathe):
+            if site.name in not_upgraded:
+                use_code(site, release)
         node = start_fleet(founder)
         for run in [start_device(press), start_device(lathe)]:
             run.ends()
@@ -108,8 +119,10 @@ def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path: Pa
 def test_a_paced_fleet_opens_with_its_models_seats_and_orders(tmp_path, path):
     extract_archive(path, tmp_path)
     assert load_weights(tmp_path / "lathe" / "home")["mean"].any()
-    assert Orders.load(tmp_path / "founder" / ".swarmp2p") != Orders()
+    home = tmp_path / "founder" / ".swarmp2p"
+    until = json.loads((home / "orders.json").read_text())["members_until"]
     finish_fleet(tmp_path, *SEATS)
+    assert RosterFile(home, key_of(home).address).current.expiries[key_of(tmp_path / "lathe/home").address] >= until
 
 
 @pytest.mark.long
@@ -117,6 +130,29 @@ def test_a_paced_fleet_opens_with_its_models_seats_and_orders(tmp_path, path):
 def test_a_fleet_resumes_and_admits_the_holder_of_its_unused_ticket(tmp_path, path):
     extract_archive(path, tmp_path)
     finish_fleet(tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.real_start
+def test_a_fleet_of_0_3_0_is_upgraded_one_machine_at_a_time_and_keeps_its_unused_ticket(tmp_path):
+    with ExitStack() as stack:
+        draft = FLEET_DRAFT.replace(f"max_rounds = {ROUNDS}", 'max_rounds = "unlimited"') + "timing.every = 2\n"
+        node, (founder, press, lathe, spare) = found_fleet(
+            stack, tmp_path, stack.enter_context(checkout("a5528a94")), draft
+        )
+        runs = {founder.name: node, press.name: start_device(press), lathe.name: start_device(lathe)}
+        node.until("round number 1 ")
+        for site, start in ((press, start_device), (founder, start_fleet), (lathe, start_device)):
+            runs[site.name].interrupt()
+            use_code(site, ROOT)
+            runs[site.name] = start(site)
+            runs[site.name].until(r"(?s)(round number \d+ [^\n]*included 2.*){2}")
+        assert re.findall(r"(?m)^(\w+) +(observer|active|invited)", founder("fleet", "--members")) == [
+            ("founder", "observer"), ("lathe", "active"), ("press", "active"), ("spare", "invited"),
+        ]  # fmt: skip
+        start_device(spare).until("included 3")  # It still runs 0.3.0.
+        assert "Revoked lathe" in founder("fleet", "--revoke", "lathe")
+        assert "has revoked the key" in runs["lathe"].ends(1)
 
 
 def finish_fleet(tmp_path, *options):

@@ -10,6 +10,7 @@ from click.core import ParameterSource
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
+from swarmp2p.cli.home_chain import use_chain
 from swarmp2p.cli.run import exit_for_restart_on_error, open_peer_and_train_until_stopped
 from swarmp2p.cli.run_output import create_run_output
 from swarmp2p.common.project_dir import MANIFEST_FILE
@@ -62,7 +63,8 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 @click.option(
     "--days",
     type=options.NumberRange(0.0, 36_500, min_open=True),
-    help="For new tickets: number of days until the device's membership expires.  [default: 365]",
+    help="For new tickets: number of days until the device's membership expires.  [default: 365, renewed "
+    "automatically in a swarm without an end]",
 )
 @click.option(
     "--max-weight",
@@ -75,10 +77,16 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     help="For new tickets: number of days within which the device must join.  [default: 30]",
 )
 @click.option(
-    "--renew", multiple=True, metavar="DEVICE", help="Revoke this device's unused ticket and issue a new one."
+    "--renew", multiple=True, metavar="DEVICE", help="Withdraw this device's unused ticket and issue a new one."
 )
 @click.option(
     "--revoke", multiple=True, metavar="DEVICE", help="Make the other devices disconnect from this one and expel it."
+)
+@click.option(
+    "--replace",
+    multiple=True,
+    metavar="DEVICE",
+    help="Revoke this device's lost key, retire its seat, and write a new ticket with the same name.",
 )
 @click.option(
     "--extend",
@@ -87,11 +95,31 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     help="Renew the devices' memberships, so that they last for at least this many days from now.",
 )
 @click.option("--stop", is_flag=True, help="Make the devices end the training.")
+@click.option(
+    "--rollback", is_flag=True, help="Make the devices continue from the best model instead of the latest one."
+)
+@click.option(
+    "--continue",
+    "more_rounds",
+    type=options.IntegerRange(0),
+    is_flag=False,
+    flag_value=0,
+    metavar="[ROUNDS]",
+    help="Make the devices reopen a stopped swarm, for this many more rounds or up to its present limit.",
+)
+@click.option("--members", is_flag=True, help="List the devices with their states, and the progress of the orders.")
+@click.option(
+    "--experiment",
+    metavar="NAME",
+    help="Run the swarm with this name for the same devices. A new name creates it from draft.toml.  [default: the one "
+    "that ran last]",
+)
 @exit_for_restart_on_error()
 def fleet_command(
     names: tuple[str, ...], devices: int | None, home: Path, listen: tuple[str, ...], announce: tuple[str, ...],
     rpc: tuple[str, ...], validators: bool, revoke: tuple[str, ...], extend: float | None, stop: bool,
-    relay: tuple[str, ...] = (), mdns: bool = False, **ticket_options: Any,
+    relay: tuple[str, ...] = (), mdns: bool = False, replace: tuple[str, ...] = (), rollback: bool = False,
+    more_rounds: int | None = None, members: bool = False, experiment: str | None = None, **ticket_options: Any,
 ) -> None:  # fmt: skip
     """Create a swarm for edge devices, and issue their tickets.
 
@@ -101,25 +129,36 @@ def fleet_command(
 
     The command keeps running as the founder's node, which admits the devices and connects them, but does not train. You
     can stop it at any time, and run it again to resume. To add devices, run it with more names or a higher number, also
-    while the node is running. --revoke, --extend and --stop give an order to the running node, and wait for its effect.
+    while the node is running.
+
+    --revoke, --replace, --extend, --stop, --rollback and --continue give an order to the running node. All but --replace
+    wait for its effect.
     """
     from swarmp2p.common.open_file_limit import raise_open_file_limit
     from swarmp2p.peer import SwarmPeer
     from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, plan_fleet
-    from swarmp2p.project.fleet_orders import give_orders
+    from swarmp2p.project.fleet_orders import FleetOrders, OrderRequest
     from swarmp2p.project.fleet_tickets import TicketRequest
 
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
     request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)
-    if revoke or extend or stop:
-        if request.names or listen or announce or rpc or relay or mdns or validators or any(ticket_options.values()):
-            raise click.UsageError("--revoke, --extend and --stop cannot be combined with devices or other options.")
+    orders = OrderRequest(revoke, replace, extend, stop, rollback, more_rounds)
+    node_options = FleetNodeOptions(listen, announce, rpc, validators, relay, experiment, mdns)
+    if members or orders != OrderRequest():
+        if request.names or node_options != FleetNodeOptions() or any(ticket_options.values()):
+            raise click.UsageError("Orders and --members cannot be combined with devices or other options.")
+        if stop + rollback + (more_rounds is not None) > 1:
+            raise click.UsageError("Pass only one of --stop, --rollback and --continue.")
         with unwrapped():
-            give_orders(manifest, home, revoke, extend, stop, echo)
+            fleet = FleetOrders(manifest, home, echo)
+            if orders != OrderRequest():
+                trio.run(fleet.give, orders)
+            if members:
+                with use_chain(home, manifest):
+                    trio.run(fleet.show_members)
         return
     with create_run_output("plain", as_json=False, manifest=manifest) as output, unwrapped():
         try:
-            node_options = FleetNodeOptions(listen, announce, rpc, validators, relay, mdns)
             arguments, node = plan_fleet(folder, home, request, node_options, output.print_message)
         except HomeLocked:
             if not (request.names or request.renew):
@@ -133,7 +172,7 @@ def fleet_command(
 
 
 def _refuse_node_options() -> None:
-    for name in ("listen", "announce", "rpc", "validators", "relay", "mdns"):
+    for name in ("listen", "announce", "rpc", "validators", "relay", "experiment", "mdns"):
         if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise ConfigError(
                 f"--{name} cannot be applied, because the fleet's node is already running.",

@@ -21,6 +21,7 @@ from swarmp2p.cli.pending_votes import announce_pending_votes
 from swarmp2p.cli.run_output import PlainTextRunOutput, create_run_output
 from swarmp2p.cli.signing import read_ipfs_auth, with_max_gas_price
 from swarmp2p.cli.stdin_watcher import stop_when_stdin_closes
+from swarmp2p.common.experiment_names import EXPERIMENT_FILE
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
@@ -50,7 +51,6 @@ from swarmp2p.project.diagnostics.event_log import record_command, record_peer_e
 if TYPE_CHECKING:
     from swarmp2p.peer import BestModel, SwarmPeer
     from swarmp2p.peer.hosting.home_description import HomeDescription
-    from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
     from swarmp2p.peer.nested import Outer
     from swarmp2p.project.fleet import FleetNodeServices
     from swarmp2p.project.member_background_tasks import MemberNodeServices
@@ -178,6 +178,12 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     "joins the swarm without a review. Later runs resume, with or without this option.",
 )
 @click.option(
+    "--experiment",
+    metavar="NAME",
+    help="For a device: take part in the founder's swarm with this name, which needs no new ticket.  [default: the one "
+    "that the device joined last]",
+)
+@click.option(
     "--weight",
     type=options.IntegerRange(1),
     help="Aggregation weight of this member, usually its number of training samples.  [default: LEARNER.weight]",
@@ -296,10 +302,10 @@ def _run_learner_or_script(
         raise click.UsageError(
             f"--{min(overrides)} works only with a project folder's training script, not with MODULE:LEARNER."
         )
-    if kwargs["ticket"] is not None:
+    if option := next((name for name in ("ticket", "experiment") if kwargs[name] is not None), None):
         if learner is None or alone or kwargs["invitation"] is not None:
             raise click.UsageError(
-                "--ticket requires MODULE:LEARNER, and cannot be used with --invitation or --local-only."
+                f"--{option} requires MODULE:LEARNER, and cannot be used with --invitation or --local-only."
             )
         execute_run_command(manifest, home, learner, **kwargs)
         return
@@ -345,6 +351,7 @@ def execute_run_command(
     trainer: "str | TrainingScriptRunner | None",
     *,
     ticket: Path | None = None,
+    experiment: str | None = None,
     weight: int | None = None,
     ipfs: str | None = None,
     export: Path | None = None,
@@ -365,7 +372,7 @@ def execute_run_command(
         key_of(home)  # Require an existing key, because a new one could not belong to a member.
 
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.peer.hosting.joining import read_unused_ticket, require_trainer
+    from swarmp2p.peer.hosting.joining import read_unused_ticket
 
     with (
         _keep_validating_after_failure(manifest, home, peer_options),
@@ -374,8 +381,10 @@ def execute_run_command(
         ExitStack() as stack,
     ):
         # Report errors in the ticket or the manifest before a learner spends minutes loading its data.
-        unused_ticket = read_unused_ticket(ticket, manifest, expand_user(home)) if ticket else None
-        if unused_ticket is None:
+        is_joining = ticket is not None or experiment is not None
+        if ticket is not None and not (expand_user(home) / EXPERIMENT_FILE).exists():
+            read_unused_ticket(ticket, manifest, expand_user(home))
+        if not is_joining:
             terms = load_manifest(manifest)
         open_kwargs, node = (
             {name: value for name, value in (peer_options | {"weight": weight}).items() if value not in (None, ())},
@@ -388,11 +397,9 @@ def execute_run_command(
             if weight is None:
                 get_learner_sample_count(trainer, learner)  # The peer reads it again for each update.
             open_kwargs |= {"home": home, "learner": learner}
-            if unused_ticket is not None:  # The options below need the manifest before the peer opens.
-                _redeem_ticket(unused_ticket, manifest, open_kwargs)
+            if is_joining:  # The options below need the manifest before the peer opens.
+                _prepare_home(ticket, experiment, manifest, open_kwargs)
                 terms = load_manifest(manifest)
-            if ticket is not None:
-                require_trainer(expand_user(home))
         elif trainer is not None:
             from swarmp2p.project.member_background_tasks import MemberNodeServices
 
@@ -454,13 +461,13 @@ def _keep_validating_after_failure(manifest: Path, home: Path, peer_options: Map
         raise
 
 
-def _redeem_ticket(ticket: "InvitationTicket", manifest: Path, open_kwargs: Mapping[str, Any]) -> None:
+def _prepare_home(ticket: Path | None, experiment: str | None, manifest: Path, open_kwargs: Mapping[str, Any]) -> None:
     from swarmp2p.peer.hosting.hosted_member import MemberSetup
-    from swarmp2p.peer.hosting.joining import redeem_ticket
+    from swarmp2p.peer.hosting.joining import prepare_home
     from swarmp2p.peer.options import PeerOptions
 
     peer_options = PeerOptions(**{name: value for name, value in open_kwargs.items() if name != "outer"})
-    trio.run(redeem_ticket, ticket, MemberSetup(peer_options, manifest, partial(echo, err=True)))
+    trio.run(prepare_home, ticket, MemberSetup(peer_options, manifest, partial(echo, err=True)), experiment)
 
 
 async def open_peer_and_train_until_stopped(

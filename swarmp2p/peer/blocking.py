@@ -27,6 +27,7 @@ from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status
 from swarmp2p.peer.executor_cancellation import raise_if_awaiting_task_cancelled
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
+from swarmp2p.peer.hosting.membership_report import MemberInfo, Order
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, LearnerAndOpenKeywords, OpenKeywords
 from swarmp2p.peer.path_arguments import anchor_path_arguments, anchor_ticket
@@ -150,7 +151,7 @@ class BlockingSwarmPeer:
             ticket: The ticket's text, or the path of its file. A home that has joined needs none.
             learner: The model to train, or None to follow the swarm without training.
             timeout: Seconds after which starting raises `SwarmWaiting`. None waits indefinitely.
-            **options: `approve`, and the peer's options, such as `home`.
+            **options: `approve`, `experiment`, and the peer's options, such as `home`.
 
         Returns:
             A peer that starts in a `with` block, or with `start`.
@@ -221,25 +222,82 @@ class BlockingSwarmPeer:
         """
         return self._query_peer(lambda peer: peer.ticket(name, **options))
 
-    def revoke(self, name: str) -> None:
-        """Make the other members disconnect from one of them and vote to expel it. See `SwarmPeer.revoke`.
+    def replace(self, name: str, **options: Unpack[TicketKeywords]) -> str:
+        """Revoke a member whose key is lost, and return a new ticket with its name. See `SwarmPeer.replace`.
 
         Args:
             name: The name on the member's ticket.
-        """
-        self._query_peer(lambda peer: peer.revoke(name))
+            **options: The limits of `ticket`. They default to those of the old one.
 
-    def extend_memberships(self, days: float) -> None:
-        """Make the present members renew their memberships. See `SwarmPeer.extend_memberships`.
+        Returns:
+            The ticket, which must be used with a new home directory.
+        """
+        return self._query_peer(lambda peer: peer.replace(name, **options))
+
+    def members(self) -> list[MemberInfo]:
+        """List the members with their names, states, expiry and last round. See `SwarmPeer.members`.
+
+        Returns:
+            The founder, and then the others by name.
+        """
+        return self._query_peer(SwarmPeer.members)
+
+    def orders(self) -> list[Order]:
+        """List the founder's orders, each with its state and what it still waits for. See `SwarmPeer.orders`.
+
+        Returns:
+            The revocations, the renewals, and then the other orders, oldest first.
+        """
+        return self._query_peer(SwarmPeer.orders)
+
+    def revoke(self, name: str) -> Order:
+        """Make the members refuse a ticket and its holder for good, and vote to expel it. See `SwarmPeer.revoke`.
+
+        Args:
+            name: The name on the member's ticket.
+
+        Returns:
+            The order's present state.
+        """
+        return self._query_peer(lambda peer: peer.revoke(name))
+
+    def extend_memberships(self, days: float) -> Order:
+        """Renew the present members' memberships. See `SwarmPeer.extend_memberships`.
 
         Args:
             days: The number of days from now for which every membership should last at least.
-        """
-        self._query_peer(lambda peer: peer.extend_memberships(days))
 
-    def stop_swarm(self) -> None:
-        """Make the members vote to end the training. See `SwarmPeer.stop_swarm`."""
-        self._query_peer(SwarmPeer.stop_swarm)
+        Returns:
+            The order's present state.
+        """
+        return self._query_peer(lambda peer: peer.extend_memberships(days))
+
+    def stop_swarm(self) -> Order:
+        """Make the members vote to end the training. See `SwarmPeer.stop_swarm`.
+
+        Returns:
+            The order's present state.
+        """
+        return self._query_peer(SwarmPeer.stop_swarm)
+
+    def roll_back(self) -> Order:
+        """Make the members vote to continue from the best model. See `SwarmPeer.roll_back`.
+
+        Returns:
+            The order's present state.
+        """
+        return self._query_peer(SwarmPeer.roll_back)
+
+    def continue_swarm(self, rounds: int | None = None) -> Order:
+        """Make the members vote to reopen a stopped swarm from its best model. See `SwarmPeer.continue_swarm`.
+
+        Args:
+            rounds: The number of further merges. By default, the swarm runs until its present limit.
+
+        Returns:
+            The order's present state.
+        """
+        return self._query_peer(lambda peer: peer.continue_swarm(rounds))
 
     @simplify_user_facing_errors()
     def __enter__(self) -> Self:
@@ -251,7 +309,8 @@ class BlockingSwarmPeer:
         self._thread.start()
         try:
             _wait_for_future(self._thread.opened, self._timeout, cancellable=True)
-            if self._options.get("learner") is not None and (status := self.status()).phase == "stopped":
+            is_final = not self._peer.context.expects_reopening()
+            if self._options.get("learner") is not None and (status := self.status()).phase == "stopped" and is_final:
                 # Without a warning, a cross-validation loop would test a model that has seen its test data.
                 _log.warning(_SWARM_STOPPED_WARNING, status.merged_rounds)
         except BaseException:

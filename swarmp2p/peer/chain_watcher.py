@@ -21,6 +21,7 @@ from swarmp2p.control.chain.contract import SwarmContract, states_equal_ignoring
 from swarmp2p.control.chain.enrollment import trim_multiaddrs_to_contract_limit
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS
+from swarmp2p.control.terms.roster import Standing
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.contract_events import Enrolled, KeyNamed, SwarmContractEvent
@@ -202,12 +203,10 @@ async def retry_until_chain_reachable(step: Callable[[], Awaitable[ResultT]]) ->
 
 
 def update_network_allowlist(context: Context) -> None:
-    """Allow network connections only with the members in the latest known contract state whose authorization has not
-    expired.
-    """
-    now = context.clock()
+    """Allow network connections only with those in the latest known contract state whom the roster counts as members."""
+    now, roster = context.clock(), context.roster.current
     members = frozenset(
-        m.address for m in context.view.members if m.is_authorized(now) and m.owner not in context.revoked
+        m.address for m in context.view.members if roster.standing(m.address, m, now) is Standing.MEMBER
     )
     if context.departing_validators is not None:
         members |= context.departing_validators(members)

@@ -17,6 +17,7 @@ from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.pacing import enough_trainers_submitted, members_still_training, training_start_time
+from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Phase, ValidationReportFlag, VoteKind, bitmap_of, iter_bits
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
 from swarmp2p.peer.context import Context
@@ -117,15 +118,17 @@ class TrainingCompletionTracker:
         return may_exit_at - now if now < may_exit_at < math.inf else FINISHED_MESSAGE_RESEND_INTERVAL
 
     def _has_finished(self) -> bool:
-        """Return whether this member has finished training, so that it contributes no newly trained weights to the
-        current round.
-        """
+        """Return whether this member's learner has finished training. A member without a learner is only absent."""
         view, store = self._ctx.view, self._ctx.store
         own_update = store.draft or store.update
-        offered = not self._ctx.trains or (
-            own_update is not None and not own_update.trained and own_update.base == view.head
-        )
-        return offered and view.phase is not Phase.STOPPED and view.merged_rounds > 0
+        is_untrained = own_update is not None and not own_update.trained and own_update.base == view.head
+        return is_untrained and self._may_stop()
+
+    def _may_stop(self) -> bool:
+        """Return whether the swarm has a merged model, or never will because untrained updates are not masked."""
+        view, config = self._ctx.view, self._ctx.config
+        is_complete_masked_swarm = config.mask_group != 0 and not count_awaited_members(view, config)
+        return view.phase is not Phase.STOPPED and (view.merged_rounds > 0 or is_complete_masked_swarm)
 
     def _is_training_over(self) -> bool:
         """Return whether no member trains any more or, with secure aggregation, so few do that the aggregate would
@@ -134,15 +137,17 @@ class TrainingCompletionTracker:
         masked = self._ctx.config.mask_group != 0
         if self._has_finished():
             return self._members_in_training().bit_count() < (min_masking_group_size(self._ctx.config) if masked else 1)
-        view, finished_rounds = self._ctx.view, self._finished_rounds.items()
+        view = self._ctx.view
+        # In release 0.3.0, an observer announces that it has finished.
         other_finished = any(
-            round_ == view.round and address != self._ctx.store.me for address, round_ in finished_rounds
+            round_ == view.round and (member := view.member(address)) is not None and not member.is_observer
+            for address, round_ in self._finished_rounds.items()
+            if address != self._ctx.store.me
         )
-        running = view.phase is not Phase.STOPPED and view.merged_rounds > 0
         return (
             masked
             and other_finished
-            and running
+            and self._may_stop()
             and self._members_in_training().bit_count() < min_masking_group_size(self._ctx.config)
         )
 

@@ -40,6 +40,7 @@ from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.model_files import ModelCatalog
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, EvaluationDisclosureSettings
 from swarmp2p.peer.record_progress import RecordProgress
+from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.status_text import ROUND_STEP_DESCRIPTIONS, format_duration
 from swarmp2p.peer.transfer_scheduling import TransferScheduler, ring_distance, select_chunks_to_fetch_from_author
 
@@ -88,6 +89,10 @@ class ChainCorrectedClock:
 
     def __call__(self) -> float:
         return self._system_time() - self._skew
+
+    def read_in_any_thread(self) -> float:
+        """Return the same time as a call of the clock, which works only in trio's thread."""
+        return self._wall() - self._skew
 
     def _system_time(self) -> float:
         jumped = self._wall() - self._steady() - self._wall_offset
@@ -201,12 +206,20 @@ class Context:
     """For each slice, the lock that keeps a leader's unverified chunks from replacing those that this peer merges."""
     invited: Mapping[Address, Address] = field(default_factory=dict)
     """The owners of the accounts whose invitation signatures have been verified so far, by account."""
-    revoked: frozenset[Address] = frozenset()
-    """The owners with whom this peer does not connect, because the founder has asked for their expulsion."""
+    roster: RosterFile = field(default_factory=RosterFile)
+    """The founder's roster. It is empty in a swarm that was not joined with a sole founder's tickets."""
+    pending_orders: Callable[[], list[str]] = list
+    """Returns a sentence for each of the founder's orders that has not taken effect."""
+    expects_reopening: Callable[[], bool] = bool
+    """Returns whether the swarm has stopped, but the founder has ordered it to continue."""
+    approved_rounds: int | None = None
+    """The number of merged rounds that this site has approved, or None if it leaves that to the others."""
+    refused_rounds: int | None = None
+    """The latest higher limit that it has not approved."""
     unused_tickets: Callable[[], list[str]] = list
     """Returns the names on this member's unused tickets, while the first round waits for members to join."""
     departing_validators: Callable[[frozenset[Address]], frozenset[Address]] | None = None
-    """Takes the members, and returns the former ones that stay connected while they hand over a validator's seat."""
+    """Takes the members, and returns the validators that stay connected although they are no longer or not yet members."""
     activity: Activity = field(default_factory=Activity)
     last_gc_head: Digest | None = None
     """The latest head that was stored locally during a garbage collection. Its merge inputs have been deleted."""
@@ -234,6 +247,26 @@ class Context:
         )
         self.live.codec = lambda: self.models.delta_codec
         self.fetcher.should_compress = lambda: self.slow_links
+
+    @property
+    def revoked(self) -> frozenset[Address]:
+        return self.roster.current.revoked
+
+    def approves_rounds(self, rounds: int) -> bool:
+        return self.approved_rounds is None or rounds <= self.approved_rounds
+
+    @property
+    def may_train(self) -> bool:
+        return self.trains and self.approves_rounds(self.view.merged_rounds + 1)
+
+    def describe_approval_limit(self) -> str | None:
+        """Say why this site takes no part in further rounds, or return None if it does."""
+        if self.refused_rounds is None or self.approves_rounds(self.refused_rounds):
+            return None
+        return (
+            f"This site has approved {self.approved_rounds} rounds, so it does not train for the {self.refused_rounds} "
+            "that are now asked for. To take part, pass join() an `approve` function that accepts the new terms."
+        )
 
     @property
     def is_mask_setup_round(self) -> bool:

@@ -236,7 +236,7 @@ class PeerMainLoop:
         )
         self._stragglers.check_connections()
         wanted = update_state_and_decide_actions(ctx, self._messages.inbox, settings=settings)
-        if not ctx.trains:
+        if not ctx.may_train:
             wanted = tuple(action for action in wanted if not isinstance(action, act.TRAINING_ACTIONS))
         if self._retention.has_large_unpinned_model():
             tasks.allow_repeat(act.Keep)
@@ -265,4 +265,5 @@ class PeerMainLoop:
     async def _finish(self, action: act.Finish) -> None:
         await self._retention.flush()
         self.finished.set()
+        self._ctx.notify_change()
         await trio.sleep_forever()

@@ -12,13 +12,15 @@ from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.chain.rpc import RpcClient, passing_on
 from swarmp2p.control.terms.invitation import Invitation, require_enough_inviter_signatures
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.chain_view import View
+from swarmp2p.control.terms.roster import Standing
+from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.errors import InvitationRefused, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.relay.rpc_proxy import RequestRefusedError, RpcProxy, too_many_requests_response
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.dataplane.relay.stream_splicing import RelayLimits
+from swarmp2p.peer.roster_file import RosterFile
 
 ADMITTED_ACCOUNT_CACHE_TTL = 60.0
 """Seconds for which an admitted account is not checked again. Refusals are never cached."""
@@ -41,14 +43,19 @@ def compute_relay_limits_for_bandwidth(mbit: float) -> RelayLimits:
 
 
 def enable_rpc_proxy(
-    relay: ConnectionAndRpcRelay, rpc: RpcClient, contract: Control, manifest: Manifest, config: Config
+    relay: ConnectionAndRpcRelay,
+    rpc: RpcClient,
+    contract: Control,
+    manifest: Manifest,
+    config: Config,
+    roster: RosterFile | None = None,
 ) -> None:
     """Let members and invited accounts query this member's chain nodes through its relay port."""
     forward = passing_on(rpc)
     if forward is None:
         return
     relay.rpc_proxy = RpcProxy(forward, rpc.now)
-    relay.check_invitation = _OnChainAccessChecker(rpc, contract, manifest, config).is_allowed
+    relay.check_invitation = _OnChainAccessChecker(rpc, contract, manifest, config, roster or RosterFile()).is_allowed
 
 
 class _OnChainAccessChecker:
@@ -59,7 +66,10 @@ class _OnChainAccessChecker:
     the shared state, so a flood of strangers cannot lock out a member who has just joined.
     """
 
-    def __init__(self, rpc: RpcClient, contract: Control, manifest: Manifest, config: Config) -> None:
+    def __init__(
+        self, rpc: RpcClient, contract: Control, manifest: Manifest, config: Config, roster: RosterFile
+    ) -> None:
+        self._roster = roster
         self._rpc, self._contract, self._manifest, self._config = rpc, contract, manifest, config
         self._allowed_until: dict[Address, float] = {}
         self._view: View | None = None
@@ -67,11 +77,13 @@ class _OnChainAccessChecker:
         self._invitation_checks = RateLimiter(INVITATION_CHECK_RATE, INVITATION_CHECK_BURST)
 
     async def is_allowed(self, account: Address, header: bytes | None) -> bool:
-        """Return whether `account` is a member, owns a member's node key, or has a valid invitation in `header`.
+        """Return whether `account` is a member, owns a member's node key, or may enroll by the roster or by `header`.
 
         Raises:
             RefusedError: A rate limit prevents the check for now.
         """
+        if self._standing(account, self._find_member(account)) is Standing.REVOKED:
+            return False
         if trio.current_time() < self._allowed_until.get(account, -math.inf):
             return True
         try:
@@ -84,18 +96,35 @@ class _OnChainAccessChecker:
             self._allowed_until[account] = trio.current_time() + ADMITTED_ACCOUNT_CACHE_TTL
         return allowed
 
+    def _find_member(self, account: Address) -> Member | None:
+        return None if self._view is None else self._view.member(account) or self._view.owned_by(account)
+
+    def _standing(self, account: Address, member: Member | None) -> Standing:
+        return self._roster.current.standing(account, member, self._rpc.now())
+
     async def _check(self, account: Address, header: bytes | None) -> bool:
         pause = self._lookups.try_acquire()
         if not pause:
             self._view = await self._contract.state()
         if (view := self._view) is not None:
-            if (view.member(account) or view.owned_by(account)) is not None:
+            member = self._find_member(account)
+            standing = self._standing(account, member)
+            if standing is Standing.REVOKED:
+                return False
+            # One that has just left or was expelled must be able to read that.
+            if member is not None and standing is not Standing.EXPIRED:
                 return True
-            if header is not None and await self._is_properly_signed(header, account, view):
+            is_admitted = standing is Standing.ADMITTED
+            if is_admitted or (header is not None and await self._is_properly_signed(header, account, view)):
                 if pause := self._invitation_checks.try_acquire(account):
                     limit = f"the limit is {INVITATION_CHECK_RATE:g} invitation check per second"
                     raise RequestRefusedError(too_many_requests_response(limit, pause))
-                return await is_member_or_has_valid_invitation(
+                if (
+                    is_admitted
+                    and self._standing(account, await self._contract.member(account)) is not Standing.STRANGER
+                ):
+                    return True
+                return header is not None and await is_member_or_has_valid_invitation(
                     header, account, self._contract, self._manifest, self._config, self._rpc.now()
                 )
         if pause:

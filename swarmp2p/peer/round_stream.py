@@ -27,12 +27,16 @@ class CompletedRoundStream:
         self._tail = self.first_unread = _RoundLinkedListNode()
 
     def add(self, round_: Round) -> None:
-        """Append a round. After `end`, this starts a new list, because the earlier iterators have finished."""
-        if self._tail.filled.is_set():
-            self._tail = self.first_unread = _RoundLinkedListNode()
+        """Append a round."""
+        self.resume()
         node, self._tail = self._tail, _RoundLinkedListNode()
         node.round, node.next = round_, self._tail
         node.filled.set()
+
+    def resume(self) -> None:
+        """Make new iterators wait again after `end`. The earlier ones have finished."""
+        if self._tail.filled.is_set():
+            self._tail = self.first_unread = _RoundLinkedListNode()
 
     def end(self) -> None:
         """End all current iterators, because no more rounds are expected."""

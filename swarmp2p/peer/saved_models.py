@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from swarmp2p.common.experiment_names import find_experiment_files
 from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
@@ -116,7 +117,11 @@ def _list_newest_first(folder: Path, kind: ModelKind) -> list[Path]:
 
 @simplify_user_facing_errors()
 def load_weights(
-    home: str | Path, which: Literal["latest", "best"] = "latest", *, framework: ArrayFramework | None = None
+    home: str | Path,
+    which: Literal["latest", "best"] = "latest",
+    *,
+    framework: ArrayFramework | None = None,
+    experiment: str | None = None,
 ) -> dict[str, Any]:
     """Read a merged model from a member's home directory, without a network. A peer may be running there.
 
@@ -125,6 +130,8 @@ def load_weights(
         which: The "latest" model that the member has received, or the "best" one by the members' reports.
         framework: "numpy" or "torch". By default, a PyTorch model gives CPU tensors if PyTorch is installed, and any
             other model gives NumPy arrays.
+        experiment: The name of an earlier experiment in place of the home's current one. A first one without a name
+            is "default".
 
     Returns:
         The weights by name, which the caller may keep and change.
@@ -141,7 +148,7 @@ def load_weights(
     """
     kind = parse_model_kind(which)
     require_array_framework(framework)
-    folder = expand_user(home) / SAVED_MODELS_FOLDER
+    folder = find_experiment_files(expand_user(home), experiment) / SAVED_MODELS_FOLDER
     swarm = read_saved_swarm(folder.parent)
     tried = None
     while swarm and tried != (paths := _list_newest_first(folder, kind)):

@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -74,6 +74,7 @@ from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, PeerOptions
 from swarmp2p.peer.reach import Reach
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
+from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.scan_checkpoints import SCAN_CHECKPOINTS_FOLDER
@@ -94,6 +95,7 @@ async def open_resources(
     reach: Reach,
     network: PeerNetwork | None = None,
     fallbacks: Sequence[str] = (),
+    roster: RosterFile | None = None,
 ) -> AsyncIterator["OpenedPeerResources"]:
     """Connect to a swarm's chain and verify its contracts, and open the network unless `network` is given.
 
@@ -101,6 +103,7 @@ async def open_resources(
     """
     await trio.to_thread.run_sync(verify_merge_kernels, manifest.rule)
     invitation = options.read_invitation()
+    roster = roster or RosterFile()
     key, settings = home.key, options.settings or manifest.settings
     rpc = RpcClient.of(manifest, key=key, invitation=invitation, round_trip=settings.round_trip, dialer=reach.dialer)
     rpc.max_gas_price = gwei_to_wei(settings.max_gas_price)
@@ -134,8 +137,8 @@ async def open_resources(
             )
         host, tls = network
         if tls is not None:
-            enable_rpc_proxy(tls.relay, rpc, contract, manifest, config)
-        yield OpenedPeerResources(manifest, config, home, contract, host, tls, rpc.now, prepare_to_enroll)
+            enable_rpc_proxy(tls.relay, rpc, contract, manifest, config, roster)
+        yield OpenedPeerResources(manifest, config, home, contract, host, tls, rpc.now, prepare_to_enroll, roster)
 
 
 async def _check_key_not_in_use(home: Home, recorded_addresses: Sequence[str]) -> None:
@@ -196,6 +199,7 @@ class OpenedPeerResources:
     """A function that returns the chain's Unix time."""
     before_enrolling: Callable[[], Awaitable[None]] | None = None
     """A callback that runs after an invitation has been verified and before enrollment."""
+    roster: RosterFile = field(default_factory=RosterFile)
 
 
 @asynccontextmanager
@@ -291,6 +295,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             tls=tls,
             disclosure=disclosure,
             max_storage_mb=options.max_storage_mb,
+            roster=layers.roster,
         )
         await restore_local_state(context)
         await sync_learner_privacy_ledger(context)

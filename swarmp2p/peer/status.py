@@ -3,7 +3,7 @@
 import json
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ from multiformats import CID
 
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim
-from swarmp2p.core.pacing import ready_members
+from swarmp2p.core.pacing import ready_members, training_start_time
 from swarmp2p.core.round_rules import best_model, count_awaited_members
 from swarmp2p.core.types import Address, Phase, iter_bits
 from swarmp2p.dataplane.content.unixfs import cid
@@ -28,6 +28,7 @@ from swarmp2p.peer.status_file import (
     wait_for_fresh_status,
     write_status_file,
 )
+from swarmp2p.peer.status_text import describe_awaited_members
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler
 
 
@@ -85,13 +86,26 @@ def build_status(
         ),
         unused_tickets=tuple(ctx.unused_tickets()),
         round_seconds=None if last_round is None else last_round.to_dict(),
+        wait_reason=describe_wait(ctx) or None,
+        pending_orders=tuple(ctx.pending_orders()),
     )
+
+
+def describe_wait(ctx: Context) -> str:
+    """Describe whom the round waits for, or return "" if it waits for nobody, for the pace or for this member's training."""
+    if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
+        return ""  # Members that are off or have no new data are normal in such a swarm.
+    ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
+    view = replace(ctx.view, submitted=ready, count=ready.bit_count())
+    connected, tickets = ctx.host.connected(), ctx.unused_tickets()
+    return describe_awaited_members(view, ctx.config, ctx.store.me, connected, tickets, trains=ctx.may_train)
 
 
 def _current_peer_error_message(ctx: Context, reconciler: ActionTaskReconciler | None) -> str | None:
     expiry_message = membership_expiry_message(ctx.view.member(ctx.store.me), ctx.clock())
     return (
         expiry_message
+        or ctx.describe_approval_limit()
         or lack_of_mergers_message(ctx)
         or (str(reconciler.last_error) if reconciler and reconciler.last_error else None)
     )

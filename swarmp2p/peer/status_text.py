@@ -80,18 +80,25 @@ def list_first_names(names: Sequence[str]) -> str:
 
 
 def describe_awaited_members(
-    view: View, config: Config, me: Address, connected: frozenset[Address], tickets: Sequence[str] = ()
+    view: View,
+    config: Config,
+    me: Address,
+    connected: frozenset[Address],
+    tickets: Sequence[str] = (),
+    *,
+    trains: bool = True,
 ) -> str:
     """Describe the members for which the round is waiting, or return "" if it is not or if `me` can still submit."""
     own_member = view.member(me)
     if view.phase is not Phase.COLLECTING or own_member is None:
         return ""
-    if not (view.submitted | view.out) >> own_member.index & 1:
+    if trains and not (view.submitted | view.out) >> own_member.index & 1:
         return ""
     missing = view.wait_for & ~view.submitted
     if missing:
         count, total = missing.bit_count(), view.wait_for.bit_count()
-        return f"{count} of {total} members: {format_members(view, missing, connected)}"
+        own = ", including this one, which runs without training" if missing >> own_member.index & 1 else ""
+        return f"{count} of {total} members{own}: {format_members(view, missing, connected | {me})}"
     if absent := describe_missing_members(view, config, tickets):
         return absent
     shortfall = view.threshold - view.count

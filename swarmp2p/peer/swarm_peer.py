@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, Unpack, cast
+from typing import Any, Literal, TypeAlias, TypeVar, Unpack, cast
 
 import trio
 from multiformats import CID
@@ -28,7 +28,6 @@ from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
 from swarmp2p.core.next_peer_actions import members_without_final_model
-from swarmp2p.core.pacing import ready_members, training_start_time
 from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.content.unixfs import cid
@@ -47,9 +46,13 @@ from swarmp2p.peer.connectivity import IsolationMonitor
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.service import EvaluationService
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
+from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
-from swarmp2p.peer.hosting.orders import Orders
+from swarmp2p.peer.hosting.membership import Membership
+from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
+from swarmp2p.peer.hosting.ticket_planning import format_ticket
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.main_loop import PeerMainLoop
 from swarmp2p.peer.merged_models import MergedModels, ModelIterator
@@ -65,11 +68,8 @@ from swarmp2p.peer.path_arguments import anchor_path_arguments, anchor_ticket
 from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
 from swarmp2p.peer.round_times import RoundTimer
 from swarmp2p.peer.saved_models import parse_model_kind, require_array_framework
-from swarmp2p.peer.status import build_status, maintain_status_file
-from swarmp2p.peer.status_text import describe_awaited_members, list_first_names, log_long_waits
-
-if TYPE_CHECKING:
-    from swarmp2p.peer.hosting.admission import MemberTicketServer
+from swarmp2p.peer.status import build_status, describe_wait, maintain_status_file
+from swarmp2p.peer.status_text import list_first_names, log_long_waits
 
 _log = logging.getLogger(__name__)
 
@@ -225,7 +225,8 @@ class SwarmPeer:
 
         This makes the key, the initial model, the blockchain and the contract, and admits the holders of a `ticket` on
         one port, by default 4001. Calling it again with the same `home` resumes that swarm, also after a crash. Settings
-        that are then omitted keep their stored values.
+        that are then omitted keep their stored values, and a higher `rounds` continues the swarm. With a new name as
+        `experiment`, the home starts another swarm for the same members, who need no new tickets.
 
         Args:
             learner: The model to train, whose current weights become the initial model. With None, the founder only
@@ -270,8 +271,10 @@ class SwarmPeer:
             ticket: The text that the founder's `ticket` returned, or the `Path` of a file that holds it. A home that
                 has joined needs none.
             learner: The model to train. With None, the member joins as an observer, for which no round waits.
-            **options: The options of `open` other than `invitation` and `network`, and `approve`. That function gets
-                the swarm's `Terms` in a worker thread before the member first enrolls, and returns True to accept them.
+            **options: The options of `open` other than `invitation` and `network`, `experiment` and `approve`.
+                `experiment` names the founder's swarm to take part in, by default the one that this home joined last.
+                `approve` gets the swarm's `Terms` in a worker thread, and returns True to accept them. It is called
+                before the member enrolls in a swarm, and before it trains for more rounds than it has accepted.
 
         Returns:
             A context manager that yields the running peer.
@@ -293,7 +296,10 @@ class SwarmPeer:
         require_known_keywords("join", options, JoinKeywords)
         options = anchor_path_arguments(options)
         ticket = anchor_ticket(ticket)
-        return cls._host(learner, options, lambda setup: join_swarm(ticket, setup, options.get("approve")))
+        approve, experiment = options.get("approve"), options.get("experiment")
+        return cls._host(
+            learner, options, lambda setup: join_swarm(ticket, replace(setup, approve=approve), experiment)
+        )
 
     @classmethod
     @asynccontextmanager
@@ -331,8 +337,8 @@ class SwarmPeer:
     async def _run_member(cls, member: HostedMember) -> AsyncIterator["SwarmPeer"]:
         async with cls.running(member.context) as peer:
             peer._hosted = member
-            if member.orders is not None:
-                member.orders.vote_with(lambda kind, target: peer.propose(kind, target=target))
+            if member.membership is not None:
+                member.membership.orders.vote_with(lambda kind, target, arg: peer.propose(kind, target=target, arg=arg))
             yield peer
 
     @classmethod
@@ -376,19 +382,27 @@ class SwarmPeer:
             nursery.start_soon(self._timer.run)
             nursery.start_soon(self._codec_advisor.run)
             while True:
-                await self._driver.finished.wait()
+                while not self._has_finished():
+                    await self._ctx.wait_for_change()
                 await self._reports.read_final_reports()
                 await self._evaluation.finish()
                 await self._models.save_best()
                 await self._models.save()
                 await self._driver.recorder.complete()
-                if not self._driver.finished.is_set():  # The swarm was reopened in the meantime.
+                if not self._has_finished():  # The swarm was reopened in the meantime.
                     continue
                 self._warn_of_members_without_final_model()
                 self._rounds.end()
                 self._ctx.notify_change()
-                while self._driver.finished.is_set():
+                while self._has_finished():
+                    self._rounds.end()  # `rounds` may have resumed it for an order that has been cancelled since.
                     await self._ctx.wait_for_change()
+                self._rounds.resume()
+
+    def _has_finished(self) -> bool:
+        """Return whether the swarm has stopped, this peer has served the final model, and nobody has asked for more."""
+        is_stopped = self._driver.finished.is_set() and self._ctx.view.phase is Phase.STOPPED
+        return is_stopped and not self._ctx.expects_reopening()
 
     def _name_members_without_final_model(self) -> tuple[str, ...]:
         ctx = self._ctx
@@ -408,19 +422,13 @@ class SwarmPeer:
 
     def _is_over(self) -> bool:
         """Return whether the swarm has stopped and no member needs this peer any more."""
-        return self._driver.finished.is_set() and not self._evaluation.is_busy()
+        return self._has_finished() and not self._evaluation.is_busy()
 
     def _members(self) -> list[Address]:
         return [member.address for member in self._ctx.view.members]
 
     def _describe_wait(self) -> tuple[int, str]:
-        ctx = self._ctx
-        if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
-            return ctx.view.round, ""  # Members that are off or have no new data are normal in such a swarm.
-        ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
-        view = replace(ctx.view, submitted=ready, count=ready.bit_count())
-        connected = ctx.host.connected()
-        return view.round, describe_awaited_members(view, ctx.config, ctx.store.me, connected, ctx.unused_tickets())
+        return self._ctx.view.round, describe_wait(self._ctx)
 
     def _on_applied(self, number: int, merged: Digest, metric: float | None) -> None:
         self._evaluation.on_head_applied(number, merged)
@@ -460,7 +468,8 @@ class SwarmPeer:
             name: A name for the member, of up to 40 letters, digits, underscores, dots and dashes.
             **options: `seat` says whether the member runs a validator, which is the default with `validators=True`.
                 `max_weight` (1,000,000) limits its weight, `days` (365) a membership without a seat, and `ticket_days`
-                (30) the time to join. `renew=True` revokes an unused ticket and issues another.
+                (30) the time to join. `renew=True` withdraws an unused ticket and issues another. In a swarm without an
+                end, a membership is renewed automatically unless you pass `days`.
 
         Returns:
             One line of text with the founder's key and addresses.
@@ -468,37 +477,130 @@ class SwarmPeer:
         Raises:
             ConfigError: If this peer is not the founder's, or an argument is invalid or contradicts the earlier ticket.
         """
-        return self._require_founder("ticket").issue(name, self.multiaddrs, **options)
+        require_known_keywords("ticket", options, TicketKeywords)
+        return self._format_ticket(self._require_founder("ticket").issue(name, **options))
 
-    def revoke(self, name: str) -> None:
-        """Make the other members disconnect from one of them and vote to expel it. Only the founder can call this.
+    def replace(self, name: str, **options: Unpack[TicketKeywords]) -> str:
+        """Revoke a member whose key is lost, retire its seat, and return a new ticket with its name.
 
-        The call returns at once. The order is stored, and reaches each member when it is connected to the founder.
+        Each call revokes the name's present key or ticket. Afterward, `ticket(name)` returns the new ticket too.
 
         Args:
             name: The name on the member's ticket.
-        """
-        self._require_founder("revoke").revoke(name)
+            **options: The limits of `ticket`. They default to those of the old one.
 
-    def extend_memberships(self, days: float) -> None:
-        """Make the present members renew their memberships. Only the founder can call this, and it works as `revoke` does.
+        Returns:
+            The ticket, which must be used with a new home directory.
+
+        Raises:
+            ConfigError: If this peer is not the founder's, no ticket has that name, or an argument is invalid.
+        """
+        require_known_keywords("replace", options, TicketKeywords)
+        return self._format_ticket(self._require_founder("replace").replace(name, **options))
+
+    def _format_ticket(self, issued: IssuedInvitationTicket) -> str:
+        ctx = self._ctx
+        return format_ticket(issued, ctx.manifest.name, ctx.key, self.multiaddrs, ctx.home.path)
+
+    def members(self) -> list[MemberInfo]:
+        """List the members with their names, states, expiry and last round, and at the founder, the unused tickets too.
+
+        Returns:
+            The founder, and then the others by name. Revoked keys stay in the list.
+        """
+        ctx = self._ctx
+        records = self._membership.records if self._membership is not None else None
+        tickets = {} if records is None else records.tickets.all()
+        return list_members(ctx.roster.current, ctx.manifest, ctx.view, ctx.clock.read_in_any_thread(), tickets)
+
+    def orders(self) -> list[Order]:
+        """List the founder's orders, each with its state and what it still waits for.
+
+        Returns:
+            The revocations, the renewals, and then the other orders, oldest first.
+        """
+        ctx = self._ctx
+        connected = {ctx.store.me, *map(parse_address, self.status().connected)}
+        return list_orders(ctx.roster.current, ctx.manifest, ctx.view, connected)
+
+    def revoke(self, name: str) -> Order:
+        """Make the members refuse a ticket and its holder for good, and vote to expel it. Only the founder can call this.
+
+        The call returns at once. The order is stored, and the members pass it on to each other.
+
+        Args:
+            name: The name on the member's ticket.
+
+        Returns:
+            The order's present state. `orders` shows its progress.
+        """
+        self._require_founder("revoke").revoke([name])
+        return next(order for order in self.orders() if order.member == name)
+
+    def extend_memberships(self, days: float) -> Order:
+        """Renew the present members' memberships. Only the founder can call this, and it works as `revoke` does.
+
+        A member that is off renews when it returns, even after its expiry.
 
         Args:
             days: The number of days from now for which every membership should last at least.
+
+        Returns:
+            The order's present state.
         """
-        self._require_founder("extend_memberships").extend_memberships(days)
+        self._require_founder("extend_memberships").extend(days)
+        ctx = self._ctx
+        return describe_renewals(ctx.roster.current, ctx.manifest, ctx.view)
 
-    def stop_swarm(self) -> None:
-        """Make the members vote to end the training. Only the founder can call this, and it works as `revoke` does."""
-        self._require_founder("stop_swarm")
-        Orders.update(self._ctx.home.path, lambda old: replace(old, stop=True))
+    def stop_swarm(self) -> Order:
+        """Make the members vote to end the training. Only the founder can call this, and it works as `revoke` does.
 
-    def _require_founder(self, method: str) -> "MemberTicketServer":
-        if self._hosted is None or self._hosted.tickets is None:
+        Returns:
+            The order's present state.
+        """
+        self._require_founder("stop_swarm").stop(self._ctx.manifest.contract)
+        return self.orders()[-1]
+
+    def roll_back(self) -> Order:
+        """Make the members vote to continue from the best model. Only the founder can call this, as with `revoke`.
+
+        Returns:
+            The order's present state.
+
+        Raises:
+            ConfigError: If the latest model is the best one, or the swarm has stopped.
+        """
+        ctx = self._ctx
+        self._require_founder("roll_back").roll_back(ctx.manifest.contract, ctx.view, ctx.config.contracts)
+        return self.orders()[-1]
+
+    def continue_swarm(self, rounds: int | None = None) -> Order:
+        """Make the members vote to reopen a stopped swarm from its best model. Only the founder can call this.
+
+        Their peers must run for that. Call `run` or `rounds` again to follow the new rounds.
+
+        Args:
+            rounds: The number of further merges. By default, the swarm runs until its present limit.
+
+        Returns:
+            The order's present state.
+
+        Raises:
+            ConfigError: If the swarm has not stopped, or it has reached its limit and `rounds` is None.
+        """
+        self._require_founder("continue_swarm").continue_for(self._ctx.manifest.contract, self._ctx.view, rounds)
+        return self.orders()[-1]
+
+    @property
+    def _membership(self) -> Membership | None:
+        return None if self._hosted is None else self._hosted.membership
+
+    def _require_founder(self, method: str) -> FounderRecords:
+        if self._membership is None or self._membership.records is None:
             raise ConfigError(
                 f"Only a swarm's founder can call {method}().", "Call it on the peer whose home create() has prepared."
             )
-        return self._hosted.tickets
+        return self._membership.records
 
     async def run(self, on_round: Callable[[Round], object] | None = None) -> Result:
         """Wait until the swarm stops.
@@ -527,6 +629,8 @@ class SwarmPeer:
         Returns:
             An async iterator that yields each round once.
         """
+        if self._ctx.expects_reopening():
+            self._rounds.resume()
         return CompletedRoundIterator(self._rounds, self._wait_for_event)
 
     async def _wait_for_event(self, event: trio.Event) -> None:

@@ -29,6 +29,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.hosting.creating import load_own_swarm
+from swarmp2p.peer.hosting.experiments import has_experiment
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.node_settings import (
     NodeSettings,
@@ -48,6 +49,7 @@ class FleetNodeOptions:
     rpc: Sequence[str] = ()
     validators: bool = False
     relay: Sequence[str] = ()
+    experiment: str | None = None
     mdns: bool = False
     """Unlike the others, this applies to one run only."""
 
@@ -74,16 +76,19 @@ def plan_fleet(
             "Invite partners with `swarmp2p open`, or run `swarmp2p fleet` in another directory.",
         )
     with open_or_create_home(home) as opened:
-        is_new = load_own_swarm(folder / MANIFEST_FILE, home, opened.key.address) is None
+        is_first = not has_experiment(home, folder / MANIFEST_FILE, None)
+        if is_first or (folder / MANIFEST_FILE).exists():
+            load_own_swarm(folder / MANIFEST_FILE, home, opened.key.address)
+        is_new = not has_experiment(home, folder / MANIFEST_FILE, options.experiment)
     stored = NodeSettings.load(home)
-    has_validators = options.validators or (bool(stored.genesis) and not is_new)
+    has_validators = options.validators or (bool(stored.genesis) and not is_first)
     if has_validators and not (request.seats or TicketStore(home).all()):
         request = replace(request, seats=request.names[: MIN_VALIDATORS - 1])
     tickets = FleetTickets(folder, home, report)
     planned = tickets.plan(request, has_validators=has_validators)
     arguments = CreateKeywords(
         home=home, manifest=folder / MANIFEST_FILE, listen=options.listen, announce=options.announce,
-        validators=has_validators, on_message=report, mdns=options.mdns,
+        validators=has_validators, on_message=report, mdns=options.mdns, experiment=options.experiment,
     )  # fmt: skip
     if options.rpc:
         arguments["rpc"] = options.rpc
@@ -91,7 +96,8 @@ def plan_fleet(
         arguments["relay"] = options.relay
     if is_new:
         arguments["draft"] = folder / DRAFT_MANIFEST_FILE
-        arguments["members"] = _count_initial_devices(folder / DRAFT_MANIFEST_FILE, len(planned))
+        devices = sum(not issued.is_revoked for issued in planned.values())
+        arguments["members"] = _count_initial_devices(folder / DRAFT_MANIFEST_FILE, devices)
     return arguments, FleetNodeServices(folder, tickets, planned, report)
 
 
@@ -167,7 +173,10 @@ class FleetNodeServices:
         if settings.chain_port:
             self._report(EMBEDDED_CHAIN_WARNING)
         elif settings.genesis:
-            seats = [settings.name, *(name for name, issued in self._planned.items() if issued.seat)]
+            seats = [
+                settings.name,
+                *(name for name, issued in self._planned.items() if issued.seat and not issued.is_revoked),
+            ]
             self._report(
                 f"The seats of the validators are for {join_with_and(seats)}. The fleet survives the loss of this machine "
                 f"once {MIN_VALIDATORS} are running, if another of them accepts connections."

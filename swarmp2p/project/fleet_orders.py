@@ -1,82 +1,164 @@
-"""`swarmp2p fleet --revoke`, `--extend` and `--stop`, which store an order and report its effect."""
+"""The options of `swarmp2p fleet` that give an order and report its effect, or list the members."""
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import trio
 
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
-from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
-from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.control.chain.interface import Control
+from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
-from swarmp2p.core.types import Address, Phase
-from swarmp2p.peer.hosting.admission import order_extension, order_revocation
 from swarmp2p.peer.hosting.creating import load_own_swarm
-from swarmp2p.peer.hosting.orders import Orders
+from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
+from swarmp2p.project.fleet_tickets import FleetTickets
 
 CONFIRMATION_TIMEOUT = 120.0
 """Seconds for which the command waits for the devices. The order stands afterward too."""
+_POLL_INTERVAL = 0.5
+_START_NODE_HINT = "Start the founder's node with `swarmp2p fleet`"
 
 
-def give_orders(
-    manifest: Path, home: Path, revoke: Sequence[str], extend: float | None, stop: bool, report: Callable[[str], None]
-) -> None:
-    """Store orders for the founder's node, and wait until the chain shows their effect.
+@dataclass(frozen=True, slots=True)
+class OrderRequest:
+    """The options of `swarmp2p fleet` that are orders."""
 
-    Raises:
-        ConfigError: If there is no such fleet or device.
-        SwarmWaiting: If an order is stored, but has not taken full effect yet.
-    """
-    if load_own_swarm(manifest, home, key_of(home).address) is None:
-        raise ConfigError(f"There is no {manifest} here.", "Run the command in the fleet's directory.")
-    given = Orders(revoked=order_revocation(home, revoke), stop=stop)
-    if extend is not None:
-        order_extension(home, extend)
-        given = replace(Orders.load(home), revoked=given.revoked, stop=stop)
-    if stop:
-        Orders.update(home, lambda old: replace(old, stop=True))
-    report("Waiting for the devices.")
-    try:
-        pending = trio.run(_wait_for_effect, manifest, given)
-    except ChainUnreachable:
-        raise SwarmWaiting(
-            "The order is stored, but the fleet's blockchain does not answer.",
-            "Start the founder's node with `swarmp2p fleet`, which passes the order on.",
-        ) from None
-    if pending:
-        raise SwarmWaiting(
-            f"The order is stored, but {'; '.join(pending)}.",
-            "Keep the founder's node running. Devices follow the order when they connect, and a vote needs most of them.",
-        )
-    for name in revoke:
-        report(f"Revoked {name}.")
-    if extend is not None:
-        report(f"All memberships last for at least {extend:g} more days.")
-    if stop:
-        report("The swarm has stopped.")
+    revoke: Sequence[str] = ()
+    replace: Sequence[str] = ()
+    extend: float | None = None
+    stop: bool = False
+    rollback: bool = False
+    more_rounds: int | None = None
+    """The rounds by which to continue a stopped swarm, or 0 for its present limit."""
+
+    @property
+    def action(self) -> str | None:
+        return STOP if self.stop else ROLLBACK if self.rollback else None if self.more_rounds is None else CONTINUE
 
 
-async def _wait_for_effect(manifest: Path, orders: Orders) -> list[str]:
-    names = read_names(names_file(manifest))
-    async with open_verified_contract_client(manifest, Key.generate()) as (contract, _):
+class FleetOrders:
+    """The fleet whose founder has the manifest `path` and the directory `home`. Raises `ConfigError` if there is none."""
+
+    def __init__(self, path: Path, home: Path, report: Callable[[str], None]) -> None:
+        key = key_of(home)
+        if (manifest := load_own_swarm(path, home, key.address)) is None:
+            raise ConfigError(f"There is no {path} here.", "Run the command in the fleet's directory.")
+        self._path = path
+        self._manifest = manifest
+        self._report = report
+        self._records = FounderRecords(home, key)
+        self._records.migrate(manifest.contract)
+        self._tickets = FleetTickets(path.parent, home, report)
+
+    @asynccontextmanager
+    async def _open_contract(self) -> AsyncIterator[Control]:
+        async with open_verified_contract_client(self._path, Key.generate()) as (contract, _):
+            yield contract
+
+    async def _read_view(self) -> View:
+        try:
+            async with self._open_contract() as contract:
+                return await contract.state()
+        except ChainUnreachable:
+            raise ChainUnreachable("The fleet's blockchain does not answer.", f"{_START_NODE_HINT}.") from None
+
+    async def show_members(self) -> None:
+        """Print the members and the orders."""
+        view = await self._read_view()
+        tickets = self._records.tickets.all()
+        roster = self._records.roster.current
+        for line in _format_members(list_members(roster, self._manifest, view, time.time(), tickets)):
+            self._report(line)
+        for order in list_orders(roster, self._manifest, view):
+            if order.action != "revoke" or order.waits_for:
+                self._report(str(order))
+
+    async def give(self, request: OrderRequest) -> None:
+        """Store orders for the founder's node, and wait until the chain shows their effect.
+
+        Raises:
+            ConfigError: If there is no such device, or an order does not suit the swarm's state.
+            SwarmWaiting: If an order is stored, but has not taken full effect yet.
+        """
+        await self._store(request)
+        try:
+            async with self._open_contract() as contract:
+                if request.replace:
+                    await self._write_tickets(contract, request.replace)
+                pending = await self._wait_for_effect(contract, request)
+        except ChainUnreachable:
+            raise SwarmWaiting(
+                "The order is stored, but the fleet's blockchain does not answer.",
+                f"{_START_NODE_HINT}, which passes the order on, and writes any new ticket.",
+            ) from None
+        if pending:
+            raise SwarmWaiting(
+                " ".join(map(str, pending)),
+                "Keep the founder's node running. Devices follow a stored order when they connect, and "
+                "`swarmp2p fleet --members` shows its progress.",
+            )
+        for name in request.revoke:
+            self._report(f"Revoked {name}.")
+        if request.extend is not None:
+            self._report(f"All memberships last for at least {request.extend:g} more days.")
+        if request.action is not None:
+            effects = {STOP: "has stopped", ROLLBACK: "has returned to its best model", CONTINUE: "continues"}
+            self._report(f"The swarm {effects[request.action]}.")
+
+    async def _store(self, request: OrderRequest) -> None:
+        records, contract = self._records, self._manifest.contract
+        records.require_known_names([*request.revoke, *request.replace])
+        if request.rollback:
+            records.roll_back(contract, await self._read_view(), self._manifest.contracts)
+        elif request.more_rounds is not None:
+            records.continue_for(contract, await self._read_view(), request.more_rounds or None)
+        elif request.stop:
+            records.stop(contract)
+        records.revoke(request.revoke)
+        for name in dict.fromkeys(request.replace):
+            records.replace(name)
+        if request.extend is not None:
+            records.extend(request.extend)
+
+    async def _write_tickets(self, contract: Control, names: Sequence[str]) -> None:
+        key = self._records.key
+        self._tickets.write_files(self._manifest.name, key, (await contract.addresses()).get(key.address, ()))
+        for name in names:
+            self._report(f"Revoked the old key of {name}. Use the new ticket with a new home directory.")
+
+    async def _wait_for_effect(self, contract: Control, request: OrderRequest) -> list[Order]:
+        """Return the orders that are not done in time. A replaced key's expulsion may need the new device's vote."""
         view = await contract.state()
+        if request != OrderRequest(replace=request.replace):
+            self._report("Waiting for the devices.")
         with trio.move_on_after(CONFIRMATION_TIMEOUT):
-            while any(_describe_pending(orders, view, names)):
-                view = await contract.wait_for_change(view, CONFIRMATION_TIMEOUT)
-    return [*_describe_pending(orders, view, names)]
+            while any(order.waits_for for order in self._find_open_orders(request, view)):
+                view = await contract.wait_for_change(view, _POLL_INTERVAL)
+        return self._find_open_orders(request, view)
+
+    def _find_open_orders(self, request: OrderRequest, view: View) -> list[Order]:
+        roster = self._records.roster.refresh()
+        orders = list_orders(roster, self._manifest, view)
+        given = [order for order in orders if order.member in request.revoke]
+        if request.extend is not None:
+            given.append(describe_renewals(roster, self._manifest, view))
+        given += [order for order in orders if order.action == request.action][-1:]
+        return [order for order in given if order.state != "done"]
 
 
-def _describe_pending(orders: Orders, view: View, names: dict[Address, str]) -> Iterator[str]:
-    members = {item: names.get(item.owner, f"0x{item.owner.hex()}") for item in view.members if item.status.enrolled}
-    if revoked := [name for item, name in members.items() if item.owner in orders.revoked]:
-        yield f"the vote to expel {join_with_and(revoked)} has not passed yet"
-    if due := [
-        name for item, name in members.items() if item.owner in orders.extended and item.expires < orders.members_until
-    ]:
-        yield f"the memberships of {join_with_and(due)} are not renewed yet"
-    if orders.stop and view.phase is not Phase.STOPPED:
-        yield "the vote to stop has not passed yet"
+def _format_members(members: Sequence[MemberInfo]) -> Iterator[str]:
+    rows = [("Name", "State", "Expires", "Last round", "Seat", "Key")]
+    for member in members:
+        expires = "-" if member.expires is None else f"{member.expires:%Y-%m-%d}"
+        seat = "yes" if member.seat else "no"
+        rows.append((member.name, member.state, expires, str(member.last_round or "-"), seat, member.address or "-"))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()

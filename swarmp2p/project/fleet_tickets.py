@@ -8,16 +8,18 @@ from multiaddr import Multiaddr
 
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.git_ignore import keep_secrets_out_of_git
+from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.address_book import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
-from swarmp2p.peer.hosting.admission import format_ticket, plan_ticket
+from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
+from swarmp2p.peer.hosting.ticket_planning import format_ticket, plan_ticket
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 
 TICKET_FILES_DIR = "tickets"
 """The directory next to `swarm.toml` that holds the file `NAME.ticket` for each device that has not joined yet."""
@@ -46,7 +48,10 @@ class FleetTickets:
 
     def __init__(self, folder: Path, home: Path, report: Callable[[str], None]) -> None:
         self._home = home
-        self._files, self._store, self._report = folder / TICKET_FILES_DIR, TicketStore(home), report
+        self._files = folder / TICKET_FILES_DIR
+        self._records = FounderRecords(home, key_of(home))
+        self._store = self._records.tickets
+        self._report = report
 
     def plan(self, request: TicketRequest, *, has_validators: bool = False) -> dict[str, IssuedInvitationTicket]:
         """Return all of the fleet's tickets as they will be after `request`, by device name, without storing them.
@@ -60,7 +65,7 @@ class FleetTickets:
                 raise ConfigError(
                     f"Cannot renew the ticket of {name}: "
                     f"{'that device has already joined' if name in tickets else 'no device has that name'}.",
-                    "To add or replace a device, pass a new name without --renew.",
+                    "To add a device, pass its name without --renew. To replace a lost one, use --replace.",
                 )
         names = {*tickets, *request.names}
         if len({name.casefold() for name in (defaults.name, *names)}) <= len(names):
@@ -81,9 +86,10 @@ class FleetTickets:
                     "List the name as a DEVICE too, or replace its unused ticket with --renew NAME.",
                 )
         _require_limits_apply(request, [tickets[name] for name in (*request.names, *request.renew)])
-        if not 0 < len(tickets) <= MAX_FLEET_DEVICES:
+        count = sum(not issued.is_revoked for issued in tickets.values())
+        if not tickets or count > MAX_FLEET_DEVICES:
             raise ConfigError(
-                f"A fleet needs 1 to {MAX_FLEET_DEVICES} devices, but this one would have {len(tickets)}.",
+                f"A fleet needs 1 to {MAX_FLEET_DEVICES} devices, but this one would have {count}.",
                 "Pass their number, as in `swarmp2p fleet --devices 8`, or their names.",
             )
         return tickets
@@ -93,7 +99,7 @@ class FleetTickets:
         existing = self._store.all()
         for name, issued in planned.items():
             if name not in existing or existing[name].secret != issued.secret:
-                self._store.put(issued)
+                self._records.store(issued)
 
     def write_files(self, swarm_name: str, founder: Key, multiaddrs: Sequence[str]) -> None:
         """Write a file for each ticket that can still be used, delete those of the others, and report the result.
@@ -113,7 +119,8 @@ class FleetTickets:
                 write_atomically(self._files / f"{name}.ticket", f"{ticket}\n".encode())
             else:
                 (self._files / f"{name}.ticket").unlink(missing_ok=True)
-        self._report(f"{len(tickets) - len(unused)} of {len(tickets)} devices have joined.")
+        count = sum(not issued.is_revoked for issued in tickets.values())
+        self._report(f"{count - len(unused)} of {count} devices have joined.")
         if expired:
             self._report(f"The tickets of {_list_names(expired)} have expired. Replace each one with --renew NAME.")
         if not usable:

@@ -28,9 +28,10 @@ class MissingMembers:
 
         from swarmp2p.peer.hosting.home_description import Role, describe_home  # Slow to import.
         from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
+        from swarmp2p.peer.roster_file import RosterFile
 
         tickets: list[str] = []
         with suppress(SwarmError, OSError):
             if describe_home(home, manifest).role is not Role.MANUAL:
-                tickets = unused_ticket_names(home, view)
+                tickets = unused_ticket_names(home, view, RosterFile(home, config.founders[0]))
         return cls(count, tuple(tickets), describe_missing_members(view, config, tickets))

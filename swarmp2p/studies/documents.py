@@ -4,7 +4,6 @@ A document is two lines: canonical JSON, and its author's signature. Its ID is t
 """
 
 import hashlib
-import json
 import re
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Generic, Literal, Self, TypeAlias, TypeVar
@@ -21,8 +20,9 @@ from pydantic import (
     model_validator,
 )
 
-from swarmp2p.common.identity import Key, keccak256, recover_address
+from swarmp2p.common.identity import Key
 from swarmp2p.common.terminal import escape_to_single_line
+from swarmp2p.control.terms.signed_json import canonical_json, recover_json_signer, sign_json
 from swarmp2p.control.validator.program import GENESIS_PATTERN, MIN_VALIDATORS
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.untrusted_json import parse_untrusted_json
@@ -69,11 +69,6 @@ def address_of(site: SiteId) -> bytes:
 def is_reserved_study_name(name: str) -> bool:
     """Return whether commands would take `name` for a change of the roster or for a study's ID."""
     return re.fullmatch(f"{ROSTER_ITEM_PATTERN}|[0-9a-f]{{64}}", name) is not None
-
-
-def canonical_json(value: Any) -> bytes:
-    """Serialize a value so that equal values have equal bytes."""
-    return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 
 class StrictModel(BaseModel):
@@ -510,7 +505,7 @@ def sign_document(body: Body, key: Key, consortium: str, time: int) -> bytes:
         "time": time,
     }
     content = canonical_json(envelope | {"body": body.model_dump(mode="json")})
-    return b"%s\n%s\n" % (content, key.sign(keccak256(_SIGNATURE_DOMAIN + content)).hex().encode())
+    return b"%s\n%s\n" % (content, sign_json(content, key, _SIGNATURE_DOMAIN).encode())
 
 
 def parse_document(data: bytes, consortium: str) -> Document[Body]:
@@ -522,13 +517,11 @@ def parse_document(data: bytes, consortium: str) -> Document[Body]:
     _require_size(data, MAX_STUDY_BYTES)
     try:
         content, signature = data.removesuffix(b"\n").split(b"\n")
-        if not re.fullmatch(b"[0-9a-f]{130}", signature):  # Padding by a relay would count toward the author's quota.
-            raise ValueError("its signature does not consist of 130 hexadecimal digits")
+        signer = recover_json_signer(content, signature.decode("latin-1"), _SIGNATURE_DOMAIN)
         fields = parse_untrusted_json(content)
         if isinstance(fields, dict) and fields.get("version") != DOCUMENT_FORMAT_VERSION:
             raise MessageRefused("The document has an unknown format version.", "Upgrade swarmp2p at this site.")
         envelope = _Envelope.model_validate(fields)
-        signer = recover_address(keccak256(_SIGNATURE_DOMAIN + content), bytes.fromhex(signature.decode()))
         if signer != address_of(envelope.author):
             raise MessageRefused("The document was not signed by the site that it names as its author.")
         if envelope.consortium != consortium:

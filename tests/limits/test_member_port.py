@@ -16,9 +16,11 @@ from swarmp2p.common.home import key_of
 from swarmp2p.control.admin.founding import join
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.endpoint import RpcProxyClientCredentials
+from swarmp2p.control.chain.faucet import fund
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.control.terms.roster_facts import Admission, Renewal, Revocation
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.dataplane.content.exchange import tls_server
 from swarmp2p.dataplane.network import host, libp2p_patches, limits
@@ -27,6 +29,7 @@ from swarmp2p.dataplane.relay import server
 from swarmp2p.dataplane.relay.rpc_proxy import MAX_REQUEST_BYTES, MEMBER_INVITATION_HTTP_HEADER
 from swarmp2p.peer import relay_access
 from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
+from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.limits.support import HOLDER, MEMBER, STRANGER, open_port, post, read_to_end, until
 
@@ -231,12 +234,12 @@ def swarm(tmp_path, chain_url):
 
 
 @asynccontextmanager
-async def port_with_chain(swarm):
+async def port_with_chain(swarm, roster=None):
     """Yield a port that serves the swarm's chain, and a list with one entry for each of its reads of the chain."""
     manifest, reads = load_manifest(swarm.manifest), []
     async with RpcClient.of(manifest) as rpc, open_port() as port:
         contract = SwarmContract(rpc, manifest.contract, key_of(swarm.home("alice")).secret)
-        relay_access.enable_rpc_proxy(port.tls.relay, rpc, contract, manifest, await contract.config())
+        relay_access.enable_rpc_proxy(port.tls.relay, rpc, contract, manifest, await contract.config(), roster)
         state = contract.state
 
         async def counted_state():
@@ -275,6 +278,31 @@ async def test_a_successful_check_is_repeated_when_it_has_expired(swarm, monkeyp
         for checks in (1, 2, 3):
             assert (await post(bob)).status == 200
             assert len(reads) == 2 * checks  # One read looks for a member, and one checks the invitation.
+
+
+async def test_the_roster_decides_who_gets_the_chain(swarm):
+    alice, bob = (key_of(swarm.home(name)) for name in ("alice", "bob"))
+    roster = RosterFile()
+    async with port_with_chain(swarm, roster) as (port, _):
+        admitted = port.client(STRANGER)
+        invited = port.client(RpcProxyClientCredentials(bob, Invitation.load(swarm.invitation("bob"))))
+        roster.sign([Admission("late", STRANGER.address, "", False, 1, 1, False, 1, 2)], alice)
+        assert [(await post(client)).status for client in (admitted, invited)] == [403, 200]
+        roster.sign([Renewal(STRANGER.address, 2**39), Revocation("bob", bob.address, "")], alice)
+        assert [(await post(client)).status for client in (admitted, invited)] == [200, 403]
+
+
+async def test_an_expired_member_does_not_get_the_chain(swarm, monkeypatch):
+    manifest, bob = load_manifest(swarm.manifest), key_of(swarm.home("bob"))
+    invitation = Invitation.load(swarm.invitation("bob"))
+    async with RpcClient.of(manifest) as rpc:
+        await fund(rpc, bob.address)
+        await SwarmContract(rpc, manifest.contract, bob.secret).enrol(invitation.invite, invitation.signatures, [])
+    monkeypatch.setattr(relay_access, "ADMITTED_ACCOUNT_CACHE_TTL", 0.0)
+    async with port_with_chain(swarm) as (port, _):
+        assert (await post(port.client(bob))).status == 200
+        monkeypatch.setattr(RpcClient, "now", lambda _: invitation.invite.expires + 1)
+        assert (await post(port.client(bob))).status == 403
 
 
 async def test_a_member_who_has_just_joined_is_not_locked_out(swarm, monkeypatch):

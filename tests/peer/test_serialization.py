@@ -44,7 +44,7 @@ def test_records_are_pickled_and_copied_with_their_cids(records):
 
 
 def test_records_of_0_3_0_are_unpickled_with_the_later_fields(records):
-    for record, added in zip((records[0], replace(records[1], round_seconds=None)), (1, 4), strict=True):
+    for record, added in zip((records[0], replace(records[1], round_seconds=None)), (1, 6), strict=True):
         restored = object.__new__(type(record))
         restored.__setstate__(record.__getstate__()[:-added])
         assert repr(restored) == repr(record)

@@ -12,9 +12,11 @@ from safetensors.numpy import save_file
 
 from examples.node.learner import initial_model
 from swarmp2p import BlockingSwarmPeer, ConfigError
+from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.peer.hosting.ticket_store import TicketStore
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
@@ -63,8 +65,7 @@ def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path,
                 assert any("device-1 has joined" in line for line in node.stdout)
             assert redeem(first, device) == redeem(tmp_path / "deleted.ticket", device) == invitation
             invitation.unlink()
-            with pytest.raises(ConfigError, match="ticket has already been used"):
-                redeem(first, device)
+            assert Invitation.load(redeem(first, device)).invite.term == 1  # Its own key gets a lost file again.
 
             revoked = Path(shutil.copy(second, tmp_path))
             assert swarmp2p(folder, "fleet", "press", "--renew", "device-2", "--home", "home") == 0
@@ -114,6 +115,7 @@ def test_fleet_command_rejects_invalid_setups_before_founding(folder, capsys, ar
 
 
 def test_an_expired_ticket_is_withdrawn_until_it_is_renewed(tmp_path):
+    Home.open(tmp_path / "home").close()
     lines, store = [], TicketStore(tmp_path / "home")
     tickets = FleetTickets(tmp_path, tmp_path / "home", lines.append)
 
@@ -131,6 +133,18 @@ def test_an_expired_ticket_is_withdrawn_until_it_is_renewed(tmp_path):
     assert ticket.secret.hex() != old.secret
     assert ticket.last_day > old.last_day + 400
     assert store.all()["a"].max_weight == 5
+
+
+def test_revoked_devices_do_not_count_toward_the_limit(tmp_path):
+    with Home.open(tmp_path / "home") as home:
+        records = FounderRecords(home.path, home.key)
+    tickets = FleetTickets(tmp_path, home.path, lambda _: None)
+    tickets.store(tickets.plan(TicketRequest(["lathe"])))
+    others = TicketRequest([f"device-{number}" for number in range(255)])
+    with pytest.raises(ConfigError, match="would have 256"):
+        tickets.plan(others)
+    records.revoke(["lathe"])
+    assert len(tickets.plan(others)) == 256
 
 
 def test_a_ticket_of_the_wrong_kind_is_refused_before_it_is_used(tmp_path, capsys):

@@ -35,6 +35,7 @@ INTERNAL = {
     "objects: digits held_out hidden home index invitation kill learner listen manifest seed": (
         "The demo passed these to its peers."
     ),
+    "objects: extended members_until revoked stop": "These are the keys of `orders.json`, which is now only read.",
     "objects: index rank rejoined_round round step time": "The demo kept these in memory.",
     "objects: dtype encoding encoding_errors header na_filter skip_blank_lines skipinitialspace": (
         "These were options of pandas."

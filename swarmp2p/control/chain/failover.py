@@ -47,7 +47,7 @@ _HINTS_BY_ERROR_TEXT = {
     "`swarmp2p key new`.",
     "could not connect to the relay": "Check that the swarm's relay is running, and that this machine can reach it.",
     MEMBERS_ONLY_ERROR_TEXT: "Specify a member's home directory with --home, or join the swarm with `swarmp2p "
-    "join --invitation`.",
+    "join --invitation`. A membership that has expired or was revoked is refused too.",
 }
 """The hints for known error messages from nodes and from the connections to them."""
 _SLOW_NODE_WARNING_SECONDS = 1.0

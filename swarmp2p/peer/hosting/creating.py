@@ -5,14 +5,15 @@ arguments may still change.
 """
 
 import shutil
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import trio
 
+from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.files import open_atomic_write, write_atomically
 from swarmp2p.common.home import Home
 from swarmp2p.common.member_names import names_file, with_names
@@ -23,7 +24,9 @@ from swarmp2p.control.devchain.embedded.process import require_chain_extra
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
+from swarmp2p.control.terms.roster_facts import AutomaticRenewal
 from swarmp2p.control.validator.program import Genesis
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.address_book import save_relays
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
@@ -32,6 +35,8 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.hosting.experiments import other_experiments, select_experiment
+from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.local_chain import begin_validator_chain
@@ -55,7 +60,9 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
     """Prepare a founder's home unless it already has the swarm, and start the founder."""
     stated = SwarmDraft(arguments)
     relays = None if arguments.get("relay") is None else read_relay_strings(arguments["relay"])
-    with open_or_create_home(setup.options.home) as home:
+    experiment = arguments.get("experiment")
+    has_started = trio.Event()
+    with open_or_create_home(setup.options.home) as home, _in_experiment(home, setup.manifest, experiment, has_started):
         stored = load_own_swarm(setup.manifest, home.path, home.key.address)
         settings = NodeSettings.load(home.path)
         listen = setup.options.listen if "listen" in arguments else ()
@@ -66,23 +73,64 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         listen = settings.listen_addresses(str(home.key.peer_id))
         for address in listen:
             check_can_listen(parse_listen_address(address))
+        earlier = next(iter(other_experiments(home.path)), None)
         draft = stated.build(home.key.address, stored)
+        if stored is None and earlier is not None and not stated.states("local"):
+            draft = replace(draft, settings=earlier.settings)
         peer_settings = setup.options.settings or (draft.settings if stated.states("local") else None)
         setup = replace(
             setup, options=replace(setup.options, listen=listen, announce=settings.announce, settings=peer_settings)
         )
         if stored is not None:
+            setup = replace(setup, rounds=stated.raised_rounds(stored))
             await _require_same_swarm(home, setup, stored, stated, draft, arguments.get("validators"))
         else:
             await _prepare_initial_model(home, setup, draft, stated.initial_model)
-            settings = await trio.to_thread.run_sync(_choose_chain, home, settings, draft, arguments.get("validators"))
+            validators = arguments.get("validators")
+            if earlier is None:
+                settings = await trio.to_thread.run_sync(_choose_chain, home, settings, draft, validators)
+            elif differences := _find_other_chain(
+                settings, earlier, draft.rpc if stated.states("chain") else (), validators
+            ):
+                raise ConfigError(
+                    f"All experiments of {home.path} use one blockchain, but {'; '.join(differences)}.",
+                    "Omit that argument, or use a new home directory and new tickets.",
+                )
+            else:
+                draft = replace(draft, rpc=earlier.rpc)
             draft = replace(draft, rpc=draft.rpc or (f"http://{settings.local_chain_address}",))
         settings.save(home.path)
         if relays is not None:
             save_relays(home.path, [relay.pass_for(home.key.address) for relay in relays])
         found = partial(_found_and_invite_founder, home, setup, None if stored else draft)
         async with start_member(home, setup, found) as member:
+            has_started.set()
             yield member
+
+
+@contextmanager
+def _in_experiment(home: Home, manifest: Path, name: str | None, has_started: trio.Event) -> Iterator[None]:
+    """Select an experiment, and return to the previous one if the founder fails to start in it."""
+    previous = current_experiment(home.path) if manifest.exists() else None
+    if previous is not None and name not in (None, previous):
+        load_own_swarm(manifest, home.path, home.key.address)
+    select_experiment(home.path, manifest, name)
+    try:
+        yield
+    finally:
+        if not has_started.is_set():
+            select_experiment(home.path, manifest, previous)
+
+
+def _find_other_chain(
+    settings: NodeSettings, stored: Manifest, rpc: tuple[str, ...], validators: bool | None
+) -> list[str]:
+    differences = []
+    if validators not in (None, bool(settings.genesis)):
+        differences.append(f"`validators` is {validators}, but the swarm has {bool(settings.genesis)}")
+    if rpc and rpc not in (stored.rpc, tuple(settings.rpc)):
+        differences.append("`rpc` differs from the nodes in swarm.toml, where you can edit them")
+    return differences
 
 
 def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | None:
@@ -109,17 +157,14 @@ async def _require_same_swarm(
     settings = NodeSettings.load(home.path)
     model = home.path / INITIAL_MODEL_FILE
     differences = await trio.to_thread.run_sync(lambda: [*stated.differences_from(stored, model)])
-    if validators not in (None, bool(settings.genesis)):
-        differences.append(f"`validators` is {validators}, but the swarm has {bool(settings.genesis)}")
-    if stated.states("chain") and draft.rpc not in (stored.rpc, tuple(settings.rpc)):
-        differences.append(f"`rpc` differs from the nodes in {setup.manifest}, where you can edit them")
+    differences += _find_other_chain(settings, stored, draft.rpc if stated.states("chain") else (), validators)
     invitation = home.path / INVITATION_FILE
     if setup.options.learner is not None and invitation.exists() and not Invitation.load(invitation).invite.max_weight:
         differences.append("`learner` is set, but the founder joined the swarm without training")
     if differences:
         raise ConfigError(
             f"{home.path} already holds the swarm {stored.name!r}, with other settings: {'; '.join(differences)}.",
-            "Nothing was changed. Pass the original values to resume it, or use a new home directory for a new swarm.",
+            "Nothing was changed. Pass the original values to resume it, or a new name as `experiment` for another swarm.",
         )
     if model.exists():
         await require_learner_fits(
@@ -184,6 +229,8 @@ async def _found_and_invite_founder(home: Home, setup: MemberSetup, draft: Manif
     if not (home.path / INVITATION_FILE).exists():
         terms = load_manifest(setup.manifest)
         with_names(names_file(setup.manifest), {f"0x{home.key.address.hex()}": NodeSettings().name})
+        if terms.max_rounds == UNLIMITED_ROUNDS:
+            FounderRecords(home.path, home.key).sign(AutomaticRenewal(terms.contract))
         max_weight = 0 if setup.options.learner is None else MAX_MEMBER_AGGREGATION_WEIGHT
         # The members depend on this node, so its membership must outlast theirs.
         invitation = await retry_until_chain_reachable(

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -23,21 +23,33 @@ from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.validator.departure import require_replaceable
 from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.config import PeerSettings
-from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.ml.merge.tensors import require_weights_match_schema
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.approval import Approve
+from swarmp2p.peer.hosting.founder_contact import ask_for_standing
+from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.home_description import HomeDescription, Role, describe_home, remember_manifest
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
-from swarmp2p.peer.hosting.orders import OrderService
+from swarmp2p.peer.hosting.membership import Membership, fetch_renewal, refuse_hopeless_start
+from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, PeerOptions
 from swarmp2p.peer.reach import Reach
-from swarmp2p.peer.startup import PeerNetwork, enroll, open_context_from_resources, open_network, open_resources
+from swarmp2p.peer.roster_file import RosterFile
+from swarmp2p.peer.startup import (
+    OpenedPeerResources,
+    PeerNetwork,
+    enroll,
+    open_context_from_resources,
+    open_network,
+    open_resources,
+)
 from swarmp2p.peer.status_file import read_last_phase
 from swarmp2p.peer.status_text import list_first_names
 
@@ -46,6 +58,7 @@ if TYPE_CHECKING:
     from swarmp2p.peer.hosting.member_validator import MemberValidator
 
 _log = logging.getLogger(__name__)
+ResultT = TypeVar("ResultT")
 
 CHAIN_LINGER_SECONDS = 5.0
 """The longest time for which the host of a stopped swarm's chain waits for the other members to read the last block."""
@@ -62,12 +75,16 @@ class MemberSetup:
         manifest: The path of this member's `swarm.toml`, which may not exist yet.
         report: Receives progress messages.
         is_errand: Whether a command starts the member only to pass on a document, without taking part in rounds.
+        approve: The site's function that judges the swarm's terms, if it has one.
+        rounds: The number of merged rounds that a founder's program asks for, if it states one.
     """
 
     options: PeerOptions
     manifest: Path
     report: Callable[[str], object] = _log.info
     is_errand: bool = False
+    approve: Approve | None = None
+    rounds: int | None = None
 
     @classmethod
     def of(
@@ -86,13 +103,14 @@ class HostedMember:
     description: HomeDescription
     validator: "MemberValidator | None" = None
     tickets: "MemberTicketServer | None" = None
-    orders: OrderService | None = None
+    membership: Membership | None = None
 
     def read_member_names(self) -> dict[Address, str]:
         """Return the known names by owner. They are only for display, so a damaged file has none."""
+        names = self.context.roster.current.names
         with suppress(ConfigError, OSError):
-            return read_names(names_file(self.description.manifest))
-        return {}
+            return names | read_names(names_file(self.description.manifest))
+        return names
 
     async def require_chain_survives_leaving(self) -> None:
         """Raise `ConfigError` if the other members would lose their chain with this one."""
@@ -159,9 +177,10 @@ async def start_member(
         _require_seat_is_served(description)
     settings = description.settings
     options = _with_stored_options(setup.options, description, home)
+    roster = _open_roster(home, description)
     seats = None
     if settings.genesis and description.follows_orders:
-        seats = Seats(home.path, Genesis.parse(settings.genesis))
+        seats = Seats(home.path, Genesis.parse(settings.genesis), roster)
     reach = _open_reach(home, description, options)
     network = validator = None
     _warn_if_swarm_had_stopped(description)
@@ -173,7 +192,7 @@ async def start_member(
         if uses_mdns and is_founded:  # Those who serve the chain may have moved.
             await stack.enter_async_context(discover())
         if seats is not None and description.holds_listed_seat:
-            seat = _take_seat(home, replace(setup, options=options), reach, seats, settings.validator_port)
+            seat = _take_seat(home, replace(setup, options=options), reach, seats, roster, settings.validator_port)
             network, validator = await stack.enter_async_context(seat)
         if on_chain_ready is not None:
             await on_chain_ready()
@@ -189,8 +208,21 @@ async def start_member(
         def fallbacks() -> list[str]:
             return seats.routes(terms.bootstrap) if seats is not None and validator is None else []
 
-        resources = await stack.enter_async_context(open_resources(home, terms, options, reach, network, fallbacks()))
-        context = await stack.enter_async_context(open_context_from_resources(resources, options))
+        if description.role is Role.FOUNDER:
+            await trio.to_thread.run_sync(FounderRecords(home.path, home.key, roster).migrate, terms.contract)
+        ask_founder = partial(ask_for_standing, home, terms, is_observer=_is_observer(description))
+        has_started = trio.Event()
+        if description.role is Role.TICKET_HOLDER and validator is None:  # The chain may still need a revoked seat.
+            await stack.enter_async_context(refuse_hopeless_start(ask_founder, options.read_invitation(), has_started))
+        opening = open_resources(home, terms, options, reach, network, fallbacks(), roster)
+        resources = await stack.enter_async_context(opening)
+        context = await _with_renewal(
+            lambda renewed: stack.enter_async_context(open_context_from_resources(resources, renewed)),
+            resources,
+            description,
+            options,
+        )
+        has_started.set()
         await trio.to_thread.run_sync(remember_manifest, description.path, setup.manifest)
         member = HostedMember(context, description, validator)
         async with trio.open_nursery() as nursery:
@@ -198,16 +230,65 @@ async def start_member(
                 nursery.start_soon(seats.keep_current, context, lambda: contract.rpc.fall_back_to(fallbacks()))
             if validator is not None:
                 nursery.start_soon(validator.follow_departures, context)
-            if description.follows_orders:
-                member.orders = OrderService(context)
-                await nursery.start(member.orders.run)
             if description.role is Role.FOUNDER:
                 context.models.first_model_file = description.path / INITIAL_MODEL_FILE
-                member.tickets = await _answer_tickets(context, setup, seats, nursery)
+                member.membership = Membership(context)
+                records = await member.membership.start_as_founder(nursery, setup.report, setup.rounds)
+                member.tickets = _answer_tickets(context, setup, records, member.membership.exchange, seats)
+            elif description.role is Role.TICKET_HOLDER:
+                member.membership = Membership(context)
+                await member.membership.start_as_member(nursery, ask_founder, setup.approve)
             elif description.role is Role.PARTNER:
                 nursery.start_soon(_warn_of_unanswered_tickets, context)
             yield member
             nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def keep_validating(home: Home, setup: MemberSetup) -> AsyncIterator[None]:
+    """Run only the validator of a ticket's holder, if it has a seat. The founder needs it to start the next experiment."""
+    description = describe_home(home.path, setup.manifest)
+    async with AsyncExitStack() as stack:
+        if description.holds_listed_seat:
+            settings = description.settings
+            roster = _open_roster(home, description)
+            seats = Seats(home.path, Genesis.parse(settings.genesis), roster)
+            setup = replace(setup, options=_with_stored_options(setup.options, description, home))
+            reach = _open_reach(home, description, setup.options)
+            if home.key.address in seats.occupied:
+                await stack.enter_async_context(_take_seat(home, setup, reach, seats, roster, settings.validator_port))
+        yield
+
+
+def _open_roster(home: Home, description: HomeDescription) -> RosterFile:
+    if description.role is Role.FOUNDER:
+        return RosterFile(home.path, home.key.address)
+    if description.role is Role.TICKET_HOLDER:
+        return RosterFile(home.path, load_manifest(description.manifest).founders[0])
+    return RosterFile()
+
+
+def _is_observer(description: HomeDescription) -> bool:
+    return description.invitation is not None and not description.invitation.invite.max_weight
+
+
+async def _with_renewal(
+    start: Callable[[PeerOptions], Awaitable[ResultT]],
+    resources: OpenedPeerResources,
+    description: HomeDescription,
+    options: PeerOptions,
+) -> ResultT:
+    """Call `start`, which enrolls. If the stored invitation no longer does, try again with one from the founder."""
+    try:
+        return await start(options)
+    except InvitationRefused:
+        if description.role is not Role.TICKET_HOLDER or options.read_invitation() != description.invitation:
+            raise
+        ask = partial(ask_for_standing, resources.home, resources.manifest, is_observer=_is_observer(description))
+        # A founder on release 0.3.0 has no roster, and is not worth waiting for.
+        if (invitation := await fetch_renewal(ask, waits=bool(resources.roster.current.entries))) is None:
+            raise
+    return await start(replace(options, invitation=invitation))
 
 
 def _with_stored_options(options: PeerOptions, description: HomeDescription, home: Home) -> PeerOptions:
@@ -255,17 +336,17 @@ def _point_manifest_at(url: str, terms: Manifest, manifest: Path) -> Manifest:
     return own
 
 
-async def _answer_tickets(
-    context: Context, setup: MemberSetup, seats: Seats | None, nursery: trio.Nursery
+def _answer_tickets(
+    context: Context, setup: MemberSetup, records: FounderRecords, exchange: RosterExchange, seats: Seats | None
 ) -> "MemberTicketServer | None":
     from swarmp2p.peer.hosting.admission import MemberTicketServer  # Small devices do without it.
 
     if context.tls is None:
         _log.warning("This founder cannot answer tickets, because they need the default network")
         return None
-    server = MemberTicketServer(context, setup.manifest, seats, setup.report)
+    server = MemberTicketServer(context, setup.manifest, records, exchange, seats, setup.report)
     context.unused_tickets = server.awaited_names
-    await nursery.start(server.run)
+    server.attach(context.tls.relay)
     return server
 
 
@@ -283,7 +364,7 @@ async def _warn_of_unanswered_tickets(context: Context) -> None:
 
 @asynccontextmanager
 async def _take_seat(
-    home: Home, setup: MemberSetup, reach: Reach, seats: Seats, port: int
+    home: Home, setup: MemberSetup, reach: Reach, seats: Seats, roster: RosterFile, port: int
 ) -> AsyncIterator[tuple[PeerNetwork, "MemberValidator"]]:
     """Open the network before the chain, which the validator gets from the other seats."""
     from swarmp2p.peer.hosting.member_validator import run_member_validator  # Small devices do without pydantic.
@@ -295,8 +376,9 @@ async def _take_seat(
     terms = load_manifest(setup.manifest) if setup.manifest.exists() else None
     async with open_network(home, terms, options, reach, seats.occupied.get(home.key.address, ())) as network:
         if terms is not None and home.key.address not in seats.occupied:  # The others connect only to members.
-            async with open_resources(home, terms, options, reach, network) as resources:
-                view = await enroll(resources, options)
+            async with open_resources(home, terms, options, reach, network, roster=roster) as resources:
+                description = describe_home(home.path, setup.manifest)
+                view = await _with_renewal(partial(enroll, resources), resources, description, options)
                 await retry_until_chain_reachable(lambda: seats.refresh(resources.contract, view))
         _, tls = network
         assert tls is not None

@@ -1,9 +1,11 @@
 """The inviter's records of its tickets, whether they are for partners, devices or the sites of a consortium."""
 
+import hashlib
 import hmac
 import secrets
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, field
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -38,6 +40,15 @@ class IssuedTicket:
     def has_expired(self) -> bool:
         """Whether the ticket's last day has passed."""
         return current_unix_day() > self.last_day
+
+    @property
+    def valid_until(self) -> datetime:
+        return datetime.fromtimestamp(0, UTC) + timedelta(days=self.last_day + 1)
+
+    @property
+    def digest(self) -> str:
+        """The SHA-256 digest of the secret, which identifies the ticket in public."""
+        return hashlib.sha256(bytes.fromhex(self.secret)).hexdigest()
 
     def ticket(
         self, swarm_name: str, inviter: Key, endpoints: Iterable[tuple[str, int]], home: Path | None = None

@@ -11,7 +11,7 @@ import os
 import re
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from os import PathLike
@@ -20,11 +20,18 @@ from typing import TypeVar
 
 import trio
 
+from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, EXPERIMENT_FILE, current_experiment, experiment_folder
 from swarmp2p.common.files import expand_user, read_text, write_atomically
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.common.member_names import names_file, with_names
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state, write_file_readable_by_others
+from swarmp2p.common.project_dir import (
+    MANIFEST_FILE,
+    read_saved_command_state,
+    save_command_state,
+    update_command_state,
+    write_file_readable_by_others,
+)
 from swarmp2p.common.retries import Backoff
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.invitation import Invitation
@@ -34,7 +41,17 @@ from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
+from swarmp2p.peer.hosting.approval import is_approved, record_approval
+from swarmp2p.peer.hosting.experiments import has_experiment, name_first_experiment, select_experiment
+from swarmp2p.peer.hosting.founder_contact import NO_SECRET, find_founder
+from swarmp2p.peer.hosting.home_description import Role, describe_home
+from swarmp2p.peer.hosting.hosted_member import (
+    HostedMember,
+    MemberSetup,
+    keep_validating,
+    require_learner_fits,
+    start_member,
+)
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.keywords import Terms
@@ -45,7 +62,8 @@ from swarmp2p.peer.hosting.offered_terms import (
     OfferedTermsParser,
     require_swarm_on_chain,
 )
-from swarmp2p.peer.hosting.seats import SeatList, Seats
+from swarmp2p.peer.hosting.roster_exchange import verify_roster
+from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     FILE_DOWNLOAD_ROUTE,
@@ -53,6 +71,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
 )
 from swarmp2p.peer.path_arguments import is_ticket_file
+from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.startup import require_options_fit_terms
 
 _log = logging.getLogger(__name__)
@@ -64,18 +83,35 @@ INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 10.0
 
 @asynccontextmanager
 async def join_swarm(
-    ticket: str | Path | None, setup: MemberSetup, approve: Callable[[Terms], bool] | None
+    ticket: str | Path | None, setup: MemberSetup, experiment: str | None
 ) -> AsyncIterator[HostedMember]:
     """Redeem a ticket unless an earlier call has done so, and start the member."""
-    if approve is not None and (not callable(approve) or inspect.iscoroutinefunction(approve)):
+    if setup.approve is not None and (not callable(setup.approve) or inspect.iscoroutinefunction(setup.approve)):
         raise ConfigError("`approve` must be a function that returns True or False.", "Define it with `def`.")
-    if unused := read_unused_ticket(ticket, setup.manifest, expand_user(setup.options.home)):
-        await redeem_ticket(unused, setup, approve)
+    await prepare_home(ticket, setup, experiment)
     with Home.open(setup.options.home, create=False) as home:
-        if setup.options.learner is not None:
-            require_trainer(home.path)
         async with start_member(home, setup) as member:
             yield member
+
+
+async def prepare_home(ticket: str | Path | None, setup: MemberSetup, experiment: str | None) -> None:
+    """Make a home that of a member of an experiment, or with None, of its current one. See `redeem_ticket` for errors."""
+    path = expand_user(setup.options.home)
+    has_it = has_experiment(path, setup.manifest, experiment)
+    if (path / EXPERIMENT_FILE).exists():
+        with Home.open(path, create=False):
+            select_experiment(path, setup.manifest, experiment if has_it else None)
+    if unused := read_unused_ticket(ticket, setup.manifest, path):
+        await redeem_ticket(unused, setup, experiment)
+    elif not has_it and experiment is not None:
+        known = (
+            None if ticket is None or (is_ticket_file(ticket) and not os.path.exists(ticket)) else _parse_ticket(ticket)
+        )
+        await redeem_ticket(known or find_founder(path, load_manifest(setup.manifest)), setup, experiment)
+    elif not (path / DEVICE_STATE_FILE).exists():  # The backups that release 0.3.0 advised lack it.
+        save_command_state(path / DEVICE_STATE_FILE, {})
+    if setup.options.learner is not None:
+        require_trainer(path)
 
 
 def require_trainer(home: Path) -> None:
@@ -98,7 +134,7 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
     if isinstance(ticket, str) and is_ticket_file(ticket):
         ticket = Path(ticket)
     used = read_saved_command_state(home / DEVICE_STATE_FILE).get("ticket")
-    has_joined = used is not None and manifest.exists() and (home / INVITATION_FILE).exists()
+    has_joined = _has_joined(home, manifest)
     if has_joined and (ticket is None or (isinstance(ticket, PathLike) and not os.path.exists(ticket))):
         return None
     if not isinstance(ticket, str | PathLike):
@@ -106,7 +142,7 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
             f"{home} has not joined a swarm yet, so it needs a ticket, not {type(ticket).__name__}.",
             "Pass the text that the founder's ticket() returned, or the pathlib.Path of a file that holds it.",
         )
-    parsed = InvitationTicket.read(ticket if isinstance(ticket, str) else _read_ticket_file(ticket))
+    parsed = _parse_ticket(ticket)
     if not parsed.for_device:
         raise ConfigError(
             "The ticket is for a partner site, which reviews a training script before it joins.",
@@ -114,12 +150,27 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
         )
     if manifest.exists() and parsed.address not in load_manifest(manifest).founders:
         raise _other_swarm_error(manifest)
-    if has_joined and used == hashlib.sha256(parsed.secret).hexdigest():
+    if has_joined and used in (None, hashlib.sha256(parsed.secret).hexdigest()):
         parsed.store_routes(home)
         return None
     if isinstance(ticket, PathLike) and ticket.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH):
         _log.warning("Other users can read the ticket in %s. Protect it with `chmod 600` until it is used.", ticket)
     return parsed
+
+
+def _has_joined(home: Path, manifest: Path) -> bool:
+    """Return whether a home has the manifest of a sole founder's swarm, and that founder's invitation to it."""
+    if not (manifest.exists() and (home / INVITATION_FILE).exists()):
+        return False
+    if (home / DEVICE_STATE_FILE).exists():
+        return True
+    description = describe_home(home, manifest)
+    is_invited = description.role is Role.MANUAL and description.invitation is not None
+    return is_invited and len(load_manifest(manifest).founders) == 1
+
+
+def _parse_ticket(ticket: str | Path) -> InvitationTicket:
+    return InvitationTicket.read(_read_ticket_file(Path(ticket)) if is_ticket_file(ticket) else str(ticket))
 
 
 def _read_ticket_file(path: Path) -> str:
@@ -141,16 +192,16 @@ def _read_ticket_file(path: Path) -> str:
 def _other_swarm_error(manifest: Path) -> ConfigError:
     return ConfigError(
         f"The ticket is not for the swarm in {manifest}.",
-        "To join another swarm, use a new home directory, and remove that file unless it is in the old one.",
+        "To join the founder's next experiment, pass its name as `experiment`. For another founder's swarm, use a new "
+        "home directory, and remove that file unless it is in the old one.",
     )
 
 
-async def redeem_ticket(
-    ticket: InvitationTicket, setup: MemberSetup, approve: Callable[[Terms], bool] | None = None
-) -> None:
+async def redeem_ticket(ticket: InvitationTicket, setup: MemberSetup, experiment: str | None = None) -> None:
     """Store the swarm's manifest and this member's invitation, if the swarm suits the member and it approves.
 
-    The call waits for a founder that cannot be reached, and can be interrupted at any time.
+    The call waits for a founder that cannot be reached or runs another `experiment`, and can be interrupted at any time.
+    A member of another experiment stays in that one until everything is stored.
 
     Raises:
         ConfigError: If the founder refuses the ticket, or the options do not suit the swarm.
@@ -160,37 +211,74 @@ async def redeem_ticket(
     with open_or_create_home(setup.options.home) as home:
         if home.key.address == ticket.address:
             raise ConfigError(f"{home.path} is the founder's home directory.", "Give each member its own.")
-        async with AsyncExitStack() as stack:
-            founder = TicketClient(ticket, home.key, stack)
-            parser = OfferedTermsParser(ticket)
-            step = partial(founder.step, observer=setup.options.learner is None)
-            offer = await _retry(ticket, step)
-            terms = _verify_terms(offer, parser.parse(offer.terms), ticket)
-            await _require_suitable_terms(terms, setup)
-            if MODEL_HEADER_FILE in offer.files:  # A founder on release 0.2.0 does not offer it.
-                schema = await _retry(ticket, partial(_download_schema, founder, offer, terms.manifest))
-                await require_learner_fits(setup.options.learner, schema)
-            if approve is not None and not await trio.to_thread.run_sync(approve, terms, abandon_on_cancel=True):
-                with suppress(PeerUnreachable):
-                    await step(declined=True)
-                raise InvitationRefused(
-                    f"`approve` has refused the terms of the swarm {terms.manifest.name!r}, so nothing was signed.",
-                    "The ticket stays valid for this home directory.",
-                )
-            offer = await _retry(ticket, partial(step, yes=True))
-        if _verify_terms(offer, parser.parse(offer.terms), ticket) != terms:
-            raise ConfigError("The founder changed the terms while this member was joining.", CONTACT_INVITER_HINT)
+        is_moving = experiment not in (None, current_experiment(home.path)) and _has_joined(home.path, setup.manifest)
+        previous = load_manifest(setup.manifest) if is_moving else None
+        async with keep_validating(home, setup) if is_moving else nullcontext():
+            offer, terms = await _negotiate(ticket, home.key, setup, experiment, previous)
         invitation = _find_invitation(offer, home.key)
-        # The files must survive a power cut, because the ticket stops working when the member enrolls.
+        # The files must survive a power cut. The manifest comes last, because it says that the member has joined.
+        roster = RosterFile(home.path, ticket.address)
+        roster.add(verify_roster(offer.roster, ticket.address))
         if offer.genesis:
-            _store_seats(home, offer, Genesis.parse(offer.genesis))
+            _store_seats(home, offer, Genesis.parse(offer.genesis), roster)
         ticket.store_routes(home.path)
         with suppress(ConfigError):  # The names are only for display.
             with_names(names_file(setup.manifest), offer.names)
-        write_file_readable_by_others(setup.manifest, render(terms.manifest))
-        write_atomically(home.path / INVITATION_FILE, invitation.to_json().encode())
-        save_command_state(home.path / DEVICE_STATE_FILE, {"ticket": hashlib.sha256(ticket.secret).hexdigest()})
+        if setup.approve is not None:
+            record_approval(home.path, terms.manifest)
+        used = {} if ticket.secret == NO_SECRET else {"ticket": hashlib.sha256(ticket.secret).hexdigest()}
+        update_command_state(home.path / DEVICE_STATE_FILE, lambda state: state | used)
+        if previous is None:
+            name_first_experiment(home.path, offer.experiment or DEFAULT_EXPERIMENT)
+            _store_membership(home.path, setup.manifest, invitation, terms.manifest)
+        else:
+            folder = experiment_folder(home.path, offer.experiment)
+            own = replace(terms.manifest, rpc=previous.rpc, settings=previous.settings)
+            _store_membership(folder, folder / MANIFEST_FILE, invitation, own)
+            select_experiment(home.path, setup.manifest, offer.experiment)
     setup.report(f"Joining the swarm {terms.manifest.name!r} as {offer.you}. Its settings are in {setup.manifest}.")
+
+
+def _store_membership(folder: Path, path: Path, invitation: Invitation, manifest: Manifest) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    write_atomically(folder / INVITATION_FILE, invitation.to_json().encode())
+    write_file_readable_by_others(path, render(manifest))
+
+
+async def _negotiate(
+    ticket: InvitationTicket, key: Key, setup: MemberSetup, experiment: str | None, previous: Manifest | None
+) -> tuple[MembershipOffer, Terms]:
+    """Return the founder's offer with an invitation, and its terms. `previous` is the experiment that the member leaves."""
+    async with AsyncExitStack() as stack:
+        founder = TicketClient(ticket, key, stack)
+        parser = OfferedTermsParser(ticket)
+
+        async def step(**decision: bool) -> MembershipOffer:
+            offer = await founder.step(observer=setup.options.learner is None, **decision)
+            if experiment not in (None, running := offer.experiment or DEFAULT_EXPERIMENT):
+                raise PeerUnreachable(
+                    f"The founder runs the experiment {running!r}, and not {experiment!r}.",
+                    "Check the name, or wait until the founder has started it.",
+                )
+            return offer
+
+        offer = await _retry(ticket, step)
+        terms = _verify_terms(offer, parser.parse(offer.terms), ticket)
+        await _require_suitable_terms(terms, setup, previous)
+        if MODEL_HEADER_FILE in offer.files:  # A founder on release 0.2.0 does not offer it.
+            schema = await _retry(ticket, partial(_download_schema, founder, offer, terms.manifest))
+            await require_learner_fits(setup.options.learner, schema)
+        if setup.approve is not None and not await is_approved(setup.approve, terms):
+            with suppress(PeerUnreachable):
+                await step(declined=True)
+            raise InvitationRefused(
+                f"`approve` has not returned True for the terms of the swarm {terms.manifest.name!r}, so nothing was signed.",
+                "The ticket stays valid for this home directory.",
+            )
+        offer = await _retry(ticket, partial(step, yes=True))
+    if _verify_terms(offer, parser.parse(offer.terms), ticket) != terms:
+        raise ConfigError("The founder changed the terms while this member was joining.", CONTACT_INVITER_HINT)
+    return offer, terms
 
 
 async def _retry(ticket: InvitationTicket, request: Callable[[], Awaitable[ResultT]]) -> ResultT:
@@ -223,10 +311,13 @@ def _verify_terms(offer: MembershipOffer, manifest: Manifest, ticket: Invitation
     return Terms(manifest, offer.you, offer.days, offer.max_weight, offer.seat)
 
 
-async def _require_suitable_terms(terms: Terms, setup: MemberSetup) -> None:
-    if setup.manifest.exists():
-        previous = load_manifest(setup.manifest)
-        if (previous.chain_id, previous.contract) != (terms.manifest.chain_id, terms.manifest.contract):
+async def _require_suitable_terms(terms: Terms, setup: MemberSetup, previous: Manifest | None) -> None:
+    if previous is not None:
+        if previous.chain_id != terms.manifest.chain_id:
+            raise ConfigError("The founder's new experiment is on another blockchain.", CONTACT_INVITER_HINT)
+    elif setup.manifest.exists():
+        stored = load_manifest(setup.manifest)
+        if (stored.chain_id, stored.contract) != (terms.manifest.chain_id, terms.manifest.contract):
             raise _other_swarm_error(setup.manifest)
     if isinstance(weight := setup.options.weight, int) and weight > terms.max_weight > 0:
         raise ConfigError(
@@ -262,9 +353,10 @@ def _find_invitation(offer: MembershipOffer, key: Key) -> Invitation:
     return invitations[0]
 
 
-def _store_seats(home: Home, offer: MembershipOffer, genesis: Genesis) -> None:
-    if offer.seat and home.key.address not in SeatList.parse(offer.seats, genesis).holders:
+def _store_seats(home: Home, offer: MembershipOffer, genesis: Genesis, roster: RosterFile) -> None:
+    seats = Seats(home.path, genesis, roster)
+    seats.adopt(offer.seats)
+    if offer.seat and home.key.address not in seats.holders:
         raise ConfigError("The ticket carries a seat, but the founder has not granted it.", CONTACT_INVITER_HINT)
-    Seats(home.path, genesis).adopt(offer.seats)
     settings = NodeSettings.load(home.path).with_genesis(str(genesis))
     replace(settings, validator_port=settings.validator_port if offer.seat else 0).save(home.path)

@@ -11,7 +11,10 @@ from swarmp2p.control.terms.summary import review
 from swarmp2p.dataplane.dialing.relay_access import RelayArgument
 from swarmp2p.peer.options import MemberKeywords
 
-_ORDERS_TEXT = "At the founder's request, your peer renews its membership, and votes to expel a member or to stop."
+_ORDERS_TEXT = (
+    "At the founder's request, your peer renews its membership, and votes to expel a member, to return to the best model "
+    "or to stop. You are asked again before it trains for more rounds than these."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +42,7 @@ class Terms:
 
 class _HostingKeywords(MemberKeywords, total=False):
     manifest: str | Path
+    experiment: str | None
     on_message: Callable[[str], object]
 
 

@@ -1,7 +1,9 @@
 """Delivery of a changing message to every member: when it connects, and whenever its message changes."""
 
 import logging
-from collections.abc import Callable
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 import trio
 
@@ -21,36 +23,43 @@ RESEND_INTERVAL = 1800.0
 """The longest time in seconds between two deliveries, because a member can restart without a noticed disconnection."""
 
 
-async def keep_members_informed(host: Host, protocol: str, message_for: Callable[[Address], bytes]) -> None:
-    """Send each connected member its message until it acknowledges it, and run until cancelled. Empty ones are skipped."""
-    served: set[Address] = set()
+@dataclass(slots=True)
+class _Delivery:
+    message: bytes
+    due: float = -math.inf
+    retry_delay: float = CHECK_INTERVAL
 
-    async def serve(member: Address) -> None:
-        last = b""
-        due = 0.0
-        delay = CHECK_INTERVAL
-        while member in host.connected():
-            if (message := message_for(member)) != last:
-                last = message
-                due = 0.0
-                delay = CHECK_INTERVAL
-            if message and trio.current_time() >= due:
-                due = trio.current_time() + (
-                    RESEND_INTERVAL if await _deliver(host, member, protocol, message) else delay
-                )
-                delay = min(2 * delay, RESEND_INTERVAL)
-            await trio.sleep(timeouts.scale_for_load(CHECK_INTERVAL))
-        served.remove(member)
+
+async def keep_members_informed(
+    host: Host, message_for: Callable[[Address], bytes], send: Callable[[Address, bytes], Awaitable[bool]]
+) -> None:
+    """Send each connected member its message until `send` returns True, and run until cancelled. Empty ones are skipped."""
+    deliveries: dict[Address, _Delivery] = {}
+    sending: set[Address] = set()
+
+    async def attempt(member: Address, delivery: _Delivery) -> None:
+        has_arrived = await send(member, delivery.message)
+        delivery.due = trio.current_time() + (RESEND_INTERVAL if has_arrived else delivery.retry_delay)
+        delivery.retry_delay = min(2 * delivery.retry_delay, RESEND_INTERVAL)
+        sending.remove(member)
 
     async with trio.open_nursery() as nursery:
         while True:
-            for member in filter(message_for, host.connected() - served):
-                served.add(member)
-                nursery.start_soon(serve, member)
-            await trio.sleep(CHECK_INTERVAL)
+            connected = host.connected()
+            for member in deliveries.keys() - connected:
+                del deliveries[member]
+            for member in connected - sending:
+                message = message_for(member)
+                if member not in deliveries or deliveries[member].message != message:
+                    deliveries[member] = _Delivery(message)
+                if message and trio.current_time() >= deliveries[member].due:
+                    sending.add(member)
+                    nursery.start_soon(attempt, member, deliveries[member])
+            await trio.sleep(timeouts.scale_for_load(CHECK_INTERVAL))
 
 
-async def _deliver(host: Host, member: Address, protocol: str, message: bytes) -> bool:
+async def deliver(host: Host, protocol: str, member: Address, message: bytes) -> bool:
+    """Send a message on a new stream, and return whether the member has acknowledged it."""
     try:
         return (
             await send_request_and_read_response(host, member, protocol, message, len(ACKNOWLEDGMENT)) == ACKNOWLEDGMENT

@@ -114,15 +114,18 @@ class MemberRoutes(TunnelRoutes):
 class MemberValidator:
     """A member's running node, and the handover of seats whose holders are no longer members."""
 
-    def __init__(self, home: Home, node: ValidatorNode, routes: MemberRoutes) -> None:
+    def __init__(self, home: Home, node: ValidatorNode, routes: MemberRoutes, seats: Seats) -> None:
+        self._seats = seats
         self.node = node
         self._home = home
         self._routes = routes
-        self._members: frozenset[Address] = frozenset()
+        self._members = frozenset(seats.occupied)
         self._deadlines: dict[Address, float] = {}
 
     def _find_departing(self, ctx: Context, members: frozenset[Address]) -> frozenset[Address]:
         now = trio.current_time()
+        awaited = self._seats.awaited(ctx.view)
+        members |= awaited
         if status := self.node.status:
             for holder in self._members - members:
                 account = f"0x{holder.hex()}"
@@ -137,7 +140,7 @@ class MemberValidator:
             holder: end for holder, end in self._deadlines.items() if end > now and holder not in members
         }
         self._routes.departing = frozenset(self._deadlines)
-        return self._routes.departing
+        return self._routes.departing | awaited
 
     async def follow_departures(self, ctx: Context) -> None:
         """Stay connected to each former member until it has been voted out, which may need its own vote."""
@@ -188,5 +191,5 @@ async def run_member_validator(
         async with hold_seat(home.path, home.key, seats.genesis, port, connection) as node:
             while node.status is None or not node.can_read or node.status.is_ahead_of_clock:
                 await trio.sleep(POLL_INTERVAL / 4)
-            yield MemberValidator(home, node, routes)
+            yield MemberValidator(home, node, routes, seats)
         nursery.cancel_scope.cancel()

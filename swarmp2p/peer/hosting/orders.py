@@ -1,173 +1,105 @@
-"""The founder's standing orders to the members that joined with its tickets: revocations, renewals and the stop.
+"""How a member follows its founder's orders: it votes for them, and enrolls with its renewals.
 
-The contract knows only votes and invitations, so the members' peers vote and enroll as the founder asks. That gives a
-sole founder no new power, since it could admit a majority of its own accounts.
+The contract knows only votes and invitations. That gives a sole founder no new power, since it could admit a majority
+of its own accounts.
 """
 
-import json
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any, Self, TypeAlias
+from typing import TypeAlias
 
 import trio
 
 from swarmp2p.common.identity import parse_address
-from swarmp2p.common.locks import locked
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.control.chain.enrollment import enroll_as_swarm_member, trim_multiaddrs_to_contract_limit
-from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
+from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.roster import Roster
+from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP, VoteOrder
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.core.types import NO_ADDRESS, Address, Phase, VoteKind
+from swarmp2p.core.types import NO_ADDRESS, Address, Phase, Status, VoteKind
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
-from swarmp2p.peer.chain_watcher import update_network_allowlist
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL, keep_members_informed
+from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT
+from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 
 _log = logging.getLogger(__name__)
 
-ORDERS_FILE = "orders.json"
 ORDERS_PROTOCOL_ID = f"{PREFIX}/orders"
 RETRY_DELAY = 30.0
 BALLOT_RENEWAL_INTERVAL = 86_400.0
 """Seconds after which a vote that has not passed is signed again, well before its ballot expires."""
 _MAX_MESSAGE_BYTES = 1 << 16
+_VOTE_KINDS = {STOP: VoteKind.STOP, ROLLBACK: VoteKind.ROLLBACK, CONTINUE: VoteKind.REOPEN}
 
-SignBallot: TypeAlias = Callable[[VoteKind, Address], Awaitable[object]]
-"""A function that signs the ballot for a decision and its target."""
+Decision: TypeAlias = tuple[VoteKind, Address, int]
+"""The kind, target and argument of a vote."""
+SignBallot: TypeAlias = Callable[[VoteKind, Address, int], Awaitable[object]]
 
 
-@dataclass(frozen=True, slots=True)
-class Orders:
-    """The stored orders. Commands change them in the founder's home, where the running peer reads them."""
-
-    revoked: tuple[Address, ...] = ()
-    members_until: int = 0
-    """The Unix time until which the memberships of `extended` should last."""
-    extended: tuple[Address, ...] = ()
-    stop: bool = False
-
-    @classmethod
-    def load(cls, home: Path) -> Self:
-        state = read_saved_command_state(home / ORDERS_FILE)
-        return cls(**state | {key: tuple(map(bytes.fromhex, state.get(key, ()))) for key in ("revoked", "extended")})
-
-    @classmethod
-    def update(cls, home: Path, change: Callable[[Self], Self]) -> None:
-        """Change the stored orders under a lock."""
-        with locked(home / "orders.lock"):
-            orders = change(cls.load(home))
-            state = {
-                "revoked": [address.hex() for address in orders.revoked],
-                "members_until": orders.members_until,
-                "extended": [address.hex() for address in orders.extended],
-                "stop": orders.stop,
-            }
-            save_command_state(home / ORDERS_FILE, state)
+def find_order_to_continue(ctx: Context) -> VoteOrder | None:
+    """Return the open order to continue the swarm from its present stop, if there is one."""
+    order = ctx.roster.current.open_order(ctx.manifest.contract)
+    is_current = order is not None and ctx.view.phase is Phase.STOPPED and order.round == ctx.view.round
+    return order if order is not None and is_current and order.action == CONTINUE else None
 
 
 class OrderService:
-    """A background task that follows the founder's orders, and at the founder also sends them.
+    """A background task that votes and enrolls as the roster says.
 
     Args:
         ctx: The state of a peer whose swarm has one founder.
+        exchange: The peer's exchange of the roster.
     """
 
-    def __init__(self, ctx: Context) -> None:
+    def __init__(self, ctx: Context, exchange: RosterExchange) -> None:
         self._ctx = ctx
+        self._exchange = exchange
         self._vote: SignBallot | None = None
-        self._orders = Orders()
+        self._is_told_to_stop = False
+        """The order of a founder on release 0.3.0."""
         self._renewal: Invitation | None = None
-        self._voted_at: dict[tuple[int, VoteKind, Address], float] = {}
+        self._barred: set[Address] = set()
+        self._checked_ballot: tuple[int, Address] | None = None
+        self._voted_at: dict[tuple[int, Decision], float] = {}
 
     def vote_with(self, sign_ballot: SignBallot) -> None:
         """Start to vote as ordered. Until then, a revoked member is only kept from connecting."""
         self._vote = sign_ballot
         self._ctx.notify_change()
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled. Once it has started, the founder's stored orders apply."""
-        ctx = self._ctx
-        async with trio.open_nursery() as nursery:
-            if ctx.manifest.founders == (ctx.key.address,):
-                with suppress(SwarmError, OSError):  # `_keep_reading` reports this.
-                    self._adopt(Orders.load(ctx.home.path))
-                nursery.start_soon(self._keep_reading)
-                nursery.start_soon(keep_members_informed, ctx.host, ORDERS_PROTOCOL_ID, self._message_for)
-            else:
-                ctx.host.handle(ORDERS_PROTOCOL_ID, self._receive)
-            task_status.started()
-            while True:
-                changed = ctx.next_change_event()
-                try:
-                    await self._renew()
-                    await self._sign_next_vote()
-                except (SwarmError, OSError) as error:
-                    _log.warning("Could not do what the swarm's founder has asked for: %s (retrying)", error)
-                    await trio.sleep(RETRY_DELAY)
-                else:
-                    await changed.wait()
-
-    def _adopt(self, orders: Orders) -> None:
-        self._orders = orders
-        self._ctx.revoked = frozenset(orders.revoked)
-        update_network_allowlist(self._ctx)
+    def renew_with(self, invitation: Invitation) -> None:
+        self._renewal = invitation
         self._ctx.notify_change()
 
-    def _awaiting_expulsion(self) -> list[Address]:
-        members = map(self._ctx.view.owned_by, self._orders.revoked)
-        return [member.owner for member in members if member is not None and member.status.enrolled]
-
-    # At the founder
-
-    async def _keep_reading(self) -> None:
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run until cancelled."""
         ctx = self._ctx
+        ctx.host.handle(ORDERS_PROTOCOL_ID, self._receive)
+        task_status.started()
         while True:
+            changed = ctx.next_change_event()
             try:
-                orders = Orders.load(ctx.home.path)
-                if orders.stop and ctx.view.phase is Phase.STOPPED:  # The members may reopen the swarm.
-                    await trio.to_thread.run_sync(Orders.update, ctx.home.path, lambda old: replace(old, stop=False))
-                elif orders != self._orders:
-                    self._adopt(orders)
+                await self._renew()
+                await self._sign_next_vote()
             except (SwarmError, OSError) as error:
-                _log.warning("Could not read the founder's orders: %s (retrying)", error)
+                _log.warning("Could not do what the swarm's founder has asked for: %s (retrying)", error)
                 await trio.sleep(RETRY_DELAY)
-            await trio.sleep(CHECK_INTERVAL)
-
-    def _message_for(self, address: Address) -> bytes:
-        ctx = self._ctx
-        orders = self._orders
-        message: dict[str, Any] = {}
-        if revoked := self._awaiting_expulsion():
-            message["revoked"] = [f"0x{owner.hex()}" for owner in revoked]
-        if orders.stop:
-            message["stop"] = True
-        if (
-            address in orders.extended
-            and (member := ctx.view.member(address))
-            and member.expires < orders.members_until
-        ):
-            until = orders.members_until
-            body = new_invitation_payload(member, ctx.config.purpose, member.max_weight, until, until)
-            invitation = Invitation(ctx.manifest.chain_id, ctx.manifest.contract, body)
-            message["invitation"] = invitation.signed(ctx.key, ctx.domain).to_json()
-        # With the round, orders that are still open also reach a member that has restarted unnoticed.
-        return json.dumps(message | {"round": ctx.view.round}).encode() if message else b""
-
-    # At every member
+            else:
+                with trio.move_on_after(BALLOT_RENEWAL_INTERVAL):
+                    await changed.wait()
 
     async def _receive(self, stream: Stream, sender: Address) -> None:
-        if self._ctx.manifest.founders != (sender,):
+        ctx = self._ctx
+        if ctx.manifest.founders != (sender,):
             return
         message = parse_untrusted_json(await receive_until_eof(stream, _MAX_MESSAGE_BYTES))
         self._renewal = Invitation.from_json(message["invitation"]) if "invitation" in message else None
-        # This member may not have seen the block with an expulsion that the founder no longer lists.
-        revoked = dict.fromkeys([*self._awaiting_expulsion(), *map(parse_address, message.get("revoked", ()))])
-        self._adopt(Orders(revoked=(*revoked,), stop=message.get("stop") is True))
+        if not ctx.roster.current.entries:  # A founder with a roster sends these only for members on release 0.3.0.
+            self._is_told_to_stop = message.get("stop") is True
+            await self._exchange.add(Roster(reported=map(parse_address, message.get("revoked", ()))))
+        ctx.notify_change()
         await send_with_eof(stream, ACKNOWLEDGMENT)
 
     async def _renew(self) -> None:
@@ -176,7 +108,7 @@ class OrderService:
             return
         invite = self._renewal.invite
         keeps_terms = invite.term == me.term and invite.max_weight == me.max_weight and not invite.stake
-        if keeps_terms and invite.expires > me.expires:
+        if keeps_terms and invite.expires > max(me.expires, ctx.clock()):
             addresses = trim_multiaddrs_to_contract_limit(ctx.host.multiaddrs())
             await enroll_as_swarm_member(ctx.contract, ctx.manifest, ctx.config, self._renewal, addresses, ctx.clock())
             _log.info("Renewed this peer's membership with an invitation from the founder")
@@ -184,14 +116,47 @@ class OrderService:
 
     async def _sign_next_vote(self) -> None:
         """Sign one decision at a time, because each one that passes voids the signatures on the others."""
-        view = self._ctx.view
-        if self._orders.stop and view.phase is Phase.STOPPED:
-            self._orders = replace(self._orders, stop=False)
-        decisions = [(VoteKind.EXPEL, owner) for owner in sorted(self._awaiting_expulsion())]
-        if self._orders.stop:
-            decisions.append((VoteKind.STOP, NO_ADDRESS))
-        if self._vote and decisions and (me := view.member(self._ctx.store.me)) and view.voters >> me.index & 1:
-            ballot = (view.ballot, *decisions[0])
-            if ballot not in self._voted_at or trio.current_time() > self._voted_at[ballot] + BALLOT_RENEWAL_INTERVAL:
-                await self._vote(*decisions[0])
-                self._voted_at = {ballot: trio.current_time()}
+        ctx, view = self._ctx, self._ctx.view
+        if view.phase is Phase.STOPPED or ctx.roster.current.entries:
+            self._is_told_to_stop = False
+        me = view.member(ctx.store.me)
+        if self._vote is None or me is None or not view.voters >> me.index & 1:
+            return
+        decision = self._find_member_to_expel() or self._find_ordered_vote() or await self._find_key_to_bar()
+        if decision is not None and ctx.view.ballot == view.ballot:
+            signed_at = self._voted_at.get((view.ballot, decision))
+            if signed_at is None or trio.current_time() >= signed_at + BALLOT_RENEWAL_INTERVAL:
+                await self._vote(*decision)
+                self._voted_at = {(view.ballot, decision): trio.current_time()}
+
+    def _find_member_to_expel(self) -> Decision | None:
+        revoked = self._ctx.revoked
+        owners = [item.owner for item in self._ctx.view.members if item.owner in revoked and item.status.enrolled]
+        return (VoteKind.EXPEL, min(owners), 0) if owners else None
+
+    def _find_ordered_vote(self) -> Decision | None:
+        ctx = self._ctx
+        if self._is_told_to_stop:
+            return VoteKind.STOP, NO_ADDRESS, 0
+        order = ctx.roster.current.open_order(ctx.manifest.contract)
+        if order is None or order.ballot != ctx.view.ballot or order.action not in _VOTE_KINDS:
+            return None
+        if order.action == CONTINUE:
+            is_due = find_order_to_continue(ctx) is not None and ctx.approves_rounds(order.arg)
+        else:
+            is_due = ctx.view.phase is not Phase.STOPPED
+        return (_VOTE_KINDS[order.action], NO_ADDRESS, order.arg) if is_due else None
+
+    async def _find_key_to_bar(self) -> Decision | None:
+        """Return the expulsion of a revoked key that has not enrolled, but may hold an invitation."""
+        ctx = self._ctx
+        for key in ctx.roster.current.unexpelled:
+            ballot = ctx.view.ballot, key
+            if key in self._barred:
+                continue
+            if ballot != self._checked_ballot and (await ctx.contract.member(key)).status is Status.BARRED:
+                self._barred.add(key)
+                continue
+            self._checked_ballot = ballot
+            return VoteKind.EXPEL, key, 0
+        return None

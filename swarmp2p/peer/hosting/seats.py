@@ -1,7 +1,8 @@
 """The members that hold a validator's seat, in a swarm that was created with `validators=True`.
 
-The founder signs the list of seats, which only grows, and their holders pass it on. A seat counts for as long as its
-holder is a member. Every member stores the holders' addresses, because it needs them before it can read the chain.
+The roster says who has been given a seat, and a seat counts for as long as its holder is a member. Release 0.3.0 knows only
+a signed list, which the founder keeps up for it. Every member stores the holders' addresses, because it needs them before
+it can read the chain.
 """
 
 import logging
@@ -33,13 +34,14 @@ from swarmp2p.control.terms.manifest_schema import RPC_ENDPOINT_FORMAT
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import MessageRefused, SwarmError
-from swarmp2p.core.types import Address
+from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
-from swarmp2p.peer.chain_watcher import read_multiaddrs
+from swarmp2p.peer.chain_watcher import read_multiaddrs, update_network_allowlist
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL, keep_members_informed
+from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL, deliver, keep_members_informed
+from swarmp2p.peer.roster_file import RosterFile
 
 _log = logging.getLogger(__name__)
 
@@ -86,8 +88,9 @@ class Seats:
         occupied: The multiaddrs of each holder that was a member when the chain was last read.
     """
 
-    def __init__(self, home: Path, genesis: Genesis) -> None:
+    def __init__(self, home: Path, genesis: Genesis, roster: RosterFile | None = None) -> None:
         self.genesis = genesis
+        self._roster = roster or RosterFile()
         self._file = home / SEATS_FILE
         state = read_saved_command_state(self._file)
         self.signed = SeatList((), b"")
@@ -102,12 +105,20 @@ class Seats:
         self.signed = signed
         self.occupied = occupied
 
+    def can_list(self, holder: Address) -> bool:
+        return holder in self.signed.holders or len(self.signed.holders) < MAX_SEATS
+
     def grant(self, holder: Address, founder: Key) -> None:
-        """Give an account a seat. Raise `ValueError` if none is left."""
-        if holder not in self.signed.holders:
-            if len(self.signed.holders) >= MAX_SEATS:
-                raise ValueError(f"all {MAX_SEATS} seats have been given out")
+        """Add an account to the signed list. That keeps former holders too, so it may have no room."""
+        if holder not in self.signed.holders and self.can_list(holder):
             self._save(SeatList.sign((*self.signed.holders, holder), self.genesis, founder), self.occupied)
+
+    @property
+    def holders(self) -> frozenset[Address]:
+        """The accounts that have been given a seat, and have not been revoked."""
+        roster = self._roster.current
+        admitted = (admission.key for admission in roster.current_admissions if admission.seat)
+        return frozenset([*self.signed.holders, *admitted]) - roster.revoked
 
     def adopt(self, text: str) -> None:
         """Keep another member's list if it is newer. Raise `MessageRefused` if it is invalid."""
@@ -116,7 +127,12 @@ class Seats:
             self._save(received, self.occupied)
 
     def _members_with_seat(self, view: View) -> list[Address]:
-        return [item.address for item in view.members if item.status.enrolled and item.address in self.signed.holders]
+        holders = self.holders
+        return [item.address for item in view.members if item.status.enrolled and item.address in holders]
+
+    def awaited(self, view: View) -> frozenset[Address]:
+        """Return the holders that run a validator, but have not joined this experiment yet."""
+        return frozenset(holder for holder in self.holders & self.occupied.keys() if view.member(holder) is None)
 
     async def refresh(self, contract: Control, view: View) -> None:
         """Read from the chain which holders are members, and where they listen."""
@@ -126,6 +142,10 @@ class Seats:
             holder: [address for address in recorded.get(holder, ()) if _leads_to(address, holder)]
             for holder in holders
         }
+        for holder in self.awaited(view):
+            member = await contract.member(holder)
+            if not member.term and member.status is Status.NONE:
+                occupied[holder] = self.occupied[holder]
         if occupied != self.occupied:
             self._save(self.signed, occupied)
 
@@ -145,16 +165,17 @@ class Seats:
         refreshed = None
         async with trio.open_nursery() as nursery:
             if ctx.key.address in self.signed.holders:
-                nursery.start_soon(
-                    keep_members_informed, ctx.host, SEATS_PROTOCOL_ID, lambda _: str(self.signed).encode()
-                )
+                send = partial(deliver, ctx.host, SEATS_PROTOCOL_ID)
+                nursery.start_soon(keep_members_informed, ctx.host, lambda _: str(self.signed).encode(), send)
             while True:
                 changed = ctx.next_change_event()
                 # A holder that has moved connects first, and records its address before its next update.
-                state = self._members_with_seat(ctx.view), ctx.host.connected() & self.occupied.keys(), ctx.view.round
+                connected = ctx.host.connected() & self.occupied.keys()
+                state = self._members_with_seat(ctx.view), self.awaited(ctx.view), connected, ctx.view.round
                 if state != refreshed:
                     try:
                         await self.refresh(ctx.contract, ctx.view)
+                        update_network_allowlist(ctx)
                         on_refreshed()
                         refreshed = state
                     except (SwarmError, OSError) as error:

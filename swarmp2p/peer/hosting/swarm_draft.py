@@ -14,6 +14,7 @@ from swarmp2p.control.admin.founding import complete_draft_manifest
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import build_draft
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.codec_choice import codec_of_rule, require_known_codec, rule_with_codec
@@ -145,6 +146,11 @@ class SwarmDraft:
             )
         return draft
 
+    def raised_rounds(self, stored: Manifest) -> int | None:
+        """Return the stated number of rounds if it asks a founded swarm for more, but still for a limited number."""
+        rounds = self._stated.get(("rounds", "max_rounds"))
+        return rounds if isinstance(rounds, int) and stored.max_rounds < rounds < UNLIMITED_ROUNDS else None
+
     def differences_from(self, stored: Manifest, model: Path) -> Iterator[str]:
         """Describe each stated setting that a founded swarm does not have. `model` is its initial model. This blocks."""
         stored_codec = codec_of_rule(stored.rule) or "plain"
@@ -155,6 +161,8 @@ class SwarmDraft:
         draft = self.build(stored.founders[0], stored)
         if stored.rule in legacy_rules_for_unversioned_id(draft.rule):
             draft = replace(draft, rule=stored.rule)
+        if self.raised_rounds(stored):
+            draft = replace(draft, max_rounds=stored.max_rounds)
         wanted = complete_draft_manifest(draft, self.initial_model or model)
         for stated, label in self._labels.items():
             section, name = _HASHED_AS.get(stated, stated)

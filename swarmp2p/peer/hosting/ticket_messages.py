@@ -9,10 +9,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, asdict, dataclass, field, fields
 from typing import Any, TypeVar
 
+from swarmp2p.common.experiment_names import EXPERIMENT_NAME_PATTERN
 from swarmp2p.control.validator.program import GENESIS_PATTERN
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 
 MEMBERSHIP_OFFER_ROUTE, FILE_DOWNLOAD_ROUTE = b"/ticket/step", b"/ticket/file"
+STANDING_ROUTE = b"/ticket/standing"
 FILE_DOWNLOAD_CHUNK_BYTES = 4 * 2**20
 """The largest number of bytes of a file that one response contains."""
 MODEL_HEADER_FILE = "header"
@@ -21,8 +23,24 @@ MAX_MEMBERSHIP_DAYS = 36_500
 MAX_MEMBER_AGGREGATION_WEIGHT = 2**32 - 1
 MEMBER_NAME_PATTERN = re.compile(r"\w[\w.-]{0,39}")
 """The pattern of a valid member name, which has at most 40 characters."""
-TICKET_PROTOCOL_REVISION = 1
-"""Revision 1 adds the offer's `seat`, and the settings `every` and `offline_grace`."""
+TICKET_PROTOCOL_REVISION = ROSTER_REVISION = 2
+"""Revision 1 adds the offer's `seat`, and the settings `every` and `offline_grace`. Revision 2 adds the roster."""
+
+
+@dataclass(frozen=True, slots=True)
+class StandingRequest:
+    """A member's question about its membership in the swarm with this contract, in hexadecimal."""
+
+    contract: str
+    observer: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StandingResponse:
+    """The value of the member's `Standing`, and its invitation as JSON if it needs one to enroll or renew."""
+
+    standing: str
+    invitations: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,14 +104,18 @@ class MembershipOffer:
     """Whether the holder, which has its own learner, is to run a validator of that chain."""
     seats: str = ""
     """The `SeatList` of that chain, if the members have their own learners."""
+    experiment: str = ""
+    """The name of the swarm among its sole founder's experiments."""
+    roster: list[Any] = field(default_factory=list)
+    """The entries of that founder's roster, which come with the invitation."""
 
     def encode(self) -> bytes:
         """Return the offer as JSON. Earlier releases refuse unknown keys, so the later ones are left out unless set."""
-        later = "genesis", "seat", "seats"
+        later = "genesis", "seat", "seats", "experiment", "roster"
         return json.dumps({key: value for key, value in asdict(self).items() if value or key not in later}).encode()
 
 
-MessageT = TypeVar("MessageT", FileRequest, StepRequest, MembershipOffer)
+MessageT = TypeVar("MessageT", FileRequest, StandingRequest, StandingResponse, StepRequest, MembershipOffer)
 _Check = Callable[[Any], bool]
 _MAX_FOUNDERS = 64
 
@@ -133,6 +155,10 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "observer": _of_type(bool),
     "seat": _of_type(bool),
     "seats": _matching("[0-9a-f]*"),
+    "experiment": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
+    "roster": _of_type(list),
+    "contract": _matching("[0-9a-f]{40}"),
+    "standing": _TEXT,
     "declined": _of_type(bool),
     "agreement": _optional(_pair_of(_TEXT, _matching("[0-9a-f]{130}"))),
     "invitations": _list_of(_TEXT),

@@ -10,6 +10,8 @@ take part.
 `/ticket/file` takes `{"file": "program", "at": 0}` and returns the next bytes of the packed training script, the first
 model, the purpose document or the list of parties.
 
+`/ticket/standing` needs no ticket. It tells a member of a sole founder's roster whether it still is one.
+
 The order of requests does not matter, and all progress is stored in the home directory, so either side may be killed at
 any time.
 """
@@ -18,7 +20,7 @@ import json
 import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import trio
@@ -47,8 +49,11 @@ from swarmp2p.peer.hosting.ticket_messages import (
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_ROUTE,
     MEMBERSHIP_OFFER_ROUTE,
+    STANDING_ROUTE,
     FileRequest,
     MembershipOffer,
+    StandingRequest,
+    StandingResponse,
     StepRequest,
     parse_ticket_message,
 )
@@ -59,6 +64,10 @@ _log = logging.getLogger(__name__)
 
 class TicketRefusal(Exception):
     """An error that refuses a partner's request. Its two arguments, the problem and a hint, are sent to the partner."""
+
+
+class NotReadyError(Exception):
+    """An error that makes the caller try again later."""
 
 
 class TicketServer:
@@ -185,6 +194,8 @@ class TicketServer:
         """
         try:
             request = _parse_request(target, body)
+            if isinstance(request, StandingRequest):
+                return 200, {}, json.dumps(asdict(await self._answer_standing(caller, request))).encode()
             async with self._lock:
                 issued = self._authenticate(caller, request.proof)
                 self.last_request_times[caller] = trio.current_time()
@@ -197,6 +208,8 @@ class TicketServer:
                 return 200, {}, await trio.to_thread.run_sync(self._read_piece, request.file, request.at)
         except TicketRefusal as refusal:
             return 403, {}, json.dumps(refusal.args).encode()
+        except NotReadyError:
+            return 503, {}, b""
         except (ValueError, InvitationRefused, AgreementMissing) as error:
             hint = "Check that you and the inviter use the same version of swarmp2p."
             return 400, {}, json.dumps([f"Could not process the request: {error!s:.100}.", hint]).encode()
@@ -279,6 +292,9 @@ class TicketServer:
         invitations = await self._exchange_invitations(issued, caller, request.invitations) if request.yes else []
         return replace(offer, terms=render(self._shared_terms()), invitations=[item.to_json() for item in invitations])
 
+    async def _answer_standing(self, caller: Address, request: StandingRequest) -> StandingResponse:
+        raise ValueError("the route is unknown")
+
     def _shared_terms(self) -> Manifest:
         return replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), settings=PeerSettings())
 
@@ -291,7 +307,9 @@ class TicketServer:
         raise ValueError("the offer has no such file")
 
 
-def _parse_request(target: bytes, body: bytes) -> FileRequest | StepRequest:
+def _parse_request(target: bytes, body: bytes) -> FileRequest | StandingRequest | StepRequest:
+    if target == STANDING_ROUTE:
+        return parse_ticket_message(StandingRequest, body)
     if target == FILE_DOWNLOAD_ROUTE:
         return parse_ticket_message(FileRequest, body)
     if target == MEMBERSHIP_OFFER_ROUTE:

@@ -25,9 +25,10 @@ from swarmp2p.control.devchain.legacy.cometbft import (
     read_cometbft_peer_id,
     run_evmd,
 )
+from swarmp2p.control.terms.signed_json import canonical_json
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.studies.chain.evmd_state import ValidatorSet
-from swarmp2p.studies.documents import ValidatorKeys, canonical_json
+from swarmp2p.studies.documents import ValidatorKeys
 from swarmp2p.studies.site import SITE_SETTINGS_FILE, Site
 
 _PUBLIC_KEYS_FILE, _MONIKER = "public_keys.json", "validator"

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from swarmp2p.studies.documents import canonical_json
+from swarmp2p.control.terms.signed_json import canonical_json
 from swarmp2p.studies.results.run_results import VALUE_KINDS, RunResult, RunResultReader, ValueKind
 from swarmp2p.studies.state import RunState, StudyState
 

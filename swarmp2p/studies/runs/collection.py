@@ -8,6 +8,7 @@ import trio
 
 from swarmp2p.common.project_dir import BEST_MODEL_FILE
 from swarmp2p.control.audit.record import Record, load_record
+from swarmp2p.control.terms.signed_json import canonical_json
 from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, SwarmError
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
@@ -20,7 +21,7 @@ from swarmp2p.peer.evaluation.signed_results import (
 from swarmp2p.peer.learner import extract_shared_details, extract_test_predictions, parse_metrics
 from swarmp2p.project.statistics_site import read_site_warnings
 from swarmp2p.studies.context import ServiceContext
-from swarmp2p.studies.documents import MAX_DOCUMENT_BYTES, Closure, Completion, Evaluation, SiteId, canonical_json
+from swarmp2p.studies.documents import MAX_DOCUMENT_BYTES, Closure, Completion, Evaluation, SiteId
 from swarmp2p.studies.gate import objection_to_computing, objection_to_starting
 from swarmp2p.studies.results.attempt_manifest import deployed_manifest
 from swarmp2p.studies.results.run_folder import RunFolder, export_best_stored_model, has_digest, has_results

@@ -116,7 +116,7 @@ def test_a_cell_can_be_run_again_but_not_with_other_settings(tmp_path, chain_url
     save_file({"mean": np.ones(3, np.float32)}, tmp_path / "other.safetensors")
     before = stored_files(tmp_path / "a")
     for change, message in [
-        ({"rounds": 6}, "`rounds` is 6, but the swarm has 5"),
+        ({"rounds": 4}, "`rounds` is 4, but the swarm has 5"),
         ({"members": 3}, "`members` is 3, but the swarm has 2"),
         ({"maximize": True}, "`maximize` is True"),
         ({"rule": "weighted_mean"}, "`rule` is"),
@@ -218,8 +218,14 @@ def test_the_founder_renews_revokes_and_stops_between_rounds(tmp_path, chain_url
         assert "warn" not in command("check")[1]
         assert "no ticket has that name" in command("fleet", "--revoke", "west")[1]
         assert command("fleet", "--revoke", "east") == (0, "Waiting for the devices.\nRevoked east.\n")
+        assert "The tickets of east are in tickets/" in command("fleet", "--replace", "east")[1]
+        assert (tmp_path / "a/tickets/east.ticket").read_text().strip() == founder.ticket("east")
+        rows = [line.split()[:2] for line in command("fleet", "--members")[1].splitlines()[1:5]]
+        assert rows == [["founder", "active"], ["east", "revoked"], ["east", "invited"], ["south", "active"]]
+        assert "has not stopped" in command("fleet", "--continue", "3")[1]
         with pytest.raises(ConfigError, match="founder"):
             south.stop_swarm()
         founder.stop_swarm()
         assert (south.run().reason, south.result.rounds) == ("vote", 1)
         assert south.status().connected == (founder.address,)
+        assert command("fleet", "--continue") == (0, "Waiting for the devices.\nThe swarm continues.\n")

@@ -6,11 +6,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from swarmp2p.common.identity import Key
+from swarmp2p.control.terms.roster_facts import Revocation
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.core.types import Status
-from swarmp2p.peer.hosting.admission import plan_ticket
 from swarmp2p.peer.hosting.seats import MAX_SEATS, SeatList, Seats
+from swarmp2p.peer.hosting.ticket_planning import plan_ticket
+from swarmp2p.peer.roster_file import RosterFile
 
 FOUNDER, SOUTH, EAST, DEVICE = map(Key.from_seed, ["founder", "south", "east", "device"])
 GENESIS = Genesis(FOUNDER.address, bytes(32))
@@ -42,8 +44,25 @@ async def test_a_seat_needs_a_membership_and_lists_only_its_holders_addresses(tm
     own, other = (f"/ip4/192.0.2.1/tcp/1/p2p/{key.peer_id}" for key in (SOUTH, DEVICE))
     recorded = {SOUTH.address: [own, other, "nonsense", f"/ip4/[/tcp/x/p2p/{SOUTH.peer_id}"]}
     members = [SimpleNamespace(address=key.address, status=Status.ACTIVE) for key in (SOUTH, DEVICE)]
-    await seats.refresh(SimpleNamespace(addresses=AsyncMock(return_value=recorded)), SimpleNamespace(members=members))
+    await seats.refresh(contract_with(recorded, term=1), view_of(members))
     assert Seats(tmp_path, GENESIS).occupied == {SOUTH.address: [own]}
+
+    await seats.refresh(contract_with({}, term=0), view_of([]))  # The holder has yet to join the next experiment.
+    assert seats.occupied == {SOUTH.address: [own]}
+    revoked = RosterFile()
+    revoked.sign([Revocation("south", SOUTH.address, "")], FOUNDER)
+    await Seats(tmp_path, GENESIS, revoked).refresh(contract_with(recorded, term=1), view_of(members))
+    assert Seats(tmp_path, GENESIS).occupied == {}
+
+
+def contract_with(addresses, term):
+    """Return a contract at which every key outside the view has enrolled `term` times."""
+    former = SimpleNamespace(term=term, status=Status.NONE)
+    return SimpleNamespace(addresses=AsyncMock(return_value=addresses), member=AsyncMock(return_value=former))
+
+
+def view_of(members):
+    return SimpleNamespace(members=members, member={member.address: member for member in members}.get)
 
 
 def test_tickets_carry_a_seat_by_default_until_none_is_left():

@@ -1,0 +1,162 @@
+"""The roster, which answers whether a key may take part in the swarms of one founder.
+
+It is a set of signed facts that only grows. Merging two copies is their union, so an old backup cannot undo anything.
+The contract still decides who may submit, and the members' peers bring it in line with the roster.
+"""
+
+import hashlib
+from collections.abc import Iterable
+from enum import Enum
+from functools import cached_property
+from typing import TypeVar
+
+from swarmp2p.control.terms.roster_facts import (
+    Admission,
+    AutomaticRenewal,
+    Completion,
+    Entry,
+    Fact,
+    Renewal,
+    Revocation,
+    VoteOrder,
+    Withdrawal,
+)
+from swarmp2p.core.chain_view import Member
+from swarmp2p.core.types import Address, Status
+
+FactT = TypeVar("FactT", bound=Fact)
+
+
+class Standing(Enum):
+    """What a key may do."""
+
+    MEMBER = "member"
+    """Everything."""
+    ADMITTED = "admitted"
+    """Get an invitation from the founder, and use the chain to enroll with it."""
+    EXPIRED = "expired"
+    STRANGER = "stranger"
+    """Nothing, unless it shows a ticket or an invitation."""
+    REVOKED = "revoked"
+    """Nothing, whatever it shows."""
+
+
+class Roster:
+    """An immutable copy of a roster.
+
+    Attributes:
+        entries: The signed facts by ID, without the redundant ones.
+        reported: The keys that a founder on release 0.3.0 has revoked. It signs nothing, so they are not passed on.
+    """
+
+    def __init__(self, entries: Iterable[Entry] = (), reported: Iterable[Address] = ()) -> None:
+        latest: dict[object, Entry] = {}
+        for entry in sorted(entries, key=lambda entry: ((entry.fact.version or (0, 0))[1], entry.id)):
+            version = entry.fact.version
+            latest[entry.id if version is None else (entry.fact.KIND, version[0])] = entry
+        self.entries = {entry.id: entry for entry in sorted(latest.values(), key=lambda entry: entry.id)}
+        self.reported = frozenset(reported)
+
+    def union(self, other: "Roster") -> "Roster":
+        """Return the facts of both copies. The result is this object if the other one adds nothing."""
+        merged = Roster([*self.entries.values(), *other.entries.values()], self.reported | other.reported)
+        return self if (merged.digest, merged.reported) == (self.digest, self.reported) else merged
+
+    @cached_property
+    def digest(self) -> str:
+        return hashlib.sha256("".join(self.entries).encode()).hexdigest()
+
+    def facts(self, kind: type[FactT]) -> list[FactT]:
+        return [entry.fact for entry in self.entries.values() if isinstance(entry.fact, kind)]
+
+    def standing(self, key: Address, member: Member | None, now: float) -> Standing:
+        """Return what a key may do. Every connection, ticket, relay and chain proxy asks this.
+
+        `member` is the contract's entry for the key, if the caller has one.
+        """
+        if key in self.revoked or (member is not None and member.owner in self.revoked):
+            return Standing.REVOKED
+        if member is not None and member.is_authorized(now):
+            return Standing.MEMBER
+        is_enrolled = member is not None and member.status.enrolled
+        has_departed = member is not None and not is_enrolled and (member.term > 0 or member.status is Status.BARRED)
+        if has_departed or not (is_enrolled or key in self.admissions):
+            return Standing.STRANGER
+        return Standing.ADMITTED if self.expiries.get(key, 0) >= now else Standing.EXPIRED
+
+    # Members
+
+    @cached_property
+    def _admissions_in_order(self) -> list[Admission]:
+        return sorted(self.facts(Admission), key=lambda admission: (admission.time, admission.key))
+
+    @cached_property
+    def admissions(self) -> dict[Address, Admission]:
+        """The first admission of each key, including the revoked ones."""
+        return {admission.key: admission for admission in reversed(self._admissions_in_order)}
+
+    @cached_property
+    def used_tickets(self) -> dict[str, Admission]:
+        """The first use of each ticket."""
+        return {admission.ticket: admission for admission in reversed(self._admissions_in_order)}
+
+    @cached_property
+    def revoked_tickets(self) -> frozenset[str]:
+        return frozenset(revocation.ticket for revocation in self.facts(Revocation) if revocation.ticket)
+
+    @cached_property
+    def withdrawn_tickets(self) -> frozenset[str]:
+        return frozenset(withdrawal.ticket for withdrawal in self.facts(Withdrawal))
+
+    @cached_property
+    def revoked(self) -> frozenset[Address]:
+        """The keys that are refused. They include any that a restored founder has admitted with a used ticket."""
+        by_ticket = (
+            admission.key
+            for admission in self._admissions_in_order
+            if admission.ticket in self.revoked_tickets or self.used_tickets[admission.ticket].key != admission.key
+        )
+        by_key = filter(None, (revocation.key for revocation in self.facts(Revocation)))
+        return self.reported.union(by_ticket, by_key)
+
+    @cached_property
+    def current_admissions(self) -> list[Admission]:
+        return [admission for key, admission in self.admissions.items() if key not in self.revoked]
+
+    @cached_property
+    def expiries(self) -> dict[Address, int]:
+        """The time until which each admitted key may be a member."""
+        renewed = {renewal.key: renewal.expires for renewal in self.facts(Renewal)}
+        return {key: max(admission.expires, renewed.get(key, 0)) for key, admission in self.admissions.items()}
+
+    @cached_property
+    def names(self) -> dict[Address, str]:
+        revoked = {revocation.key: revocation.name for revocation in self.facts(Revocation) if revocation.key}
+        return revoked | {key: admission.name for key, admission in self.admissions.items()}
+
+    @cached_property
+    def renewing_contracts(self) -> frozenset[Address]:
+        return frozenset(fact.contract for fact in self.facts(AutomaticRenewal))
+
+    # Orders
+
+    @cached_property
+    def outcomes(self) -> dict[str, bool]:
+        """Whether each order that has ended took effect, by its `Completion.subject`."""
+        completions = sorted(self.facts(Completion), key=lambda completion: completion.took_effect)
+        return {completion.subject: completion.took_effect for completion in completions}
+
+    @cached_property
+    def unexpelled(self) -> list[Address]:
+        """The revoked keys that the founder has not seen expelled, in the order in which members vote on them."""
+        return sorted(key for key in self.revoked - self.reported if key.hex() not in self.outcomes)
+
+    @cached_property
+    def orders(self) -> list[VoteOrder]:
+        """The orders for all of the founder's swarms, oldest first."""
+        return sorted(self.facts(VoteOrder), key=lambda order: order.id)
+
+    def open_order(self, contract: Address) -> VoteOrder | None:
+        """Return a swarm's latest order, unless it has ended."""
+        latest = next((order for order in reversed(self.orders) if order.contract == contract), None)
+        return None if latest is None or str(latest.id) in self.outcomes else latest

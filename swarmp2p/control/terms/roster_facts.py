@@ -1,0 +1,169 @@
+"""The facts that a sole founder signs about its members and orders (docs/reference/protocol/network.md, "The roster")."""
+
+import hashlib
+from dataclasses import dataclass, fields
+from typing import Any, ClassVar, Self
+
+from swarmp2p.common.identity import Key
+from swarmp2p.control.terms.signed_json import canonical_json, recover_json_signer, sign_json
+from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.types import Address
+
+_SIGNATURE_DOMAIN = b"swarmp2p roster 1\0"
+_ID_DIGITS = 16
+_MAX_INTEGER = 2**53
+
+STOP, ROLLBACK, CONTINUE = "stop", "rollback", "continue"
+UNBOUND = -1
+"""The ballot of an order that the founder's peer has not seen yet."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fact:
+    """A statement that stays true. Fields of type `bytes` are addresses, and times are Unix seconds."""
+
+    KIND: ClassVar[str] = ""
+
+    @property
+    def version(self) -> tuple[object, int] | None:
+        """A subject and a number, if the fact with the highest number makes all others on that subject redundant."""
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class Admission(Fact):
+    """A key has used a ticket, and may enroll until `expires`."""
+
+    KIND = "admission"
+    name: str
+    key: bytes
+    ticket: str
+    """The SHA-256 digest of the ticket's secret."""
+    seat: bool
+    max_weight: int
+    duration: int
+    """The seconds of membership that the ticket granted."""
+    is_renewable: bool
+    """Whether the ticket left its duration to the swarm."""
+    time: int
+    expires: int
+
+
+@dataclass(frozen=True, slots=True)
+class Renewal(Fact):
+    """A key may be a member until `expires`."""
+
+    KIND = "renewal"
+    key: bytes
+    expires: int
+
+    @property
+    def version(self) -> tuple[object, int]:
+        return self.key, self.expires
+
+
+@dataclass(frozen=True, slots=True)
+class AutomaticRenewal(Fact):
+    """The founder renews memberships for as long as it runs the swarm with this contract."""
+
+    KIND = "automatic-renewal"
+    contract: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Revocation(Fact):
+    """A key is refused for good, and so is any key that has used a ticket. An unknown one of the two is empty."""
+
+    KIND = "revocation"
+    name: str
+    key: bytes
+    ticket: str
+
+
+@dataclass(frozen=True, slots=True)
+class Withdrawal(Fact):
+    """A ticket admits no further key. One that has used it stays a member."""
+
+    KIND = "withdrawal"
+    ticket: str
+
+
+@dataclass(frozen=True, slots=True)
+class VoteOrder(Fact):
+    """The members should vote for `action`. It holds for one ballot of one contract, so it cannot be replayed."""
+
+    KIND = "order"
+    id: int
+    """A number that is higher for a later order, which supersedes the earlier ones."""
+    contract: bytes
+    action: str
+    arg: int
+    """The round to roll back to, or the new limit on merged rounds."""
+    round: int
+    """The round of the model to discard, or the round in which the swarm stopped."""
+    ballot: int
+
+    @property
+    def version(self) -> tuple[object, int]:
+        return self.id, self.ballot
+
+
+@dataclass(frozen=True, slots=True)
+class Completion(Fact):
+    """An order has ended. `subject` is its ID in decimal, or a revoked key in hexadecimal."""
+
+    KIND = "completion"
+    subject: str
+    took_effect: bool
+
+
+_FACT_TYPES: dict[str, type[Fact]] = {
+    kind.KIND: kind for kind in (Admission, Renewal, AutomaticRenewal, Revocation, Withdrawal, VoteOrder, Completion)
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A signed fact. One of a later release's kinds is a plain `Fact`, which is only stored and passed on."""
+
+    id: str
+    fact: Fact
+    content: dict[str, Any]
+    signature: str
+
+    @classmethod
+    def sign(cls, fact: Fact, founder: Key) -> Self:
+        values = {field.name: getattr(fact, field.name) for field in fields(fact)}
+        content = {name: value.hex() if isinstance(value, bytes) else value for name, value in values.items()}
+        content["kind"] = fact.KIND
+        return cls.parse({"fact": content, "signature": sign_json(canonical_json(content), founder, _SIGNATURE_DOMAIN)})
+
+    @classmethod
+    def parse(cls, value: Any, founder: Address | None = None) -> Self:
+        """Read the result of `to_json`. Raise `MessageRefused` if it is malformed, or `founder` has not signed it."""
+        try:
+            content, signature = value["fact"], value["signature"]
+            serialized = canonical_json(content)
+            if founder is not None and recover_json_signer(serialized, signature, _SIGNATURE_DOMAIN) != founder:
+                raise MessageRefused("An entry of the roster is not signed by the swarm's founder.")
+            kind = _FACT_TYPES.get(content["kind"], Fact)
+            fact = kind(*(_read_field(content[field.name], field.type) for field in fields(kind)))
+        except (LookupError, TypeError, ValueError, RecursionError):
+            raise MessageRefused("An entry of the roster is malformed.") from None
+        return cls(hashlib.sha256(serialized).hexdigest()[:_ID_DIGITS], fact, content, signature)
+
+    def to_json(self) -> dict[str, Any]:
+        return {"fact": self.content, "signature": self.signature}
+
+
+def _read_field(value: Any, kind: object) -> Any:
+    if kind is bytes and len(value) in (0, 40):
+        return bytes.fromhex(value)
+    is_valid = type(value) is kind
+    if is_valid and kind is int:
+        is_valid = UNBOUND <= value < _MAX_INTEGER
+    if is_valid and kind is str:
+        is_valid = value.isprintable()
+    if not is_valid:
+        raise ValueError
+    return value

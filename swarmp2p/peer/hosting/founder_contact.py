@@ -1,0 +1,106 @@
+"""A member's requests to its founder that need no ticket, because the roster has the member's key.
+
+They reach the founder's ticket server, so they also work for a member whose connections everybody refuses.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+
+import trio
+from multiaddr import Multiaddr
+from multiaddr.exceptions import Error as MultiaddrError
+
+from swarmp2p.common.home import Home, read_seat_addresses, use_peer_home_dir
+from swarmp2p.common.identity import address_from_public_key, public_key_from_multiaddr
+from swarmp2p.common.retries import Backoff
+from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.roster import Standing
+from swarmp2p.core.errors import ConfigError, NotAMember, SwarmError
+from swarmp2p.dataplane.dialing.address_book import AddressBook
+from swarmp2p.dataplane.network.addresses import host_and_port
+from swarmp2p.peer.hosting.invitation_ticket import TICKET_SECRET_LENGTH_BYTES, InvitationTicket, slugify_swarm_name
+from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
+from swarmp2p.peer.hosting.ticket_messages import STANDING_ROUTE, StandingResponse, parse_ticket_message
+
+_log = logging.getLogger(__name__)
+
+DOUBT_CHECK_INTERVAL = 3.0
+"""Seconds for which a member's doubt must last before it asks the founder."""
+FIRST_INQUIRY_DELAY, MAX_INQUIRY_DELAY = 5.0, 900.0
+_NEVER_EXPIRES = 2**16 - 1
+NO_SECRET = bytes(TICKET_SECRET_LENGTH_BYTES)
+
+
+def find_founder(home: Path, manifest: Manifest) -> InvitationTicket:
+    """Return a ticket without a secret that leads to a swarm's founder. Raise `ConfigError` if no route is stored."""
+    founder = manifest.founders[0]
+    with use_peer_home_dir(home):
+        multiaddrs = [*manifest.rpc, *manifest.bootstrap, *read_seat_addresses(manifest.founders)]
+    book = AddressBook(home, is_read_only=True)
+    endpoints = book.addresses(founder)
+    public = None
+    for multiaddr in multiaddrs:
+        key = public_key_from_multiaddr(multiaddr) if multiaddr.startswith("/") else None
+        if key is not None and address_from_public_key(key) == founder:
+            public = key.format()
+            with suppress(ValueError, MultiaddrError):
+                endpoints.append(host_and_port(Multiaddr(multiaddr)))
+    if public is None:
+        raise ConfigError(f"{home} has no address of the swarm's founder.", "Pass this member's ticket again.")
+    return InvitationTicket(
+        slugify_swarm_name(manifest.name), NO_SECRET, public, _NEVER_EXPIRES, (*dict.fromkeys(endpoints),),
+        for_device=True, relays=book.relays,
+    )  # fmt: skip
+
+
+async def ask_for_standing(home: Home, manifest: Manifest, *, is_observer: bool) -> tuple[Standing, Invitation | None]:
+    """Return what the founder lets this member do, and an invitation if it needs one to enroll or renew.
+
+    Raises:
+        NotAMember: If the founder has revoked this member.
+        PeerUnreachable: If the founder does not answer.
+        ConfigError: If the founder runs release 0.3.0, or its answer is invalid.
+    """
+    ticket = await trio.to_thread.run_sync(find_founder, home.path, manifest)
+    async with AsyncExitStack() as stack:
+        client = TicketClient(ticket, home.key, stack)
+        body = await client.ask(STANDING_ROUTE, contract=manifest.contract.hex(), observer=is_observer)
+    try:
+        response = parse_ticket_message(StandingResponse, body)
+        standing = Standing(response.standing)
+    except ValueError as error:
+        raise ConfigError(f"The founder's answer about this membership is invalid: {error!s:.100}.") from None
+    if standing is Standing.REVOKED:
+        raise NotAMember(
+            f"The swarm's founder has revoked the key 0x{home.key.address.hex()}.",
+            "Ask the founder for a new ticket, and use it with a new home directory.",
+        )
+    invitation = next(map(Invitation.from_json, response.invitations), None)
+    return standing, None if invitation is None or invitation.invite.stake else invitation
+
+
+async def watch_standing(is_in_doubt: Callable[[], bool], inquire: Callable[[], Awaitable[None]]) -> None:
+    """Call `inquire` at growing intervals while a member cannot tell whether it still is one, until cancelled.
+
+    Raises:
+        NotAMember: If `inquire` does.
+    """
+    backoff = Backoff(FIRST_INQUIRY_DELAY, MAX_INQUIRY_DELAY)
+    due = 0.0
+    while True:
+        was_in_doubt = is_in_doubt()
+        await trio.sleep(DOUBT_CHECK_INTERVAL)
+        if not (was_in_doubt and is_in_doubt()):
+            backoff.reset()
+            due = 0.0
+        elif trio.current_time() >= due:
+            try:
+                await inquire()
+            except NotAMember:
+                raise
+            except (SwarmError, OSError) as error:
+                _log.debug("Could not ask the founder about this membership: %s", error)
+            due = trio.current_time() + backoff.next_delay()

@@ -1,0 +1,194 @@
+"""What a founder's running peer adds to the roster by itself, and what it tells each member besides the roster."""
+
+import json
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import trio
+
+from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
+from swarmp2p.control.terms.roster_facts import CONTINUE, STOP, UNBOUND, Completion, Fact, Renewal, VoteOrder
+from swarmp2p.core.chain_view import Member
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.types import Address, Phase, Status, StopReason
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL, deliver, keep_members_informed
+from swarmp2p.peer.hosting.membership_report import list_orders
+from swarmp2p.peer.hosting.orders import ORDERS_PROTOCOL_ID, RETRY_DELAY
+from swarmp2p.peer.hosting.roster_exchange import RosterExchange
+from swarmp2p.peer.status_text import LogReminderSchedule
+
+_log = logging.getLogger(__name__)
+
+
+def sign_invitation(ctx: Context, member: Member, max_weight: int) -> Invitation:
+    """Return the founder's invitation to the membership that the roster grants a key."""
+    until = max(ctx.roster.current.expiries[member.owner], member.expires)
+    body = new_invitation_payload(member, ctx.config.purpose, max_weight, until, until)
+    return Invitation(ctx.manifest.chain_id, ctx.manifest.contract, body).signed(ctx.key, ctx.domain)
+
+
+class FounderDuties:
+    """A background task that renews memberships, and follows each order until the contract shows its effect.
+
+    Args:
+        ctx: The founder's peer.
+        records: Its records.
+        exchange: Its exchange of the roster.
+        report: Receives progress messages.
+        rounds: The number of merged rounds that the founder's program asks for, if it states one.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        records: FounderRecords,
+        exchange: RosterExchange,
+        report: Callable[[str], object],
+        rounds: int | None = None,
+    ) -> None:
+        self._ctx = ctx
+        self._records = records
+        self._exchange = exchange
+        self._report = report
+        self._rounds = rounds
+        self._enrolled: set[Address] | None = None
+        self._checked_at_ballot: dict[Address, int] = {}
+        self._reminders = LogReminderSchedule()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run until cancelled."""
+        ctx = self._ctx
+        delay = await self._try_to_reconcile()
+        async with trio.open_nursery() as nursery:
+            send = partial(deliver, ctx.host, ORDERS_PROTOCOL_ID)
+            nursery.start_soon(keep_members_informed, ctx.host, self._message_for, send)
+            task_status.started()
+            while True:
+                await trio.sleep(delay)
+                delay = await self._try_to_reconcile()
+                self._remind_of_open_orders()
+
+    async def _try_to_reconcile(self) -> float:
+        """Return the seconds until the next attempt."""
+        try:
+            await self._note_new_members()
+            await self._continue_as_asked()
+            if facts := [*self._find_renewals(), *await self._follow_expulsions(), *await self._follow_order()]:
+                await trio.to_thread.run_sync(self._records.sign, *facts)
+        except (SwarmError, OSError) as error:
+            _log.warning("Could not update the swarm's roster: %s (retrying)", error)
+            return RETRY_DELAY
+        finally:
+            self._exchange.apply()
+        return CHECK_INTERVAL
+
+    async def _note_new_members(self) -> None:
+        enrolled = {member.owner for member in self._ctx.view.members if member.status.enrolled}
+        if enrolled != self._enrolled:
+            await trio.to_thread.run_sync(self._records.adopt_holders, enrolled)
+            roster = self._ctx.roster.current
+            for key in (enrolled - (self._enrolled or enrolled) - roster.revoked) & roster.names.keys():
+                self._report(f"{roster.names[key]} has joined the swarm.")
+            self._enrolled = enrolled
+
+    async def _continue_as_asked(self) -> None:
+        view = self._ctx.view
+        if self._rounds is None or view.phase is not Phase.STOPPED:
+            return
+        rounds = self._rounds
+        if rounds > view.max_rounds and view.stop_reason is StopReason.MAX_ROUNDS:
+            more = rounds - view.merged_rounds
+            await trio.to_thread.run_sync(self._records.continue_for, self._ctx.manifest.contract, view, more)
+        elif rounds > view.max_rounds:
+            _log.warning(
+                "The swarm does not continue to %d rounds, because it stopped early (%s). Call continue_swarm() to "
+                "reopen it",
+                rounds,
+                view.stop_reason.name.lower(),
+            )
+        self._rounds = None
+
+    @property
+    def will_continue(self) -> bool:
+        """Whether the swarm has reached its limit, and this task is about to order more rounds."""
+        view = self._ctx.view
+        return (self._rounds or 0) > view.max_rounds and view.stop_reason is StopReason.MAX_ROUNDS
+
+    def _find_renewals(self) -> Iterator[Fact]:
+        ctx, roster = self._ctx, self._ctx.roster.current
+        now = int(ctx.clock())
+        on_chain = {member.owner: member.expires for member in ctx.view.members if member.status.enrolled}
+        for admission in roster.current_admissions:
+            expires = max(roster.expiries[admission.key], on_chain.get(admission.key, 0))
+            is_automatic = admission.is_renewable and ctx.manifest.contract in roster.renewing_contracts
+            if is_automatic and expires - now < admission.duration / 2:
+                expires = now + admission.duration
+            if expires > roster.expiries[admission.key]:
+                yield Renewal(admission.key, expires)
+
+    async def _follow_expulsions(self) -> list[Fact]:
+        ctx = self._ctx
+        facts: list[Fact] = []
+        for key in ctx.roster.current.unexpelled:
+            ballot = ctx.view.ballot
+            if self._checked_at_ballot.get(key) == ballot:
+                continue
+            if (await ctx.contract.member(key)).status is Status.BARRED:
+                facts.append(Completion(key.hex(), took_effect=True))
+            else:
+                self._checked_at_ballot[key] = ballot
+        return facts
+
+    async def _follow_order(self) -> list[Fact]:
+        view = self._ctx.view
+        order = self._ctx.roster.current.open_order(self._ctx.manifest.contract)
+        if order is None or view.ballot < order.ballot:
+            return []
+        if order.action == STOP:
+            took_effect = view.phase is Phase.STOPPED
+        elif order.action == CONTINUE:
+            took_effect = view.round > order.round
+        else:
+            took_effect = view.ballot > order.ballot and await self._was_discarded(order, view.head_round)
+        if took_effect or (order.action != CONTINUE and view.phase is Phase.STOPPED):
+            return [Completion(str(order.id), took_effect)]
+        # Another vote has used the ballot. After a restore, the members may know that the order has ended long ago.
+        if order.ballot != view.ballot and (order.ballot == UNBOUND or self._exchange.has_caught_up):
+            return [replace(order, ballot=view.ballot)]
+        return []
+
+    async def _was_discarded(self, order: VoteOrder, ancestor: int) -> bool:
+        while ancestor > order.round:
+            ancestor = (await self._ctx.contract.result(ancestor)).parent_round
+        return ancestor != order.round
+
+    def _remind_of_open_orders(self) -> None:
+        ctx = self._ctx
+        roster = ctx.roster.current
+        open_ = roster.open_order(ctx.manifest.contract), roster.unexpelled
+        if self._reminders.check(open_ if any(open_) else None, trio.current_time()) is not None:
+            for order in list_orders(roster, ctx.manifest, ctx.view, ctx.host.connected() | {ctx.key.address}):
+                if order.waits_for and order.action != "renew":
+                    _log.warning("%s", order)
+
+    def _message_for(self, address: Address) -> bytes:
+        """Return a member's renewal, and the orders in the form that release 0.3.0 understands."""
+        ctx, roster = self._ctx, self._ctx.roster.current
+        message: dict[str, Any] = {}
+        if revoked := [
+            item.owner for item in ctx.view.members if item.status.enrolled and item.owner in roster.revoked
+        ]:
+            message["revoked"] = [f"0x{owner.hex()}" for owner in revoked]
+        order = roster.open_order(ctx.manifest.contract)
+        if order is not None and order.action == STOP and order.ballot == ctx.view.ballot:
+            message["stop"] = True
+        member = ctx.view.member(address)
+        if member is not None and member.status.enrolled and member.expires < roster.expiries.get(address, 0):
+            message["invitation"] = sign_invitation(ctx, member, member.max_weight).to_json()
+        # With the round, orders that are still open also reach a member that has restarted unnoticed.
+        return json.dumps(message | {"round": ctx.view.round}).encode() if message else b""

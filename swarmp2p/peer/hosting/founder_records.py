@@ -1,0 +1,226 @@
+"""Everything that a sole founder decides about its members. It works on a home, whether or not a peer is running there.
+
+The decisions go into the roster. Only the tickets' secrets and limits stay in files of their own.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from numbers import Integral, Real
+from pathlib import Path
+from typing import Unpack
+
+from swarmp2p.common.identity import Key
+from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
+from swarmp2p.control.terms.roster import Roster
+from swarmp2p.control.terms.roster_facts import (
+    CONTINUE,
+    ROLLBACK,
+    STOP,
+    UNBOUND,
+    Admission,
+    Fact,
+    Renewal,
+    Revocation,
+    VoteOrder,
+    Withdrawal,
+)
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.round_rules import round_of_best_model
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.peer.hosting.keywords import TicketKeywords
+from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
+from swarmp2p.peer.hosting.ticket_planning import plan_ticket
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
+from swarmp2p.peer.roster_file import RosterFile
+
+_log = logging.getLogger(__name__)
+
+OLD_ORDERS_FILE = "orders.json"
+"""The file in which release 0.3.0 stored the founder's orders."""
+
+
+class FounderRecords:
+    """The tickets and the roster in a founder's home. The methods block.
+
+    Args:
+        home: The founder's home.
+        key: The founder's key.
+        roster: The home's roster, if it is open already.
+        now: Returns the chain's Unix time.
+    """
+
+    def __init__(
+        self, home: Path, key: Key, roster: RosterFile | None = None, now: Callable[[], float] | None = None
+    ) -> None:
+        self._home = home
+        self.key = key
+        self._now = now or time.time
+        self.roster = roster or RosterFile(home, key.address)
+        self.tickets = TicketStore(home, self.roster)
+        self._has_validators = bool(NodeSettings.load(home).genesis)
+
+    def sign(self, *facts: Fact) -> None:
+        self.roster.sign(facts, self.key)
+
+    def migrate(self, contract: Address) -> None:
+        """Move the used tickets and the orders of release 0.3.0 into the roster."""
+        admitted = self.roster.refresh().used_tickets
+        used = [issued for issued in self.tickets.all().values() if issued.used and issued.address]
+        self.sign(*(self._admission(issued, None) for issued in used if issued.digest not in admitted))
+        path = self._home / OLD_ORDERS_FILE
+        if not (orders := read_saved_command_state(path)):
+            return
+        tickets = {issued.holder: issued for issued in self.tickets.all().values()}
+        for key in orders["revoked"]:
+            name, ticket = (tickets[key].name, tickets[key].digest) if key in tickets else (f"0x{key}", "")
+            self.sign(Revocation(name, bytes.fromhex(key), ticket))
+        self.sign(*(Renewal(bytes.fromhex(key), orders["members_until"]) for key in orders["extended"]))
+        if orders["stop"]:
+            self.stop(contract)
+        path.unlink(missing_ok=True)
+
+    # Tickets
+
+    def issue(self, name: str, **options: Unpack[TicketKeywords]) -> IssuedInvitationTicket:
+        """Implement `SwarmPeer.ticket`."""
+        existing = self.tickets.all()
+        issued = existing.get(name)
+        if issued is None or options.get("renew") or (issued.has_expired and not issued.used):
+            issued = self.store(plan_ticket(existing, name, self._has_validators, **options))
+        for argument, stored in (("seat", issued.seat), ("max_weight", issued.max_weight), ("days", issued.days)):
+            if options.get(argument) not in (None, stored):
+                raise ConfigError(
+                    f"The ticket of {name} has already been issued with {argument}={stored}.",
+                    f"Omit `{argument}`, or replace an unused ticket with renew=True.",
+                )
+        if not issued.used and _admissions_named(self.roster.current, name):
+            _log.warning("The new ticket of %s admits nobody, because that member has joined with another one", name)
+        return issued
+
+    def store(self, issued: IssuedInvitationTicket) -> IssuedInvitationTicket:
+        """Store a new ticket, and withdraw any that has its name."""
+        if (old := self.tickets.all().get(issued.name)) is not None and not old.used:
+            self.sign(Withdrawal(old.digest))
+        return self.tickets.put(issued)
+
+    def admit(self, issued: IssuedInvitationTicket) -> None:
+        """Record that a ticket's holder has accepted the terms, so that its membership starts now."""
+        self.sign(self._admission(issued, int(self._now())))
+
+    def adopt_holders(self, enrolled: Iterable[Address]) -> None:
+        """Record the members that have enrolled with an invitation from release 0.3.0."""
+        unknown = set(enrolled) - self.roster.current.admissions.keys()
+        self.sign(
+            *(self._admission(issued, None) for issued in self.tickets.all().values() if issued.address in unknown)
+        )
+
+    def _admission(self, issued: IssuedInvitationTicket, start: int | None) -> Admission:
+        """Without a `start`, the admission precedes all others, and only the contract knows its expiry."""
+        assert issued.address is not None
+        duration = round(issued.days * SECONDS_PER_DAY)
+        return Admission(
+            name=issued.name,
+            key=issued.address,
+            ticket=issued.digest,
+            seat=issued.seat,
+            max_weight=issued.max_weight,
+            duration=duration,
+            is_renewable=not issued.has_own_days and issued.days == NodeSettings().days,
+            time=start or 0,
+            expires=0 if start is None else start + duration,
+        )
+
+    # Members
+
+    def require_known_names(self, names: Iterable[str]) -> None:
+        """Raise `ConfigError` unless each name is that of a ticket or a member."""
+        known = {*self.tickets.all(), *self.roster.current.names.values()}
+        for name in names:
+            if name not in known:
+                raise ConfigError(
+                    f"Cannot revoke {name!r:.60}: no ticket has that name.",
+                    "List the names with members() or `swarmp2p fleet --members`.",
+                )
+
+    def revoke(self, names: Sequence[str]) -> None:
+        """Refuse the tickets with these names and their holders for good. Raise `ConfigError` for an unknown name."""
+        self.require_known_names(names)
+        tickets = self.tickets.all()
+        self.sign(*(fact for name in names for fact in self._revocations(tickets, name)))
+
+    def _revocations(self, tickets: Mapping[str, IssuedInvitationTicket], name: str) -> list[Revocation]:
+        facts = [Revocation(name, item.key, item.ticket) for item in _admissions_named(self.roster.current, name)]
+        if name in tickets:
+            facts.append(Revocation(name, tickets[name].address or b"", tickets[name].digest))
+        return facts
+
+    def replace(self, name: str, **options: Unpack[TicketKeywords]) -> IssuedInvitationTicket:
+        """Implement `SwarmPeer.replace`."""
+        self.require_known_names([name])
+        tickets = self.tickets.all()
+        revocations = self._revocations(tickets, name)
+        admitted = [admission for admission in self.roster.current.admissions.values() if admission.name == name]
+        if name in tickets:
+            tickets[name] = replace(tickets[name], used=False, is_revoked=False)
+        elif admitted:
+            tickets[name] = IssuedInvitationTicket.of(max(admitted, key=lambda admission: admission.time))
+            tickets[name] = replace(tickets[name], used=False)
+        issued = plan_ticket(tickets, name, self._has_validators, **options)
+        self.sign(*revocations)
+        return self.tickets.put(issued)
+
+    def extend(self, days: float) -> None:
+        """Grant all present members at least `days` from now."""
+        if isinstance(days, bool) or not (isinstance(days, Real) and 0 < float(days) <= MAX_MEMBERSHIP_DAYS):
+            raise ConfigError(
+                f"Invalid value for `days`: {days!r:.60}.", f"Pass a number of at most {MAX_MEMBERSHIP_DAYS:,}."
+            )
+        until = int(self._now() + days * SECONDS_PER_DAY)
+        self.sign(*(Renewal(admission.key, until) for admission in self.roster.refresh().current_admissions))
+
+    # Orders
+
+    def stop(self, contract: Address) -> None:
+        self._order(contract, STOP, 0, 0, UNBOUND)
+
+    def roll_back(self, contract: Address, view: View, contracts: int) -> None:
+        """Order a return to the best model. `contracts` is the version of the swarm's contracts."""
+        if view.phase is Phase.STOPPED:
+            raise ConfigError(
+                "Cannot roll back, because the swarm has stopped.",
+                "Export the best model, or continue the swarm, which starts from that model.",
+            )
+        if (best := round_of_best_model(view, contracts)) == view.head_round:
+            raise ConfigError(
+                "Cannot roll back, because the latest model is the best one.",
+                "To return to another round, use `swarmp2p vote rollback`.",
+            )
+        self._order(contract, ROLLBACK, best, view.head_round, view.ballot)
+
+    def continue_for(self, contract: Address, view: View, rounds: int | None) -> None:
+        """Order a stopped swarm to merge `rounds` more times, or with None, up to its present limit."""
+        if rounds is not None and (isinstance(rounds, bool) or not isinstance(rounds, Integral) or rounds < 1):
+            raise ConfigError(f"Invalid value for `rounds`: {rounds!r:.60}.", "Pass a positive integer.")
+        if view.phase is not Phase.STOPPED:
+            raise ConfigError("Cannot continue the swarm, because it has not stopped.", "Wait until it has.")
+        limit = view.max_rounds if rounds is None else min(view.merged_rounds + int(rounds), UNLIMITED_ROUNDS)
+        if limit <= view.merged_rounds:
+            raise ConfigError(f"The swarm has merged all of its {limit} rounds.", "Pass the number of further rounds.")
+        self._order(contract, CONTINUE, limit, view.round, view.ballot)
+
+    def _order(self, contract: Address, action: str, arg: int, round_: int, ballot: int) -> None:
+        roster = self.roster.refresh()
+        pending = roster.open_order(contract)
+        if pending is None or (pending.action, pending.arg, pending.round) != (action, arg, round_):
+            id_ = max([int(self._now() * 1000), *(order.id + 1 for order in roster.orders)])
+            self.sign(VoteOrder(id_, contract, action, arg, round_, ballot))
+
+
+def _admissions_named(roster: Roster, name: str) -> list[Admission]:
+    return [admission for admission in roster.current_admissions if admission.name == name]

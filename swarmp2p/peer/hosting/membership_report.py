@@ -1,0 +1,198 @@
+"""The members and the founder's orders as users see them, derived from the roster and the contract's state."""
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from swarmp2p.control.terms.ballot import votes_needed
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.roster import Roster
+from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP, Renewal, Revocation, VoteOrder
+from swarmp2p.core.chain_view import Member, View
+from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.types import Address, Phase, Status
+from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
+from swarmp2p.peer.status_text import list_first_names
+
+
+@dataclass(frozen=True, slots=True)
+class MemberInfo:
+    """A member of a swarm, a former member, or the unused ticket of a future one.
+
+    Attributes:
+        name: The name on its ticket. A member without a ticket is named by its address.
+        state: "active" if rounds wait for it, "idle" if it has missed too many, or "observer". Otherwise, "invited" or
+            "ticket expired" for an unused ticket, "not enrolled" if it has not joined this swarm yet or has left,
+            "expired" or "revoked".
+        address: The address of its key, or None for an unused ticket.
+        expires: The end of its membership, or of its ticket's validity. None if it is revoked.
+        last_round: The last round to which it submitted an update, or None if it has not or is no longer enrolled.
+        seat: Whether its ticket carries a validator's seat.
+    """
+
+    name: str
+    state: str
+    address: str | None
+    expires: datetime | None
+    last_round: int | None
+    seat: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """The progress of one of the founder's orders. `str` describes it in a sentence.
+
+    Attributes:
+        action: "revoke", "renew", "stop", "rollback" or "continue".
+        description: What was ordered, such as "revoke lathe".
+        state: "pending", "done", or "cancelled" if a later order or the swarm's end has overtaken it.
+        waits_for: What a pending order still needs, and otherwise None.
+        member: The name of the member to revoke, and otherwise None.
+    """
+
+    action: str
+    description: str
+    state: str
+    waits_for: str | None = None
+    member: str | None = None
+
+    def __str__(self) -> str:
+        progress = f"is {self.state}" if self.waits_for is None else f"waits for {self.waits_for}"
+        return f"The order to {self.description} {progress}."
+
+
+def list_members(
+    roster: Roster, manifest: Manifest, view: View, now: float, tickets: Mapping[str, IssuedInvitationTicket]
+) -> list[MemberInfo]:
+    """Return the founder, and then the others by name, with revoked keys before their replacements."""
+    names = _name_members(roster, manifest)
+    enrolled = {member.owner: member for member in view.members if member.status.enrolled}
+    infos = []
+    for key in {*enrolled, *roster.names}:
+        member = enrolled.get(key)
+        admission = roster.admissions.get(key)
+        expires = roster.expiries.get(key, 0) if member is None else member.expires
+        state = "revoked" if key in roster.revoked else _describe_state(member, view, expires, now)
+        infos.append(
+            MemberInfo(
+                name=names.get(key, f"0x{key.hex()}"),
+                state=state,
+                address=f"0x{key.hex()}",
+                expires=None if state == "revoked" or not expires else datetime.fromtimestamp(expires, UTC),
+                last_round=None if member is None else member.last_round or None,
+                seat=admission is not None and admission.seat,
+            )
+        )
+    for name, issued in tickets.items():
+        if issued.is_revoked and issued.address not in roster.names:
+            infos.append(MemberInfo(name, "revoked", None, None, None, issued.seat))
+        elif not issued.used and name not in {admission.name for admission in roster.current_admissions}:
+            state = "ticket expired" if issued.has_expired else "invited"
+            infos.append(MemberInfo(name, state, None, issued.valid_until, None, issued.seat))
+    founder = f"0x{manifest.founders[0].hex()}"
+    return sorted(
+        infos, key=lambda info: (info.address != founder, info.name, info.state != "revoked", info.address or "")
+    )
+
+
+def _describe_state(member: Member | None, view: View, expires: int, now: float) -> str:
+    if 0 < expires < now:
+        return "expired"
+    if member is None:
+        return "not enrolled"
+    if member.is_observer:
+        return "observer"
+    return "active" if view.active >> member.index & 1 else "idle"
+
+
+def _name_members(roster: Roster, manifest: Manifest) -> dict[Address, str]:
+    return roster.names | ({manifest.founders[0]: NodeSettings().name} if len(manifest.founders) == 1 else {})
+
+
+def list_orders(
+    roster: Roster, manifest: Manifest, view: View, connected: Collection[Address] | None = None
+) -> list[Order]:
+    """Return the revocations, the renewals and the votes that were ordered. `connected` includes the caller, if known."""
+    report = _OrderReport(roster, manifest, view, connected)
+    votes = [report.describe_vote(order) for order in roster.orders if order.contract == manifest.contract]
+    renewals = [report.describe_renewals()] if roster.facts(Renewal) else []
+    return [*report.describe_revocations(), *renewals, *votes]
+
+
+def describe_renewals(roster: Roster, manifest: Manifest, view: View) -> Order:
+    return _OrderReport(roster, manifest, view, None).describe_renewals()
+
+
+class _OrderReport:
+    def __init__(self, roster: Roster, manifest: Manifest, view: View, connected: Collection[Address] | None) -> None:
+        self._roster = roster
+        self._manifest = manifest
+        self._view = view
+        self._connected = connected
+        self._names = _name_members(roster, manifest)
+        self._enrolled = [member for member in view.members if member.status.enrolled]
+        self._to_expel = [member for member in self._enrolled if member.owner in roster.revoked]
+
+    def describe_revocations(self) -> Iterator[Order]:
+        roster = self._roster
+        barred = {member.owner for member in self._view.members if member.status is Status.BARRED}
+        pending = {member.owner for member in self._to_expel} | ({*roster.unexpelled} - barred)
+        names = {self._name(key) for key in roster.revoked} | {fact.name for fact in roster.facts(Revocation)}
+        pending_names = set(map(self._name, pending))
+        for name in sorted(names):
+            if name in pending_names:
+                yield Order("revoke", f"revoke {name}", "pending", self._describe_votes("to expel it"), name)
+            else:
+                yield Order("revoke", f"revoke {name}", "done", member=name)
+
+    def describe_renewals(self) -> Order:
+        roster = self._roster
+        due = [
+            member
+            for member in self._enrolled
+            if member.owner not in roster.revoked and member.expires < roster.expiries.get(member.owner, 0)
+        ]
+        if due:
+            return Order("renew", "renew the memberships", "pending", f"{self._list(due)} to reach the founder")
+        return Order("renew", "renew the memberships", "done")
+
+    def describe_vote(self, order: VoteOrder) -> Order:
+        view = self._view
+        limit = "without a limit" if order.arg == UNLIMITED_ROUNDS else f"to {order.arg} rounds"
+        descriptions = {STOP: "stop", ROLLBACK: f"roll back to round {order.arg}", CONTINUE: f"continue {limit}"}
+        description = descriptions.get(order.action, order.action)
+        is_open = order == self._roster.open_order(order.contract)
+        is_visible = {STOP: view.phase is Phase.STOPPED, CONTINUE: view.round > order.round}.get(order.action)
+        if self._roster.outcomes.get(str(order.id)) or (is_open and is_visible):
+            return Order(order.action, description, "done")
+        if not is_open:
+            return Order(order.action, description, "cancelled")
+        if self._to_expel:
+            waits_for = f"the expulsion of {self._list(self._to_expel)}"
+        elif order.ballot != view.ballot:
+            waits_for = "the founder's peer to pass it on"
+        else:
+            waits_for = self._describe_votes("for it")
+        return Order(order.action, description, "pending", waits_for)
+
+    def _describe_votes(self, purpose: str) -> str:
+        view = self._view
+        needed = votes_needed(view, self._manifest.config().min_decision_signatures)
+        voters = [item for item in self._enrolled if view.voters >> item.index & 1 and item not in self._to_expel]
+        text = f"{needed} members to vote {purpose}"
+        if len(voters) < needed:
+            return f"{text}, but only {len(voters)} can vote until more have joined or train again"
+        return f"{text}, out of {self._list(voters)}"
+
+    def _name(self, key: Address) -> str:
+        return self._names.get(key, f"0x{key.hex()}")
+
+    def _list(self, members: Collection[Member]) -> str:
+        absent = (
+            set() if self._connected is None else {member.address for member in members}.difference(self._connected)
+        )
+        ordered = sorted(members, key=lambda member: (member.address not in absent, self._name(member.owner)))
+        return list_first_names(
+            [self._name(member.owner) + (" (not connected)" if member.address in absent else "") for member in ordered]
+        )

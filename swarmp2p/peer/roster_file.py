@@ -1,0 +1,86 @@
+"""A home's copy of the roster, which its peer and the founder's commands may change at the same time."""
+
+import os
+import threading
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from swarmp2p.common.identity import Key
+from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.control.terms.roster import Roster
+from swarmp2p.control.terms.roster_facts import Entry, Fact
+from swarmp2p.core.errors import ConfigError, MessageRefused
+from swarmp2p.core.types import NO_ADDRESS, Address
+
+ROSTER_FILE = "roster.json"
+
+
+class RosterFile:
+    """The stored roster of one founder. Without a `home`, it stays in memory. Any thread may call its blocking methods.
+
+    Attributes:
+        current: The facts so far. The object is replaced whenever they change.
+
+    Raises:
+        ConfigError: If the file is damaged.
+    """
+
+    def __init__(self, home: Path | None = None, founder: Address = NO_ADDRESS) -> None:
+        self.founder = founder
+        self.current = Roster()
+        self._path = None if home is None else home / ROSTER_FILE
+        self._lock = threading.Lock()
+        self._stamp: tuple[int, int] | None = None
+        self._is_stored = True
+        self.refresh()
+
+    @property
+    def needs_refresh(self) -> bool:
+        return not self._is_stored or self._read_stamp() != self._stamp
+
+    def refresh(self) -> Roster:
+        """Add what another process has stored, store what an earlier call could not, and return the result."""
+        if self._path is not None and self.needs_refresh:
+            with self._lock:
+                stamp = self._read_stamp()
+                stored = self._parse(read_saved_command_state(self._path))
+                self.current = self.current.union(stored)
+                self._stamp = stamp
+                self._is_stored = stored.union(self.current) is stored
+            self.add(Roster())
+        return self.current
+
+    def add(self, other: Roster) -> None:
+        """Merge verified facts. They apply to this process even if storing them fails."""
+        with self._lock:
+            merged = self.current.union(other)
+            self._is_stored = self._is_stored and merged is self.current
+            self.current = merged
+            if self._path is not None and not self._is_stored:
+                update_command_state(self._path, self._merge_into)
+            self._is_stored = True
+
+    def sign(self, facts: Iterable[Fact], founder: Key) -> None:
+        self.add(Roster(Entry.sign(fact, founder) for fact in facts))
+
+    def _merge_into(self, state: dict[str, Any]) -> dict[str, Any]:
+        self.current = self.current.union(self._parse(state))
+        entries = [entry.to_json() for entry in self.current.entries.values()]
+        reported = sorted(key.hex() for key in self.current.reported)
+        return state | {self.founder.hex(): {"entries": entries, "reported": reported}}
+
+    def _parse(self, state: dict[str, Any]) -> Roster:
+        own = state.get(self.founder.hex(), {"entries": (), "reported": ()})
+        try:
+            return Roster(map(Entry.parse, own["entries"]), map(bytes.fromhex, own["reported"]))
+        except (LookupError, TypeError, ValueError, MessageRefused):
+            raise ConfigError(
+                f"The roster in {self._path} is damaged.", "Restore any backup of it. The members supply the rest."
+            ) from None
+
+    def _read_stamp(self) -> tuple[int, int] | None:
+        if self._path is None or not os.path.exists(self._path):
+            return None
+        status = self._path.stat()
+        return status.st_ino, status.st_mtime_ns

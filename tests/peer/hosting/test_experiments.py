@@ -1,0 +1,116 @@
+"""Further rounds and further experiments with the same homes and tickets, on the embedded chain."""
+
+import itertools
+import os
+import shutil
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from swarmp2p import BlockingSwarmPeer, ConfigError, InvitationRefused, SchemaMismatch, SwarmWaiting, load_weights
+from swarmp2p.common.experiment_names import current_experiment
+from swarmp2p.common.ports import free_ports
+from swarmp2p.peer.hosting import experiments
+from swarmp2p.peer.hosting.experiments import select_experiment
+from tests.peer.hosting.test_create_and_join import member
+
+pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
+    pytest.mark.filterwarnings("ignore::ResourceWarning"),
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+]
+ARCHIVE = Path(__file__).parents[3] / "interop/released/experiments/1"
+
+
+@pytest.mark.integration
+def test_the_same_homes_continue_and_then_train_a_wider_model(tmp_path):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    seen = []
+
+    def create(size=3, **settings):
+        return BlockingSwarmPeer.create(**member(tmp_path / "a", size=size) | {"listen": address} | settings)
+
+    def join(ticket, size=3, home="b", **options):
+        options = {"approve": lambda terms: seen.append(terms.manifest.max_rounds) or True} | options
+        return BlockingSwarmPeer.join(ticket, **member(tmp_path / home, 3, size=size) | options)
+
+    with create(members=2, rounds=2, metric="loss") as founder:
+        ticket, revoked = founder.ticket("south"), founder.ticket("east")
+        with join(ticket) as south:
+            join(revoked, home="c", learner=None, approve=None).start().close()
+            founder.revoke("east")
+            assert south.run().rounds == founder.run().rounds == 2
+    with create(rounds=3) as founder, join(ticket) as south:
+        assert south.run().rounds == founder.run().rounds == 3
+    first = load_weights(tmp_path / "b")["mean"]
+
+    with pytest.raises(ConfigError, match="`members`"):
+        create(5, experiment="wider").start()
+    with pytest.raises(ConfigError, match="one blockchain"):
+        create(5, experiment="wider", members=2, validators=True).start()
+    assert load_weights(tmp_path / "a")["mean"].tolist() == first.tolist()
+    with ExitStack() as stack:
+        founder = stack.enter_context(create(5, experiment="wider", members=2, rounds=1, metric="loss"))
+        assert founder.status().unused_tickets == ("south",)
+        for error, peer in (
+            (SwarmWaiting, join(ticket, 5, experiment="widr", timeout=1)),
+            (SchemaMismatch, join(ticket, experiment="wider")),
+            (InvitationRefused, join(None, 5, experiment="wider", approve=lambda terms: False)),
+            (ConfigError, join(revoked, 5, home="c", experiment="wider")),
+        ):
+            with pytest.raises(error):
+                peer.start()
+        assert current_experiment(tmp_path / "b") == "default"
+        south = stack.enter_context(join(None, 5, experiment="wider"))
+        assert south.run().head == founder.run().head
+    assert seen == [2, 3, 1]
+    for home in "ab":
+        assert load_weights(tmp_path / home)["mean"].shape == (5,)
+        assert load_weights(tmp_path / home, experiment="default")["mean"].tolist() == first.tolist()
+    with pytest.raises(ConfigError, match="default, wider"):
+        load_weights(tmp_path / "a", experiment="narrow")
+
+    with pytest.raises(SchemaMismatch):
+        create(5, experiment="default").start()
+    assert current_experiment(tmp_path / "a") == "wider"
+    with create(experiment="default", rounds=4) as founder, join(ticket, experiment="default") as south:
+        assert south.run().rounds == founder.run().rounds == 4
+    assert load_weights(tmp_path / "b", experiment="wider")["mean"].shape == (5,)
+
+
+@pytest.mark.integration
+def test_an_experiment_with_the_same_settings_is_another_swarm(tmp_path, chain_url):
+    contracts = set()
+    for name in ("first", "again"):
+        with BlockingSwarmPeer.create(**member(tmp_path), members=2, rpc=chain_url, experiment=name) as founder:
+            contracts.add(founder._peer.context.manifest.contract)
+    assert len(contracts) == 2
+
+
+def test_a_switch_is_finished_after_a_crash_at_any_step(tmp_path, monkeypatch):
+    def contents(folder):
+        return {name: (folder / name).read_text() for name in ("swarm.toml", "invitation.json", "models/swarm.json")}
+
+    class Crash(Exception):
+        pass
+
+    for step in itertools.count():
+        home = shutil.copytree(ARCHIVE, tmp_path / str(step))
+        wider, default = contents(home), contents(home / "experiments/default")
+        calls = itertools.count()
+
+        def replace(*arguments, calls=calls, step=step, original=os.replace):
+            if next(calls) == step:
+                raise Crash
+            original(*arguments)
+
+        with monkeypatch.context() as patch, suppress(Crash):
+            patch.setattr(experiments.os, "replace", replace)
+            select_experiment(home, home / "swarm.toml", "default")
+        if (home / "swarm.toml").exists():
+            assert contents(home) in (wider, default)
+        select_experiment(home, home / "swarm.toml", "default")
+        assert (contents(home), contents(home / "experiments/wider")) == (default, wider)
+        if next(calls) <= step:
+            break
+    assert step >= 9
