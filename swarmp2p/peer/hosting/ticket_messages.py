@@ -106,7 +106,7 @@ class MembershipOffer:
     """The `SeatList` of that chain, if the members have their own learners."""
     experiment: str = ""
     """The name of the swarm among its sole founder's experiments."""
-    roster: list[Any] = field(default_factory=list)
+    roster: list[dict[str, Any]] = field(default_factory=list)
     """The entries of that founder's roster, which come with the invitation."""
 
     def encode(self) -> bytes:
@@ -156,7 +156,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "seat": _of_type(bool),
     "seats": _matching("[0-9a-f]*"),
     "experiment": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
-    "roster": _of_type(list),
+    "roster": lambda value: isinstance(value, list) and all(isinstance(entry, dict) for entry in value),
     "contract": _matching("[0-9a-f]{40}"),
     "standing": _TEXT,
     "declined": _of_type(bool),

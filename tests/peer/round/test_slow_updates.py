@@ -63,6 +63,7 @@ async def fetch(content: MemoryStore, source: Source, times: int, members: int =
         fetcher=source,
         rule=WeightedMean(),
         transfer_turn=at_once,
+        forwarded_members=lambda: 0,
         run_in_thread=trio.to_thread.run_sync,
         direct_fetch_chunks=lambda _: None,
         monotonic_time=lambda: T0 + trio.current_time(),
