@@ -2,7 +2,8 @@
 
 A quarter of each table is set aside for testing. The largest site drafts the project from its other rows, and each
 site runs the drafted script on its own. The learners then train in this process, with the draft's merge rule. The
-baselines get exactly the rows that the scripts passed to the learners.
+baselines get exactly the rows that the scripts passed to the learners. No site consents to small groups, except for the
+figure `with consent`, and for the linear model that must equal the pooled one.
 
 The swarm then trains again with one number in a thousand mistyped, in training and test rows alike. It keeps the clean
 table's project and split, and is scored against the true outcomes.
@@ -14,6 +15,7 @@ import logging
 import runpy
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -27,6 +29,7 @@ from sklearn.metrics import r2_score, roc_auc_score
 
 import swarmp2p
 from benchmarks.learning.public_tables import TABLES, PublicTable
+from swarmp2p.adapters import boosting
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
@@ -36,17 +39,21 @@ from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits
 from swarmp2p.simulation.standard_models import predict_with_standard_models
 
 MAX_LINEAR_GAP = 0.003
+MAX_MEAN_LOSS = 0.005
 AIMED_GAP = 0.01
 MISTYPED_FRACTION = 0.001
 AIMED_SLOPES = (0.75, 1.25)
 
 
-def train_draft(folder: Path, tables: Sequence[pd.DataFrame]) -> tuple[list[dict[str, Any]], int]:
+def train_draft(
+    folder: Path, tables: Sequence[pd.DataFrame], *, consents: bool = False
+) -> tuple[list[dict[str, Any]], int]:
     """Train a project with one member per table. Return each script's variables, and the number of rounds."""
     scripts = []
     for table in tables:
-        with patch.multiple(
-            swarmp2p, read_table=lambda by_patient, rows=table: rows.copy(), run_learner=lambda learner: None
+        with (
+            patch.multiple(swarmp2p, read_table=lambda by_patient, rows=table: rows.copy(), run_learner=lambda _: None),
+            patch.object(boosting, "BoostingLearner", partial(boosting.BoostingLearner, send_small_groups=consents)),
         ):
             scripts.append(runpy.run_path(str(folder / "program/train.py")))
         scripts[-1]["model"].weight = round_to_two_significant_digits(scripts[-1]["model"].weight)
@@ -135,13 +142,16 @@ def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
             (folder / path).write_text(text, encoding="utf-8")
         table = swarmp2p.read_table(folder / "all.csv", folder / "program/data.toml", by_patient=True)
         at_site = [selected for selected in at_site if len(swarmp2p.split_patients(table.index[selected]).train)]
-        scripts, rounds = train_draft(folder, [table[selected] for selected in at_site])
+        scripts, rounds = train_draft(folder, [table[selected] for selected in at_site], consents=template == "sklearn")
         x_test = table[is_test].drop(columns=source.label)
         y_test = table[is_test][source.label]
         predicted = scripts[0]["model"].table_predictor()[0](x_test)
         figures[name] = score(y_test, predicted)
         if template == "sklearn":
             figures["same linear"] = score(y_test, fit_pooled_reference(scripts, x_test))
+    model = train_draft(folder, [table[selected] for selected in at_site], consents=True)[0][0]["model"]
+    figures["with consent"] = score(y_test, model.table_predictor()[0](x_test))
+    figures["only evaluate"] = sum(script["model"].weight == 1 for script in scripts)
     measured = [field.name for field in read_data_dictionary(folder / "program/data.toml").fields if field.is_numeric]
     dirty = mistype(table, measured, np.random.default_rng([seed, 1]))
     model = train_draft(folder, [dirty[selected] for selected in at_site])[0][0]["model"]
@@ -157,7 +167,7 @@ def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
 
 
 def main() -> int:
-    """Print each table's means and the aims that it misses. Returns 1 if a linear model is not the pooled one."""
+    """Print each table's means and the aims that it misses. Returns 1 if a bound is exceeded."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=[*TABLES])
     parser.add_argument("--splits", type=int, default=3, help="the number of random splits of each table")
@@ -180,6 +190,9 @@ def main() -> int:
         misses += ["THE BOUND ON THE LINEAR GAP"] * (gap > MAX_LINEAR_GAP)
         figures = ", ".join(f"{key} {round(value, 4):g}" for key, value in mean.items())
         print(f"{name}: {figures}, largest linear gap {gap:.4f}; misses: {', '.join(misses) or 'none'}", flush=True)
+    losses = [split["with consent"] - split["swarm"] for splits in results.values() for split in splits]
+    print(f"Leaving out small groups loses {np.mean(losses):.4f} on average. The bound is {MAX_MEAN_LOSS}.")
+    failed |= bool(np.mean(losses) > MAX_MEAN_LOSS) and options.tables == [*TABLES]
     if options.json:
         options.json.write_text(json.dumps(results, indent=2), encoding="utf-8")
     return int(failed)
