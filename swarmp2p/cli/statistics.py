@@ -63,7 +63,7 @@ def build_statistics_project_files(
     from swarmp2p.statistics.analyses.drafts import draft_statistics_program, statistics_draft_text
 
     drafted = draft_data_dictionary_from_table(data, label, for_statistics=True)
-    program, choices = draft_statistics_program(drafted.text, "all", data, _ask_for_event)
+    program, choices = draft_statistics_program(drafted.text, "all", data, ask_for_event)
     readme = resources.files("swarmp2p.project.templates").joinpath("README_statistics.md").read_text(encoding="utf-8")
     texts = {f"{TRAINING_SCRIPT_DIR}/{file}": text for file, text in program.items()}
     texts[".gitignore"] = f"*.safetensors\n{EXACT_REPORT_DIR}/\n"  # These hold exact counts.
@@ -76,7 +76,8 @@ def build_statistics_project_files(
     )
 
 
-def _ask_for_event(column: str, categories: Sequence[str]) -> str | None:
+def ask_for_event(column: str, categories: Sequence[str]) -> str | None:
+    """Return the category that the user names as the outcome's event, or None without a terminal."""
     if not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty()):
         return None
     options = ", ".join(f"{number} for {category!r}" for number, category in enumerate(categories, 1))

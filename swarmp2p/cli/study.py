@@ -12,6 +12,7 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.purpose import purpose_option, settle_purpose
 from swarmp2p.cli.roster import approve_roster_change, list_roster_changes, remove_site_command
 from swarmp2p.cli.signing import print_result
+from swarmp2p.cli.statistics import ask_for_event
 from swarmp2p.cli.study_helpers import make_approval_prompter, open_store, warn_unless_serving
 from swarmp2p.cli.study_validators import list_validators, validators_command
 from swarmp2p.common.terminal import escape_to_single_line
@@ -152,6 +153,7 @@ def new_command(
         dataset=dataset,
         source=source,
         statistics=scope,
+        ask=ask_for_event,
         report=echo,
     )
     folder, file = os.path.relpath(path), kind_in(path).main_file

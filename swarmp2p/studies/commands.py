@@ -36,6 +36,7 @@ from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, statistics_draft_text
+from swarmp2p.statistics.analyses.settings import AskForEvent
 from swarmp2p.studies.chain.choice import begin_chain_if_needed, chain_for_study
 from swarmp2p.studies.documents import (
     MAX_CLOCK_DIFFERENCE,
@@ -196,6 +197,7 @@ def create_study(
     source: str | None,
     validation_sites: Sequence[str] = (),
     statistics: StatisticsScope | None = None,
+    ask: AskForEvent | None = None,
     report: Callable[[str], None] = lambda note: None,
 ) -> Path:
     """Create the working directory of a new study, and return it.
@@ -208,6 +210,7 @@ def create_study(
         source: The study whose script and settings are copied. The default is the first swarm.
         validation_sites: The names of the sites that only evaluate the model. The default is the source's, or none.
         statistics: The built-in analyses to draft instead of copying the script. Only its data dictionary is then kept.
+        ask: The question for the event of a drafted regression.
         report: Prints a note about a data dictionary that was drafted from the dataset.
     """
     site, folder = store.site, store.site.path / STUDIES_DIR / name
@@ -245,7 +248,7 @@ def create_study(
     try:
         _link_dataset(site, unfinished, dataset)
         if statistics is not None:
-            program = draft_study_program(ProjectDir(unfinished), program, statistics, report)
+            program = draft_study_program(ProjectDir(unfinished), program, statistics, report, ask)
             draft = statistics_draft_text(name, quick_rejoin=not is_cohort_table(program))
             plan = statistics_study_file_text(sites, dataset)
         else:

@@ -4,6 +4,7 @@ import hashlib
 import re
 import sys
 import time
+import tomllib
 from dataclasses import replace
 
 import pandas as pd
@@ -264,6 +265,16 @@ def test_other_drafts_readmit_a_crashed_site_quickly_and_can_be_pre_approved(sto
     plan, program = draft(store, statistics="all")
     assert planned_terms(plan, 4).collect_timeout == 30
     assert apply_policy(store.site, receive(store, plan, program).id, POLICY, False) == ""
+
+
+def test_a_new_study_asks_for_the_event(store):
+    first = create_study(store, "first", sites=None, dataset=None, source=None, statistics="cohort")
+    fields = '{ name = "age" }, { name = "birth", type = "string", categories = ["low", "not low"] }'
+    (first / "program/data.toml").write_text(f'label = "birth"\nfields = [{fields}]')
+    second = create_study(
+        store, "second", sites=None, dataset=None, source="first", statistics="all", ask=lambda *_: "low"
+    )
+    assert tomllib.loads((second / "program/analysis.toml").read_text())["positive"] == ["low"]
 
 
 def test_the_policy_approves_within_its_monthly_limit(store):

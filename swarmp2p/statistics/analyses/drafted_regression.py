@@ -1,10 +1,8 @@
 """The event and the predictors of a drafted regression, which are chosen with the proposer's own table."""
 
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 import pandas as pd
@@ -19,11 +17,8 @@ from swarmp2p.statistics.analyses.outcome import category_names, read_values
 from swarmp2p.statistics.analyses.plan_file import FORMAT_VERSION
 from swarmp2p.statistics.analyses.program import read_table_settings
 from swarmp2p.statistics.analyses.regression import RegressionAnalysis
-from swarmp2p.statistics.analyses.settings import AnalysisSettings, obvious_event, suggests_censoring
+from swarmp2p.statistics.analyses.settings import AnalysisSettings, AskForEvent, obvious_event, suggests_censoring
 from swarmp2p.statistics.analyses.site_table import read_site_table
-
-AskForEvent: TypeAlias = Callable[[str, Sequence[str]], str | None]
-"""A function that gets a column's name and categories, and returns the event, or None if nobody can answer."""
 
 MAX_DRAFTED_PREDICTORS = 100
 MIN_SHARE_OF_COMPLETE_ROWS = 0.5

@@ -8,10 +8,10 @@ from swarmp2p.common.statistics_program import ANALYSIS_FILE, BUILTIN_SCRIPT
 from swarmp2p.common.toml_output import toml_string
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, parse_data_dictionary_text
-from swarmp2p.statistics.analyses.settings import obvious_event, suggests_censoring
+from swarmp2p.statistics.analyses.settings import AskForEvent, obvious_event, suggests_censoring
 
 if TYPE_CHECKING:
-    from swarmp2p.statistics.analyses.drafted_regression import AskForEvent, DraftedRegression
+    from swarmp2p.statistics.analyses.drafted_regression import DraftedRegression
 
 StatisticsScope: TypeAlias = Literal["cohort", "all"]
 DEFAULT_MAX_ROUNDS = 200
@@ -94,7 +94,7 @@ def statistics_draft_text(
 
 
 def draft_statistics_program(
-    dictionary_text: str, scope: StatisticsScope, table: Path | None = None, ask: "AskForEvent | None" = None
+    dictionary_text: str, scope: StatisticsScope, table: Path | None = None, ask: AskForEvent | None = None
 ) -> tuple[dict[str, str], list[str]]:
     """Return the files of a built-in program by name, and notes for the proposer.
 

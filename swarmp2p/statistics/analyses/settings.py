@@ -1,7 +1,7 @@
 """The settings of the built-in analyses, as written in `analysis.toml`."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Literal, TypeAlias
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
@@ -151,6 +151,10 @@ class AnalysisSettings(_Section):
         """Return the settings of each regression and Cox model, under the keys of `split`."""
         tables = {key: each.regression or each.survival for key, each in self.split().items()}
         return {key: table for key, table in tables.items() if table and table.has_model}
+
+
+AskForEvent: TypeAlias = Callable[[str, Sequence[str]], str | None]
+"""A function that gets a column's name and categories, and returns the event, or None if nobody can answer."""
 
 
 def obvious_event(categories: Sequence[str]) -> str | None:

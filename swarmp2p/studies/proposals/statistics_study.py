@@ -24,6 +24,7 @@ from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, draft_statistics_program
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.program import require_statistics_installed
+from swarmp2p.statistics.analyses.settings import AskForEvent
 from swarmp2p.statistics.analyses.swarm_settings import require_suitable_swarm_settings
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.state import StudyState
@@ -46,7 +47,11 @@ def statistics_study_file_text(sites: Sequence[str] | str, dataset: str) -> str:
 
 
 def draft_study_program(
-    folder: ProjectDir, source: TrainingScriptBundle | None, scope: StatisticsScope, report: Callable[[str], None]
+    folder: ProjectDir,
+    source: TrainingScriptBundle | None,
+    scope: StatisticsScope,
+    report: Callable[[str], None],
+    ask: AskForEvent | None,
 ) -> TrainingScriptBundle:
     """Return a built-in program with the data dictionary of `source`, or with one drafted from the table in `folder`."""
     require_statistics_installed()
@@ -65,7 +70,7 @@ def draft_study_program(
     table = None
     with suppress(ConfigError):  # A proposer may add its table later.
         table = find_project_table(folder)
-    files, notes = draft_statistics_program(dictionary, scope, table)
+    files, notes = draft_statistics_program(dictionary, scope, table, ask)
     for note in notes:
         report(note)
     return TrainingScriptBundle({name: files[name].encode() for name in sorted(files)})
