@@ -37,7 +37,7 @@ def measure(rows: int, is_swarm: bool) -> tuple[float, float, float]:
     start = time.process_time()
     if is_swarm:
         make_learner = partial(BoostingLearner, classes=[0, 1])
-        model = make_learner(x[:1], y[:1])
+        model = make_learner(x[:1], y[:1], send_small_groups=True)  # It only predicts.
         model.set_weights(simulate(make_learner, (x, y), members=4, rounds=MAX_ROUNDS).final)
     else:
         model = HistGradientBoostingClassifier(random_state=0).fit(x, y)

@@ -38,12 +38,17 @@ def test_classifier_results_equal_those_of_scikit_learn_on_the_pooled_cases():
     found = together([ClassificationResults(y[rows], risks[rows], threshold=0.6, groups=large[rows]) for rows in parts])
 
     (row,) = found["calibration"]
-    observed, predicted = calibration_curve(y, risks, n_bins=10)
+    # A site's risks follow from its counts by bin and its total. The first point has only four patients.
+    bins = np.digitize(risks, ROC_BIN_EDGES)
+    lows, widths = np.r_[0, ROC_BIN_EDGES][bins], np.diff([0, *ROC_BIN_EDGES, 1])[bins]
+    shared = [lows[rows] + widths[rows] * (risks - lows)[rows].sum() / widths[rows].sum() for rows in parts]
+    observed, exact = calibration_curve(y, risks, n_bins=10)
+    _, predicted = calibration_curve(y, np.concatenate(shared), n_bins=10)
     assert [point["observed"]["value"] for point in row["curve"]] == pytest.approx(observed)
-    # A site rounds the summed risks of a bin with few cases to two decimals.
-    assert [point["predicted"] for point in row["curve"]] == pytest.approx(predicted, abs=0.005)
+    assert [point["predicted"] for point in row["curve"]] == pytest.approx(predicted)
+    assert np.abs(predicted - exact).mean() < 0.005
     assert row["metrics"]["observed/expected"]["value"] == pytest.approx(y.sum() / risks.sum(), rel=1e-3)
-    false, true, _ = metrics.roc_curve(y, np.digitize(risks, ROC_BIN_EDGES), drop_intermediate=False)
+    false, true, _ = metrics.roc_curve(y, bins, drop_intermediate=False)
     points = np.array([(1 - point["specificity"], point["sensitivity"]) for point in reversed(row["roc"])])
     assert points == pytest.approx(np.c_[false, true])
     assert metrics.auc(*points.T) == pytest.approx(metrics.roc_auc_score(y, risks), abs=0.005)
