@@ -17,6 +17,7 @@ from tests.statistics.model_sites import TOLERANCE, analyze_survival, assert_agr
 
 ROOT = Path(__file__).parents[3]
 AUC_RESOLUTION = 1e-3
+RISK_RESOLUTION = 0.005
 RIDGE, THRESHOLD, INTERVAL, HORIZON = 5.0, 0.4, 30, 1000
 MODELS = [
     ("logistic", "heart", "ill", ["age", "sex", "cp", "thalch", "exang", "oldpeak"], "sex"),
@@ -78,8 +79,15 @@ def assert_performance(family, performance, y, predicted, *, exact_auc):
                 interval = proportion_confint(hits, hits + misses, method="wilson")
                 assert performance.metrics[name][1:] == pytest.approx(interval, abs=1e-9)
         totals, edges = performance.calibration, np.linspace(0, 1, 11)
-        for ours, weights in ((totals.cases, None), (totals.events, y), (totals.risks, predicted)):
+        for ours, weights in ((totals.cases, None), (totals.events, y)):
             np.testing.assert_allclose(ours, np.histogram(predicted, edges, weights=weights)[0], rtol=TOLERANCE)
+        # The sums of risks follow from counts and the total. A held-out site has only these ten bins.
+        cases, exact = np.array(totals.cases), np.histogram(predicted, edges, weights=predicted)[0]
+        if exact_auc:
+            position = (exact.sum() - cases @ edges[:-1]) / len(y)
+            np.testing.assert_allclose(totals.risks, cases * (edges[:-1] + position), rtol=TOLERANCE)
+        else:
+            assert (abs(totals.risks - exact) <= RISK_RESOLUTION * cases).all()
     else:
         expected = {
             "RMSE": metrics.root_mean_squared_error(y, predicted),
