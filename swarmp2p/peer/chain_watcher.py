@@ -209,12 +209,12 @@ def update_network_allowlist(context: Context) -> None:
         m.address for m in context.view.members if roster.standing(m.address, m, now) is Standing.MEMBER
     )
     if context.departing_validators is not None:
-        members |= context.departing_validators(members)
+        context.unserved = context.departing_validators(members) - members
     if len(members) > MAX_MEMBERS_AT_DEFAULT_FD_LIMIT:
         raise_open_file_limit()
-    context.host.set_members(members)
+    context.host.set_members(members | context.unserved)
     if context.tls is not None:
-        context.tls.set_members(members)
+        context.tls.set_members(members, context.unserved)
 
 
 def dial_registered_multiaddrs(context: Context, multiaddrs: Iterable[str]) -> None:

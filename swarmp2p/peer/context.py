@@ -220,6 +220,8 @@ class Context:
     """Returns the names on this member's unused tickets, while the first round waits for members to join."""
     departing_validators: Callable[[frozenset[Address]], frozenset[Address]] | None = None
     """Takes the members, and returns the validators that stay connected although they are no longer or not yet members."""
+    unserved: frozenset[Address] = frozenset()
+    """Those validators. They get no model and no update."""
     activity: Activity = field(default_factory=Activity)
     last_gc_head: Digest | None = None
     """The latest head that was stored locally during a garbage collection. Its merge inputs have been deleted."""

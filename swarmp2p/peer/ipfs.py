@@ -8,17 +8,19 @@ from functools import partial
 from typing import TypeAlias
 
 import trio
+from libp2p.peer.id import ID
 from multiformats import CID
 
 from swarmp2p.common.closing import closing_timeout
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError, StoreUnreachable, SwarmError
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.bitswap import BitswapFetcher, open_bitswap
 from swarmp2p.dataplane.content.bitswap_messages import BITSWAP_PROTOCOL
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore, Publishes, ReportsPublishingProgress
 from swarmp2p.dataplane.network.interface import HasNeighbours, Host
+from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +43,12 @@ It takes the file's CID and the node's multiaddress, as `SwarmPeer.fetch` does.
 
 @asynccontextmanager
 async def run_bitswap_service(
-    host: Host, store: ContentStore, *, max_ipfs_peers: int, public: Callable[[], Collection[Digest]]
+    host: Host,
+    store: ContentStore,
+    *,
+    max_ipfs_peers: int,
+    public: Callable[[], Collection[Digest]],
+    unserved: Callable[[], Collection[Address]] = tuple,
 ) -> AsyncIterator[FetchFromIpfs | None]:
     """Run Bitswap for the duration of the block.
 
@@ -50,6 +57,7 @@ async def run_bitswap_service(
         store: The content store that is served and that receives fetched files.
         max_ipfs_peers: The maximum number of non-member IPFS nodes that may be connected at once.
         public: A function that returns the files that those nodes may fetch.
+        unserved: A function that returns the connected keys that may fetch nothing.
 
     Yields:
         A function that fetches a file from an IPFS node, or None if the host connects to members only.
@@ -60,6 +68,8 @@ async def run_bitswap_service(
     neighbours = host.neighbours
 
     def allowed_digests(peer: str) -> Collection[Digest] | None:
+        if unserved() and account_address_from_peer_id(ID.from_base58(peer)) in unserved():
+            return ()
         return None if neighbours.is_member(peer) else public()
 
     open_stream = partial(neighbours.open_stream, protocol=BITSWAP_PROTOCOL)

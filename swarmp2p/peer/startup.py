@@ -43,7 +43,7 @@ from swarmp2p.core.errors import (
     WrongChain,
 )
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.types import Digest, Phase
+from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer, Fetcher
 from swarmp2p.dataplane.content.interface import (
@@ -56,7 +56,7 @@ from swarmp2p.dataplane.content.unixfs import HASH_SIZE
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.addresses import choose_stable_listen_port
 from swarmp2p.dataplane.network.host import Libp2pHost, find_host_using_same_key, open_host
-from swarmp2p.dataplane.network.interface import Host
+from swarmp2p.dataplane.network.interface import Host, Stream
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.self_test import verify_merge_kernels
@@ -300,19 +300,39 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
         await restore_local_state(context)
         await sync_learner_privacy_ledger(context)
         update_network_allowlist(context)
-        host.handle(CONTENT_PROTOCOL, ContentServer(store, live=context.live).serve)
+        host.handle(CONTENT_PROTOCOL, partial(_serve_content, context, ContentServer(store, live=context.live)))
         if tls is not None:
             tls.serve(store, context.live)
             context.transfers.on_speed_change = tls.server.set_link_speed
         await _dial_bootstrap_addresses(context)
         async with run_bitswap_service(
-            host, store, max_ipfs_peers=options.max_ipfs_peers, public=context.public_digests
+            host,
+            store,
+            max_ipfs_peers=options.max_ipfs_peers,
+            public=context.public_digests,
+            unserved=lambda: context.unserved,
         ) as context.fetch_from_ipfs:
             files = (lambda: {*context.public_digests(), config.purpose}) if public else None
             async with keep_publishing_files_to_ipfs(
                 store, files, context.next_change_event, lambda: context.view.phase is Phase.STOPPED
             ):
                 yield context
+
+
+async def _serve_content(context: Context, server: ContentServer, stream: Stream, peer: Address) -> None:
+    """Answer requests on a stream. It ends once its member stays connected only as a validator."""
+    async with trio.open_nursery() as nursery:
+
+        async def end_when_unserved() -> None:
+            while peer not in context.unserved:
+                await context.wait_for_change()
+            nursery.cancel_scope.cancel()
+
+        if context.departing_validators is not None:
+            nursery.start_soon(end_when_unserved)
+        if peer not in context.unserved:
+            await server.serve(stream, peer)
+        nursery.cancel_scope.cancel()
 
 
 def require_options_fit_terms(options: PeerOptions, manifest: Manifest) -> None:

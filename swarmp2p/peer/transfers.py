@@ -76,6 +76,7 @@ class TlsConnectionManager:
         self.server.connection_rate = self.relay.connection_rate = host.connection_rate
         self._serve_relayed = partial(self.server.handle_connection, relayed=True)
         self._listener: RelayListener | None = None
+        self._unserved: frozenset[Address] = frozenset()
         router = ProxyAndRelayRouter(host, dialer, self.relay, self._serve_relayed)
         self.path_to = router.path_to
         host.set_fallback_router(router)
@@ -137,13 +138,14 @@ class TlsConnectionManager:
         handler = self.on_message
         return handler is not None and handler(member, topic, message)
 
-    def set_members(self, members: frozenset[Address]) -> None:
-        """Allow connections with `members` only, and close all others."""
+    def set_members(self, members: frozenset[Address], unserved: frozenset[Address] = frozenset()) -> None:
+        """Allow connections with `members` only, and close all others. Relays still forward the calls of the `unserved`."""
+        self._unserved = unserved
         self._pins.retain(members)
         self.links.retain(members)
         self.server.retain(members)
         if self._listener is not None:
-            self._listener.set_members(members)
+            self._listener.set_members(members | unserved)
 
     async def _build_greeting(self, protocol: str) -> TlsCertificateAndAddresses:
         """Return the greeting that tells another member how to connect over TLS: this member's certificate and its TLS
@@ -171,6 +173,8 @@ class TlsConnectionManager:
         except (MessageRefused, PeerUnreachable, OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
             _log.info("Could not get the TLS certificate and addresses of member 0x%s: %s", peer.hex(), error)
             return None
+        if peer in self._unserved:
+            return None
         self.dialer.book.add(peer, addresses)
         return Endpoint(certificate, addresses)
 
@@ -180,6 +184,8 @@ class TlsConnectionManager:
                 certificate, addresses = await receive_tls_endpoint_info(stream, peer)
             except MessageRefused as refusal:
                 _log.info("Rejected the TLS certificate and addresses of member 0x%s: %s", peer.hex(), refusal)
+                return
+            if peer in self._unserved:
                 return
             self.dialer.book.add(peer, addresses)
             self.links.update_endpoint(peer, Endpoint(certificate, addresses))

@@ -28,7 +28,7 @@ FactT = TypeVar("FactT", bound=Fact)
 
 
 class Standing(Enum):
-    """What a key may do."""
+    """The rights of a key."""
 
     MEMBER = "member"
     """Everything."""

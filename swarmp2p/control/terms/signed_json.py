@@ -20,6 +20,6 @@ def sign_json(content: bytes, key: Key, domain: bytes) -> str:
 
 def recover_json_signer(content: bytes, signature: str, domain: bytes) -> Address | None:
     """Return who made the result of `sign_json`, or None if it is invalid. Raise `ValueError` if it is malformed."""
-    if not re.fullmatch("[0-9a-f]{130}", signature):  # Whoever passes a signature on must not be able to pad it.
+    if not re.fullmatch("[0-9a-f]{130}", signature):  # A site that passes a signature on must not be able to pad it.
         raise ValueError("its signature does not consist of 130 hexadecimal digits")
     return recover_address(keccak256(domain + content), bytes.fromhex(signature))

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p import ConfigError, InvitationRefused, NotAMember
+from swarmp2p import ConfigError, ContentUnavailable, InvitationRefused, NotAMember
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.types import Phase, Status, StopReason, VoteKind
 from swarmp2p.peer.hosting import hosted_member, ticket_planning
@@ -96,6 +96,20 @@ async def test_a_revocation_passes_between_members_and_survives_their_restart(tm
         fleet.blocks_votes = False
         await fleet.start()
         await fleet.until(lambda: not fleet.founder.status().pending_orders)
+
+
+async def test_a_revoked_validator_that_the_chain_still_needs_gets_no_model(tmp_path, virtual_time):
+    async with open_fleet(tmp_path, "lathe") as fleet:
+        lathe = fleet.peers["lathe"].context
+        fleet.founder.context.departing_validators = lambda members: frozenset([lathe.store.me])
+        files = [fleet.founder.context.content.put(data) for data in (b"before", b"after")]
+        await lathe.fetcher.fetch_file(files[0].digest, files[0].size)
+        fleet.founder.revoke("lathe")
+        await trio.sleep(2)
+        assert fleet.is_connected(FOUNDER, "lathe")
+        assert fleet.founder.context.content.has(files[1].digest)
+        with pytest.raises(ContentUnavailable):
+            await lathe.fetcher.fetch_file(files[1].digest, files[1].size)
 
 
 async def test_a_masked_fleet_waits_for_the_replacement_of_a_revoked_device(tmp_path, virtual_time):

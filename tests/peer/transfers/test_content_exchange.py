@@ -131,3 +131,11 @@ async def test_old_releases_receive_ip_addresses_instead_of_hostnames(tmp_path: 
         (endpoint,) = older.tls.links._endpoints.values()
         assert ("127.0.0.1", port) in endpoint.addresses
         assert not any(host == "localhost" for host, _ in endpoint.addresses)
+
+
+async def test_a_key_that_is_connected_only_as_a_validator_gets_nothing_over_tls(tmp_path):
+    async with pair(tmp_path) as (a, b):
+        a.tls.set_members(frozenset([a.host.address]), unserved=frozenset([b.host.address]))
+        await a.fetches_from(b)  # Its own greeting must not let the other side in.
+        assert not await b.fetches_from(a)
+        assert b.host.address in a.host.connected()
