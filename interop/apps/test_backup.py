@@ -87,11 +87,10 @@ def test_apps_are_restored_with_their_earlier_experiment(tmp_path):
 
         train(1)
         train(2, experiment="second")
-        for site in (north, south):
+        for rounds, site in ((3, north), (4, south)):  # The other one provides the model.
             restore_from_backup(site.folder, site.folder / "state", site.folder / "state")
-        train(4)
-        for site in (north, south):
-            assert load_weights(site.folder / "state")["rounds"] >= 3
+            assert load_weights(site.folder / "state")["rounds"] >= 2
+            train(rounds)
             assert load_weights(site.folder / "state", experiment="default")["rounds"] == 1
 
 

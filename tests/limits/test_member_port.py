@@ -292,6 +292,13 @@ async def test_the_roster_decides_who_gets_the_chain(swarm):
         assert [(await post(client)).status for client in (admitted, invited)] == [200, 403]
 
 
+async def test_a_ticket_request_never_reaches_the_chain(swarm):
+    bob = RpcProxyClientCredentials(key_of(swarm.home("bob")), Invitation.load(swarm.invitation("bob")))
+    async with port_with_chain(swarm) as (port, _):
+        assert (await post(port.client(bob))).status == 200
+        assert (await post(port.client(bob), path="/ticket/step")).status == 503
+
+
 async def test_an_expired_member_does_not_get_the_chain(swarm, monkeypatch):
     manifest, bob = load_manifest(swarm.manifest), key_of(swarm.home("bob"))
     invitation = Invitation.load(swarm.invitation("bob"))

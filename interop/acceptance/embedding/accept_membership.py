@@ -37,12 +37,12 @@ def test_the_readme_example_continues_and_then_trains_a_wider_model(tmp_path):
             founder = sites["0"].start("python", "digits.py", 0)
             tickets = tickets or founder.until(r"(swarm-\w+)\n(swarm-\w+)\n").groups()
             members = [sites[name].start("python", "digits.py", name, tickets[int(name) - 1]) for name in "12"]
-            outputs = [process.ends() for process in (founder, *members)]
+            outputs = [process.ends() for process in (*reversed(members), founder)]
             print(*outputs, sep="\n")
             results = [re.search(r"model (baf\w+), accuracy (\S+)", output).groups() for output in outputs]
             assert len({cid for cid, _ in results}) == 1
             assert min(float(accuracy) for _, accuracy in results) > 0.85
-            assert all(f"round {rounds}\n" in output for output in outputs[1:])
+            assert all(f"round {rounds}\n" in output for output in outputs[:-1])
     for name, site in sites.items():
         assert set(load_weights(site.folder / f"state-{name}", experiment="default")) == {"weight", "bias"}
         assert load_weights(site.folder / f"state-{name}")["0.weight"].shape == (32, 64)

@@ -67,6 +67,7 @@ INVITE_TICKET_REQUESTS_PER_SECOND, INVITE_TICKET_REQUEST_BURST_SIZE = 50.0, 500
 """Requests per second of one key to the ticket server, and how many may arrive at once. One request fetches up to 4 MiB."""
 _REFUSED_CLIENT_LINGER_SECONDS = 1.0
 """Seconds for which a refused connection stays open, so that the client can finish its request and read the reason."""
+_NO_TICKETS_RESPONSE = error_response(503, "no tickets are answered at this port")
 
 ReverseDialRequestSender = Callable[[Address, bytes], Awaitable[None]]
 """An async function that sends a call's token to a member. It raises `PeerUnreachable` if the member is not connected."""
@@ -238,10 +239,8 @@ class ConnectionAndRpcRelay:
                 return await self._handle_connect(session, client, request.target)
             if body is None:
                 response = REQUEST_TOO_LARGE_RESPONSE
-            elif request.target.startswith(b"/ticket/") and self.desk is not None:
-                response = await self._handle_ticket_request(
-                    session, client, partial(self.desk, client, request.target, body)
-                )
+            elif request.target.startswith(b"/ticket/"):
+                response = await self._handle_ticket_request(session, client, request.target, body)
             else:
                 response = await self._handle_rpc_request(session, client, request, body)
             if body is None or (response[0] >= 400 and not self._is_member(client)):
@@ -250,13 +249,15 @@ class ConnectionAndRpcRelay:
             await session.send_response(*response)
 
     async def _handle_ticket_request(
-        self, session: "_ClientSession", client: Address, handle: Callable[[], Awaitable[HttpResponse]]
+        self, session: "_ClientSession", client: Address, target: bytes, body: bytes
     ) -> HttpResponse:
+        if self.desk is None:  # The ticket server may be starting.
+            return _NO_TICKETS_RESPONSE
         if retry_after := self._ticket_rate.try_acquire(client):
             return too_many_requests_response(
                 f"the limit is {INVITE_TICKET_REQUESTS_PER_SECOND:g} ticket requests per second", retry_after
             )
-        response = await handle()
+        response = await self.desk(client, target, body)
         if response[0] == 200:
             self._mark_verified(session)
         return response
