@@ -53,9 +53,7 @@ async def announce_pending_votes(peer: "SwarmPeer", manifest: Path, report: Call
     while True:
         view = peer.context.view
         if view.ballot > ballot:
-            stopping = " The swarm has stopped, and this node will exit after its final evaluation." * (
-                view.phase is Phase.STOPPED
-            )
+            stopping = " The swarm has stopped." if view.phase is Phase.STOPPED else ""
             report(f"A member vote has passed and was executed.{stopping}")
         ballot = view.ballot
         pending = {(id_, subject): text for id_, subject, text in _iter_documents_to_sign(peer, manifest)}
@@ -72,6 +70,7 @@ def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple
     from swarmp2p.control.terms.ballot import Ballot, votes_needed
     from swarmp2p.control.terms.document_store import describe_ballot_or_invitation
     from swarmp2p.control.terms.invitation import require_enough_inviter_signatures
+    from swarmp2p.peer.hosting.orders import is_ordered
 
     context, documents = peer.context, peer.proposals()
     own_member, names = context.view.member(context.key.address), load_member_names(manifest) if documents else {}
@@ -80,6 +79,8 @@ def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple
         if own_member is None or own_member.is_observer or own_member.owner in signers:
             continue
         if isinstance(document, Ballot):
+            if is_ordered(context, document.vote):
+                continue
             kind, needed = (
                 "A vote",
                 f", and {votes_needed(context.view, context.config.min_decision_signatures)} signatures are needed",

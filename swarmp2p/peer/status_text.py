@@ -64,13 +64,13 @@ MAX_MEMBERS_LISTED_IN_MESSAGE = 5
 
 
 def describe_missing_members(view: View, config: Config, tickets: Sequence[str]) -> str:
-    """Say how many members must join before the first round can end, and name the unused `tickets`, or return ""."""
+    """Say how many members must join before the first round can end, and name the holders of `tickets`, or return ""."""
     if not (absent := count_awaited_members(view, config)):
         return ""
     text = f"{absent} of {config.initial_members} members to join"
     if not tickets:
         return text
-    return f"{text} (unused {'ticket' if len(tickets) == 1 else 'tickets'}: {list_first_names(tickets)})"
+    return f"{text} (not joined yet: {list_first_names(tickets)})"
 
 
 def list_first_names(names: Sequence[str]) -> str:

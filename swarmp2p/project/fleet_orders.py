@@ -137,7 +137,8 @@ class FleetOrders:
         """Return the orders that are not done in time. A replaced key's expulsion may need the new device's vote."""
         view = await contract.state()
         if request != OrderRequest(replace=request.replace):
-            self._report("Waiting for the devices.")
+            advice = " Start any that exited when the swarm stopped." if request.action == CONTINUE else ""
+            self._report(f"Waiting for the devices.{advice}")
         with trio.move_on_after(CONFIRMATION_TIMEOUT):
             while any(order.waits_for for order in self._find_open_orders(request, view)):
                 view = await contract.wait_for_change(view, _POLL_INTERVAL)

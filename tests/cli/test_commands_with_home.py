@@ -166,7 +166,7 @@ def test_the_unused_ticket_is_named_without_a_running_peer(homes, run):
         assert status["unused_tickets"] == ["laptop"]
         assert status["awaited_members"] > 0
         assert re.search(
-            r"warn joining .* of 2 members to join \(unused ticket: laptop\)", run("check", "--home", home).out
+            r"warn joining .* of 2 members to join \(not joined yet: laptop\)", run("check", "--home", home).out
         )
         assert re.search("no merged model|not name a merged model", run("export", "--home", home).err)
         state = dashboard.DashboardState(load_manifest(home / "swarm.toml"))
@@ -180,7 +180,7 @@ def test_the_unused_ticket_is_named_without_a_running_peer(homes, run):
 
         trio.run(show)
         assert build_swarm_overview(state)["round"]["unused_tickets"] == ("laptop",)
-    assert "(unused ticket: laptop)" in run("status", "--home", home).out
+    assert "(not joined yet: laptop)" in run("status", "--home", home).out
 
 
 async def until(condition):

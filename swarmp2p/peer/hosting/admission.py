@@ -12,6 +12,7 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.roster import Standing
+from swarmp2p.control.terms.roster_facts import Revocation
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.round_rules import count_awaited_members
@@ -130,7 +131,9 @@ class MemberTicketServer(TicketServer):
         if standing is Standing.REVOKED:
             return StandingResponse(standing.value)
         if request.contract != ctx.manifest.contract.hex():
-            raise TicketRefusal("The founder runs another experiment.", "Join that one, or ask the founder to return.")
+            entries = ctx.roster.current.entries.values()
+            revocations = [entry.to_json() for entry in entries if isinstance(entry.fact, Revocation)]
+            return StandingResponse(standing.value, experiment=current_experiment(self._home), roster=revocations)
         member = await self._read_member(caller)
         standing = ctx.roster.current.standing(caller, member, self._now())
         max_weight = member.max_weight if member.status.enrolled else ctx.roster.current.admissions[caller].max_weight

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from typing import Any
 
 import trio
 from multiaddr import Multiaddr
@@ -30,8 +31,22 @@ _log = logging.getLogger(__name__)
 DOUBT_CHECK_INTERVAL = 3.0
 """Seconds for which a member's doubt must last before it asks the founder."""
 FIRST_INQUIRY_DELAY, MAX_INQUIRY_DELAY = 5.0, 900.0
+OTHER_EXPERIMENT_INQUIRY_DELAY = 30.0
+"""Seconds between inquiries while the founder runs another experiment, since they then carry its revocations."""
 _NEVER_EXPIRES = 2**16 - 1
 NO_SECRET = bytes(TICKET_SECRET_LENGTH_BYTES)
+
+
+class FounderRunsOtherExperiment(ConfigError):
+    """The founder's answer to a member of another experiment. `revocations` are entries that are not verified yet."""
+
+    def __init__(self, name: str, revocations: list[dict[str, Any]]) -> None:
+        super().__init__(
+            f"The founder now runs the experiment {name!r}, but this member is in another one.",
+            f"To follow, restart this member with experiment={name!r} or `--experiment {name}`.",
+        )
+        self.name = name
+        self.revocations = revocations
 
 
 def find_founder(home: Path, manifest: Manifest) -> InvitationTicket:
@@ -62,6 +77,7 @@ async def ask_for_standing(home: Home, manifest: Manifest, *, is_observer: bool)
     Raises:
         NotAMember: If the founder has revoked this member.
         PeerUnreachable: If the founder does not answer.
+        FounderRunsOtherExperiment: If the founder has left this swarm for another one.
         ConfigError: If the founder runs release 0.3.0, or its answer is invalid.
     """
     ticket = await trio.to_thread.run_sync(find_founder, home.path, manifest)
@@ -78,6 +94,8 @@ async def ask_for_standing(home: Home, manifest: Manifest, *, is_observer: bool)
             f"The swarm's founder has revoked the key 0x{home.key.address.hex()}.",
             "Ask the founder for a new ticket, and use it with a new home directory.",
         )
+    if response.experiment:
+        raise FounderRunsOtherExperiment(response.experiment, response.roster)
     invitation = next(map(Invitation.from_json, response.invitations), None)
     return standing, None if invitation is None or invitation.invite.stake else invitation
 
@@ -101,6 +119,10 @@ async def watch_standing(is_in_doubt: Callable[[], bool], inquire: Callable[[], 
                 await inquire()
             except NotAMember:
                 raise
+            except FounderRunsOtherExperiment:
+                backoff.reset()
+                due = trio.current_time() + OTHER_EXPERIMENT_INQUIRY_DELAY
+                continue
             except (SwarmError, OSError) as error:
                 _log.debug("Could not ask the founder about this membership: %s", error)
             due = trio.current_time() + backoff.next_delay()

@@ -144,7 +144,7 @@ class FounderRecords:
         for name in names:
             if name not in known:
                 raise ConfigError(
-                    f"Cannot revoke {name!r:.60}: no ticket has that name.",
+                    f"No ticket or member has the name {name!r:.60}.",
                     "List the names with members() or `swarmp2p fleet --members`.",
                 )
 

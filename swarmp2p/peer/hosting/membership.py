@@ -3,7 +3,7 @@
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TypeAlias
 
@@ -14,16 +14,16 @@ from swarmp2p.common.retries import Backoff, retry
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.roster import Standing
-from swarmp2p.core.errors import ConfigError, NotAMember, PeerUnreachable
+from swarmp2p.core.errors import ConfigError, NotAMember, PeerUnreachable, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.approval import Approve, read_approved_rounds, review_further_rounds
-from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, watch_standing
+from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, FounderRunsOtherExperiment, watch_standing
 from swarmp2p.peer.hosting.founder_duties import FounderDuties
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.membership_report import list_orders
 from swarmp2p.peer.hosting.orders import OrderService, find_order_to_continue
-from swarmp2p.peer.hosting.roster_exchange import RosterExchange
+from swarmp2p.peer.hosting.roster_exchange import RosterExchange, verify_roster
 
 _log = logging.getLogger(__name__)
 
@@ -48,6 +48,7 @@ class Membership:
         self.orders = OrderService(ctx, self.exchange)
         self.records: FounderRecords | None = None
         self._duties: FounderDuties | None = None
+        self._reported_experiment = ""
         ctx.expects_reopening = self._expects_reopening
         ctx.pending_orders = self._describe_pending_orders
 
@@ -71,6 +72,7 @@ class Membership:
         if ctx.approved_rounds is not None:
             nursery.start_soon(review_further_rounds, ctx, approve)
         if ctx.view.phase is Phase.STOPPED:
+            nursery.start_soon(self._ask_for_news, ask_founder)
             with trio.move_on_after(timeouts.adapt(STOPPED_SWARM_NEWS_TIMEOUT)):
                 await self.exchange.compared.wait()
 
@@ -89,12 +91,26 @@ class Membership:
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
         has_expired = me is not None and me.expires < ctx.clock()
-        return has_expired or (ctx.view.phase is not Phase.STOPPED and not ctx.host.connected())
+        hears_founder = ctx.manifest.founders[0] in ctx.host.connected()
+        return has_expired or (ctx.view.phase is not Phase.STOPPED and not hears_founder)
 
     async def _inquire(self, ask_founder: AskFounder) -> None:
-        _, invitation = await ask_founder()
+        try:
+            _, invitation = await ask_founder()
+        except FounderRunsOtherExperiment as answer:
+            founder = self._ctx.roster.founder
+            await self.exchange.add(await trio.to_thread.run_sync(verify_roster, answer.revocations, founder))
+            if answer.name != self._reported_experiment:
+                self._reported_experiment = answer.name
+                _log.warning("%s", answer)
+            raise
         if invitation is not None:
             self.orders.renew_with(invitation)
+
+    async def _ask_for_news(self, ask_founder: AskFounder) -> None:
+        """Find out whether the founder of a stopped swarm has gone on to another experiment."""
+        with suppress(SwarmError, OSError):
+            await self._inquire(ask_founder)
 
 
 @asynccontextmanager

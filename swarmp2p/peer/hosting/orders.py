@@ -16,6 +16,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP, VoteOrder
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase, Status, VoteKind
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
@@ -43,6 +44,14 @@ def find_order_to_continue(ctx: Context) -> VoteOrder | None:
     order = ctx.roster.current.open_order(ctx.manifest.contract)
     is_current = order is not None and ctx.view.phase is Phase.STOPPED and order.round == ctx.view.round
     return order if order is not None and is_current and order.action == CONTINUE else None
+
+
+def is_ordered(ctx: Context, vote: Vote) -> bool:
+    """Return whether a vote carries out one of the founder's orders, so that the peer decides on it by itself."""
+    if vote.kind is VoteKind.EXPEL:
+        return vote.target in ctx.revoked
+    order = ctx.roster.current.open_order(ctx.manifest.contract)
+    return order is not None and (_VOTE_KINDS.get(order.action), order.arg) == (vote.kind, vote.arg)
 
 
 class OrderService:

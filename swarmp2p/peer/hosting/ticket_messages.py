@@ -41,6 +41,10 @@ class StandingResponse:
 
     standing: str
     invitations: list[str] = field(default_factory=list)
+    experiment: str = ""
+    """The name of the founder's current experiment, if the member has asked about another one."""
+    roster: list[dict[str, Any]] = field(default_factory=list)
+    """The roster's revocations, which come with `experiment`, because such a member has no other link to the founder."""
 
 
 @dataclass(frozen=True, slots=True)

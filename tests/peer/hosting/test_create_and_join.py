@@ -216,7 +216,7 @@ def test_the_founder_renews_revokes_and_stops_between_rounds(tmp_path, chain_url
         assert f"warn expiry   the membership of {south.address}" in command("check")[1]
         assert command("fleet", "--extend", "100")[0] == 0
         assert "warn" not in command("check")[1]
-        assert "no ticket has that name" in command("fleet", "--revoke", "west")[1]
+        assert "No ticket or member has the name 'west'" in command("fleet", "--revoke", "west")[1]
         assert command("fleet", "--revoke", "east") == (0, "Waiting for the devices.\nRevoked east.\n")
         assert "The tickets of east are in tickets/" in command("fleet", "--replace", "east")[1]
         assert (tmp_path / "a/tickets/east.ticket").read_text().strip() == founder.ticket("east")
@@ -228,4 +228,7 @@ def test_the_founder_renews_revokes_and_stops_between_rounds(tmp_path, chain_url
         founder.stop_swarm()
         assert (south.run().reason, south.result.rounds) == ("vote", 1)
         assert south.status().connected == (founder.address,)
-        assert command("fleet", "--continue") == (0, "Waiting for the devices.\nThe swarm continues.\n")
+        assert command("fleet", "--continue") == (
+            0,
+            "Waiting for the devices. Start any that exited when the swarm stopped.\nThe swarm continues.\n",
+        )

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import queue
 import shutil
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -10,9 +11,11 @@ import pytest
 
 from swarmp2p import BlockingSwarmPeer, ConfigError, InvitationRefused, SchemaMismatch, SwarmWaiting, load_weights
 from swarmp2p.common.experiment_names import current_experiment
+from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
-from swarmp2p.peer.hosting import experiments
+from swarmp2p.peer.hosting import experiments, membership
 from swarmp2p.peer.hosting.experiments import select_experiment
+from swarmp2p.peer.hosting.founder_records import FounderRecords
 from tests.peer.hosting.test_create_and_join import member
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
@@ -76,6 +79,21 @@ def test_the_same_homes_continue_and_then_train_a_wider_model(tmp_path):
     with create(experiment="default", rounds=4) as founder, join(ticket, experiment="default") as south:
         assert south.run().rounds == founder.run().rounds == 4
     assert load_weights(tmp_path / "b", experiment="wider")["mean"].shape == (5,)
+
+
+@pytest.mark.integration
+def test_members_of_an_earlier_experiment_hear_of_the_next_one_and_of_revocations(tmp_path, monkeypatch):
+    warnings = queue.SimpleQueue()
+    monkeypatch.setattr(membership._log, "warning", lambda _, message: warnings.put(str(message)))
+    settings = {"listen": f"127.0.0.1:{free_ports(1)[0]}", "members": 3}
+    with ExitStack() as stack:
+        with BlockingSwarmPeer.create(**member(tmp_path / "a") | settings) as founder:
+            BlockingSwarmPeer.join(founder.ticket("east"), **member(tmp_path / "c")).start().close()
+            south = stack.enter_context(BlockingSwarmPeer.join(founder.ticket("south"), **member(tmp_path / "b")))
+        FounderRecords(tmp_path / "a", key_of(tmp_path / "a")).revoke(["east"])
+        stack.enter_context(BlockingSwarmPeer.create(**member(tmp_path / "a") | settings, experiment="next"))
+        assert "restart this member with experiment='next'" in warnings.get(timeout=60)
+        assert {info.name: info.state for info in south.members()}["east"] == "revoked"
 
 
 @pytest.mark.integration
