@@ -1,8 +1,9 @@
 """For each attack, the checks that stop it: a function, a piece of its source, and the text that disables the check."""
 
 from swarmp2p.common.study_parameters import expand_parameters
+from swarmp2p.control.terms import signed_json
 from swarmp2p.project.round_gate import RoundGate
-from swarmp2p.studies import commands, documents, gate, privacy_budget, quota, terms
+from swarmp2p.studies import commands, gate, privacy_budget, quota, terms
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.monitoring import overview
 from swarmp2p.studies.results import attempt_manifest, run_folder
@@ -104,7 +105,7 @@ REMOVED_CHECKS = {
         (quota._disk_use, "MIN_PROPOSAL_BYTES", "0"),
         (proposed_scripts._require_room, "used + size", "0"),
         (Scheduler._open_runs, "discard_script", ""),
-        (documents.parse_document, "re.fullmatch", "re.match"),
+        (signed_json.recover_json_signer, "re.fullmatch", "re.match"),
     ],
     attacks.send_endless_records: [
         (file_transfer.max_record_size, "min(", "max("),

@@ -47,7 +47,7 @@ def find_order_to_continue(ctx: Context) -> VoteOrder | None:
 
 
 def is_ordered(ctx: Context, vote: Vote) -> bool:
-    """Return whether a vote carries out one of the founder's orders, so that the peer decides on it by itself."""
+    """Return whether the founder has ordered a vote, so that the peer decides on it by itself."""
     if vote.kind is VoteKind.EXPEL:
         return vote.target in ctx.revoked
     order = ctx.roster.current.open_order(ctx.manifest.contract)
