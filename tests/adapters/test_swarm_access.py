@@ -92,8 +92,8 @@ def test_refusals_leave_the_swarm_and_its_tickets_usable(tmp_path, chain_url):
             callback(tmp_path / "south", ticket=tickets["south"], approve=offers.append).start()
         raise InterruptedError
     assert (offers[0].max_weight, offers[0].manifest.initial_members) == (7, 2)
-    with pytest.raises(ConfigError, match="`rounds` is 3"):
-        callback(tmp_path / "north", create=create | {"rounds": 3}).start()
+    with pytest.raises(ConfigError, match="`rounds` is 1"):
+        callback(tmp_path / "north", create=create | {"rounds": 1}).start()
     with (
         suppress(InterruptedError),
         callback(tmp_path / "north", create=create | {"invite": ["east", "west"]}),
