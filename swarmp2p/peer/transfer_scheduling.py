@@ -34,7 +34,7 @@ A single transfer would leave the link idle whenever its source is serving anoth
 MAX_CONCURRENT_SLOW_TRANSFERS = 5
 """The number of concurrent transfers on slow links.
 
-Each member then also serves about that many. With dozens, its router drops so many packets that connections time out.
+Each member then serves a similar number. Dozens would overflow its router's queue, and connections would time out.
 """
 PROGRESS_POLL_INTERVAL = 0.05
 """The shortest time in seconds between checks of whether a transfer is making progress."""

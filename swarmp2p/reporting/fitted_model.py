@@ -58,7 +58,8 @@ class FittedModel:
             coefficients = () if trees else np.atleast_2d(unscaled_coefficients(model).T).tolist()
             importance = model["sums.importance"].ravel().clip(0).tolist()
             means = read_scaling(model)[0].ravel().tolist()
-            limits = [*zip(*(each.tolist() for each in read_limits(model)), strict=True)] * (read_version(model) > 1)
+            lowest, highest = read_limits(model)
+            limits = [*zip(lowest.tolist(), highest.tolist(), strict=True)] if read_version(model) > 1 else []
             is_unfinished = read_stage(model) is not Stage.FINISHED
             gaps = find_columns_with_gaps(model).tolist()
             return cls(coefficients, trees, importance, is_unfinished, means, limits, gaps, describe_failures(model))

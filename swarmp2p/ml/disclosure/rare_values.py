@@ -21,10 +21,11 @@ def is_small(site: PatientGroup, selected: NDArray[np.bool_], minimum: int) -> b
 
 def find_rare_categories(site: PatientGroup, codes: NDArray[np.intp], minimum: int) -> tuple[NDArray[np.bool_], int]:
     """Return the rows whose category is small and not the most common one, and a row of the most common one."""
-    owners = np.arange(len(codes)) if site.patients is None else site.patients
-    sizes = np.bincount(
-        codes if site.patients is None else np.unique(owners * (codes.max() + 1) + codes) % (codes.max() + 1)
-    )
+    if site.patients is None:
+        sizes = np.bincount(codes)
+    else:  # A patient counts once in each of their categories.
+        categories = codes.max() + 1
+        sizes = np.bincount(np.unique(site.patients * categories + codes) % categories)
     common = sizes.argmax()
     return (sizes[codes] < minimum) & (codes != common), int((codes == common).argmax())
 

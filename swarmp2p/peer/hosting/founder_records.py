@@ -121,7 +121,7 @@ class FounderRecords:
         )
 
     def _admission(self, issued: IssuedInvitationTicket, start: int | None) -> Admission:
-        """Without a `start`, the admission precedes all others, and only the contract knows its expiry."""
+        """Build an admission. `start` is None for a member from release 0.3.0, whose expiry is on the chain."""
         assert issued.address is not None
         duration = round(issued.days * SECONDS_PER_DAY)
         return Admission(

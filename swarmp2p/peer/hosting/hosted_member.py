@@ -34,7 +34,7 @@ from swarmp2p.peer.hosting.founder_contact import ask_for_standing
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.home_description import HomeDescription, Role, describe_home, remember_manifest
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
-from swarmp2p.peer.hosting.membership import Membership, fetch_renewal, refuse_hopeless_start
+from swarmp2p.peer.hosting.membership import AskFounder, Membership, fetch_renewal, refuse_hopeless_start
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
@@ -210,7 +210,7 @@ async def start_member(
 
         if description.role is Role.FOUNDER:
             await trio.to_thread.run_sync(FounderRecords(home.path, home.key, roster).migrate, terms.contract)
-        ask_founder = partial(ask_for_standing, home, terms, is_observer=_is_observer(description))
+        ask_founder = _make_founder_inquiry(home, terms, description)
         has_started = trio.Event()
         if description.role is Role.TICKET_HOLDER and validator is None:  # The chain may still need a revoked seat.
             await stack.enter_async_context(refuse_hopeless_start(ask_founder, options.read_invitation(), has_started))
@@ -268,8 +268,9 @@ def _open_roster(home: Home, description: HomeDescription) -> RosterFile:
     return RosterFile()
 
 
-def _is_observer(description: HomeDescription) -> bool:
-    return description.invitation is not None and not description.invitation.invite.max_weight
+def _make_founder_inquiry(home: Home, terms: Manifest, description: HomeDescription) -> AskFounder:
+    is_observer = description.invitation is not None and not description.invitation.invite.max_weight
+    return partial(ask_for_standing, home, terms, is_observer=is_observer)
 
 
 async def _with_renewal(
@@ -284,7 +285,7 @@ async def _with_renewal(
     except InvitationRefused:
         if description.role is not Role.TICKET_HOLDER or options.read_invitation() != description.invitation:
             raise
-        ask = partial(ask_for_standing, resources.home, resources.manifest, is_observer=_is_observer(description))
+        ask = _make_founder_inquiry(resources.home, resources.manifest, description)
         # A founder on release 0.3.0 has no roster, and is not worth waiting for.
         if (invitation := await fetch_renewal(ask, waits=bool(resources.roster.current.entries))) is None:
             raise

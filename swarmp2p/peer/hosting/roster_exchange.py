@@ -45,7 +45,7 @@ class RosterExchange:
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether waiting any longer for facts that only the other members have is pointless."""
+        """Whether this copy has been compared with another member's, the wait has timed out, or no other member exists."""
         is_overdue = trio.current_time() >= self._started_at + timeouts.scale_for_latency(CATCH_UP_TIMEOUT)
         return self.compared.is_set() or is_overdue or not self._had_others
 
