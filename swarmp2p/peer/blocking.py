@@ -126,8 +126,8 @@ class BlockingSwarmPeer:
         Args:
             learner: The model to train, whose current weights become the initial model, or None.
             timeout: Seconds after which starting raises `SwarmWaiting`. None waits indefinitely.
-            **options: The swarm's settings, such as `members` (required), `rounds`, `every`, `codec` and `validators`,
-                and the peer's options, such as `home`, `listen` and `announce`.
+            **options: The keyword arguments of `SwarmPeer.create`, which describes each one. A new swarm requires
+                `members`.
 
         Returns:
             A peer that starts in a `with` block, or with `start`.
@@ -151,7 +151,7 @@ class BlockingSwarmPeer:
             ticket: The ticket's text, or the path of its file. A home that has joined needs none.
             learner: The model to train, or None to follow the swarm without training.
             timeout: Seconds after which starting raises `SwarmWaiting`. None waits indefinitely.
-            **options: `approve`, `experiment`, and the peer's options, such as `home`.
+            **options: The keyword arguments of `SwarmPeer.join`, which describes each one.
 
         Returns:
             A peer that starts in a `with` block, or with `start`.

@@ -223,18 +223,74 @@ class SwarmPeer:
     ) -> AbstractAsyncContextManager["SwarmPeer"]:
         """Create a swarm, and take part in it as its founder for the duration of an `async with` block.
 
-        This makes the key, the initial model, the blockchain and the contract, and admits the holders of a `ticket` on
-        one port, by default 4001. Calling it again with the same `home` resumes that swarm, also after a crash. Settings
-        that are then omitted keep their stored values, and a higher `rounds` continues the swarm. With a new name as
-        `experiment`, the home starts another swarm for the same members, who need no new tickets.
+        The first call creates the founder's key, the initial model, the blockchain and the contract. The peer then admits
+        the holders of a `ticket`. A later call with the same `home` resumes the swarm, also after a crash.
+
+        The arguments from `members` to `draft` become the swarm's signed settings. When you resume, you may omit them,
+        but you cannot change them, except to raise `rounds`. For other settings, name a new `experiment`.
 
         Args:
             learner: The model to train, whose current weights become the initial model. With None, the founder only
                 follows the swarm, and needs `initial_model`.
-            **options: The swarm's settings, such as `members` (required), `rounds`, `every` and `validators`, and the
-                options of `open` other than `invitation` and `network`, such as `home` and `listen`.
-                `codec`, such as "int8", compresses the updates, which are lossless by default.
-                docs/guides/training/embedding.md lists them all.
+            **options: The keyword arguments below, and the options of `open` other than `invitation` and `network`.
+
+        Keyword Args:
+            members (int): The number of training members for which the first round waits, including the founder if it
+                trains. More can join later. A new swarm requires this argument.
+            rounds (int | None): The number of merges after which the swarm stops, or None for a swarm without an end.
+                Defaults to 100.
+            sync_interval (int): The number of local batches between two merges. Defaults to 20. A function or
+                "adaptive", as in `open`, applies only to the founder's own training.
+            every (float | timedelta | None): The pause between a merge and the next round's training, in seconds or as
+                a `timedelta`. It is rounded up to whole seconds. By default, there is no pause.
+            metric (str): The name of the metric that the learner's `evaluate` returns. It decides which model is the
+                best (docs/concepts/best-model.md). Defaults to "accuracy".
+            maximize (bool): Whether higher values of the metric are better. By default, this follows from the metric's
+                name, so that "loss" is minimized. An unknown name causes a warning.
+            target (float): The value of the metric at which a member votes to stop. By default, there is no target.
+            patience (int): The number of merges without an improvement after which the swarm stops. Defaults to 0,
+                which disables early stopping.
+            name (str): The swarm's name, of up to 64 characters. Defaults to "swarm".
+            purpose (str): The purpose of the training, which the members agree to. Defaults to "Training one model
+                together."
+            rule (str): The aggregation rule and its parameters, such as "trimmed_mean;beta=0.2"
+                (docs/concepts/aggregation.md). Defaults to "weighted_mean", which is federated averaging.
+                "weighted_mean;codec=masked" enables secure aggregation.
+            codec (str | None): The encoding of updates: "plain", "bf16", "f16", "int8", "int4", "topk" or "sparse".
+                Defaults to the codec that the rule names, or else to "plain", which is lossless. It is an error if the
+                rule names another codec or uses secure aggregation.
+            apply (str): How members resume from a merged model: "replace", "nesterov" or "elastic", with optional
+                parameters, as in "nesterov;momentum=0.9". Defaults to "replace".
+            leaders (int): The largest number of members that divide a merge among them, from 1 to 16. Each merges one
+                slice of the model. Defaults to 16, and is lowered to 1 if the rule needs whole updates.
+            colluders (int): The number of dishonest members that the swarm tolerates. Each slice of a merge is computed
+                by `colluders` + 1 members. Defaults to 0 for one member, 1 for up to 6, 2 for up to 15, and 3 for more.
+            min_updates (int): The smallest number of updates in a merge. Defaults to `colluders` + 1, or to
+                `colluders` + 2 with secure aggregation. The default is at least 2, but never more than `members`.
+            grace (int): The seconds for which a round that has enough updates still waits for the remaining members.
+                Defaults to 60. With `every`, it defaults to a tenth of that pause, between 5 and 60 seconds.
+            public (bool): Whether members may give the merged models to anyone, for example by publishing them on IPFS.
+                By default, each member decides for itself.
+            epsilon (float): The largest differential privacy budget that each member's training may spend
+                (docs/guides/training/privacy.md). By default, each member decides for itself.
+            initial_model (str | Path): The safetensors file of the initial model. Defaults to the learner's weights.
+            draft (str | Path | dict): Any other setting (docs/reference/configuration.md), as the path of a draft file
+                or as a dict such as `{"timing": {"merge_timeout": 900}}`. The other arguments take precedence over it.
+            validators (bool): Whether the members run the blockchain together, so that the swarm can outlive its
+                founder. Defaults to False. It cannot be combined with `rpc`.
+            rpc (str | list[str]): The URL of a node of an existing blockchain, or several in order of preference
+                (docs/guides/operations/chains.md). Without this and `validators`, the founder runs the embedded chain.
+            relay (str | Path | list): The line that `swarmp2p relay` prints, a file that holds it, or a list of up to
+                four. With a relay, the founder needs no open port. Defaults to the relays of the last run, if any.
+            home (str | Path): The directory for the key, the settings and the models. Defaults to "~/.swarmp2p".
+            experiment (str | None): The name of the swarm to run in this home, in up to 40 lowercase letters, digits,
+                dots, dashes and underscores. A new name starts another swarm for the same members, who need no new
+                tickets. Defaults to the experiment that the home ran last, or to "default" in a new home.
+            listen (str | list[str]): The addresses to listen on. Defaults to those of the last run, or to
+                "0.0.0.0:4001" in a new home.
+            announce (str | list[str]): The addresses at which members reach the founder, if they differ from `listen`,
+                such as "swarm.example.org:4001". Defaults to those of the last run, if any.
+            manifest (str | Path): Where to store the swarm's configuration file. Defaults to `swarm.toml` in `home`.
 
         Returns:
             A context manager that yields the running peer.
@@ -271,10 +327,17 @@ class SwarmPeer:
             ticket: The text that the founder's `ticket` returned, or the `Path` of a file that holds it. A home that
                 has joined needs none.
             learner: The model to train. With None, the member joins as an observer, for which no round waits.
-            **options: The options of `open` other than `invitation` and `network`, `experiment` and `approve`.
-                `experiment` names the founder's swarm to take part in, by default the one that this home joined last.
-                `approve` gets the swarm's `Terms` in a worker thread, and returns True to accept them. It is called
-                before the member enrolls in a swarm, and before it trains for more rounds than it has accepted.
+            **options: The keyword arguments below, and the options of `open` other than `invitation` and `network`.
+
+        Keyword Args:
+            home (str | Path): The directory for the key, the settings and the models. Defaults to "~/.swarmp2p".
+            approve (Callable[[Terms], bool]): A function that gets the swarm's `Terms` in a worker thread, and returns
+                True to accept them. It is called before the member enrolls in a swarm, and before the member trains for
+                more rounds than it has accepted. By default, the member accepts the founder's terms.
+            experiment (str | None): The name of the founder's swarm to take part in. The member waits until the founder
+                has started it. Defaults to the experiment that this home ran last, or in a new home to the one that the
+                founder is running.
+            manifest (str | Path): Where to store the swarm's configuration file. Defaults to `swarm.toml` in `home`.
 
         Returns:
             A context manager that yields the running peer.
