@@ -5,20 +5,31 @@ releases meet in one swarm, so bytes that are in this file stay as they are; onl
 """
 
 import json
+import struct
 from pathlib import Path
 from typing import Any
 
+import cbor2
+
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.json_rpc import to_hex
+from swarmp2p.core.best_model import ScoreComparison
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
 from swarmp2p.core.types import UpdateObjectionReason, VoteKind
 from swarmp2p.dataplane.network.messages import (
+    decode_capacity_announcement,
     decode_invitation_or_vote,
+    decode_model_announcement,
     decode_round_message_or_notification,
+    decode_score_comparison,
     decode_transfer_receipts,
+    encode_capacity_announcement,
     encode_change_notification,
     encode_invitation_or_vote,
+    encode_model_announcement,
+    encode_score_comparison,
     encode_signed_round_message,
     encode_transfer_receipts,
 )
@@ -53,6 +64,33 @@ GREETINGS: dict[str, list[tuple[str, int]]] = {
     "greeting": [("192.0.2.7", 4002)],
     "greeting with two listeners": [("192.0.2.7", 443), ("2001:db8::7", 65535)],
 }
+MODEL_CID = "bafkreicwu6tt7sdv7lqvsy5kptn2safxil35ed3v56wl45o7tnzrzmb3iq"
+SCORES = {
+    "score": ScoreComparison(7, 5, 0.1, 300),
+    "score of a worse model": ScoreComparison(2**32 - 1, 0, -1e200, 2**32 - 1),
+    "score without a gain": ScoreComparison(1, 0, None, 1),
+}
+CAPACITIES = {
+    "capacity with nothing to report": CapacityAnnouncement(1, Capacity(), Capacity()),
+    "capacity": CapacityAnnouncement(30, Capacity(0, 4, 2), Capacity(40, 255, 255, merges=False)),
+}
+
+OUT_OF_RANGE = {
+    "score with a gain of four bytes": ["score", 7, 5, struct.pack(">f", 0.5), 300],
+    "score with a gain as a number": ["score", 7, 5, 1, 300],
+    "score with a gain above 1e200": ["score", 7, 5, struct.pack(">d", 2e200), 300],
+    "score with NaN": ["score", 7, 5, struct.pack(">d", float("nan")), 300],
+    "score with a weight of 0": ["score", 7, 5, b"", 0],
+    "score with a weight of 2^32": ["score", 7, 5, b"", 2**32],
+    "capacity with a rate of 42": ["capacity", 1, [42, 0, 0, 1], [0, 0, 0, 1]],
+    "capacity with 256 paths": ["capacity", 1, [0, 0, 0, 1], [0, 256, 0, 1]],
+    "capacity with the relay 256": ["capacity", 1, [0, 1, 256, 1], [0, 0, 0, 1]],
+    "capacity in which merges is 2": ["capacity", 1, [0, 0, 0, 2], [0, 0, 0, 1]],
+    "capacity in which merges is true": ["capacity", 1, [0, 0, 0, True], [0, 0, 0, 1]],
+    "capacity for one round only": ["capacity", 1, [0, 0, 0, 1]],
+    "model with a CID in uppercase": ["model", 3, MODEL_CID.upper()],
+}
+"""Messages in valid CBOR with an invalid field."""
 
 ONE_FIELD = {
     "a half float": "f93c00", "a double": "fb3ff0000000000000", "null": "f6", "undefined": "f7", "true": "f5",
@@ -73,7 +111,10 @@ def encoded(certificate: bytes) -> dict[str, bytes]:
     found |= {about: encode_change_notification(hint) for about, hint in HINTS.items()}
     found |= {about: encode_invitation_or_vote(body, SIGNATURE) for about, body in DECISIONS.items()}
     found |= {about: encode_transfer_receipts(receipts) for about, receipts in RECEIPTS.items()}
-    return found | {about: encode_tls_endpoint_info(certificate, shown)[2:] for about, shown in GREETINGS.items()}
+    found |= {about: encode_tls_endpoint_info(certificate, shown)[2:] for about, shown in GREETINGS.items()}
+    found["model"] = encode_model_announcement(3, MODEL_CID)
+    found |= {about: encode_score_comparison(score) for about, score in SCORES.items()}
+    return found | {about: encode_capacity_announcement(capacity) for about, capacity in CAPACITIES.items()}
 
 
 def refused(messages: dict[str, bytes]) -> dict[str, bytes]:
@@ -87,7 +128,7 @@ def refused(messages: dict[str, bytes]) -> dict[str, bytes]:
         found[f"{about}, in a list of no length"] = b"\x9f" + good[1:] + b"\xff"
         found[f"{about}, with a longer head"] = bytes([0x98, good[0] & 0x1F]) + good[1:]
         found[f"{about}, with a tag"] = b"\xd9\xd9\xf7" + good
-    return found | {"nothing": b""}
+    return found | {"nothing": b""} | {about: cbor2.dumps(fields) for about, fields in OUT_OF_RANGE.items()}
 
 
 def decode_any(data: bytes, sender: bytes) -> Any:
@@ -96,6 +137,9 @@ def decode_any(data: bytes, sender: bytes) -> Any:
         decode_round_message_or_notification,
         decode_invitation_or_vote,
         decode_transfer_receipts,
+        decode_model_announcement,
+        decode_score_comparison,
+        decode_capacity_announcement,
         lambda each: decode_tls_endpoint_info(each, sender),
     )
     for read in readers:

@@ -2,6 +2,7 @@
 
 import json
 
+import cbor2
 import pytest
 import trio
 import trio.testing
@@ -212,6 +213,21 @@ def test_encoding_matches_the_recorded_vectors() -> None:
     assert {about: "0x" + data.hex() for about, data in messages.items()} == RECORDED["messages"]
     for data in messages.values():
         message_vectors.decode_any(data, SENDER)
+
+
+def test_recorded_scores_and_capacities_have_the_specified_fields() -> None:
+    fields = {
+        "score": ["score", 7, 5, bytes.fromhex("3fb999999999999a"), 300],
+        "score without a gain": ["score", 1, 0, b"", 1],
+        "capacity with nothing to report": ["capacity", 1, [0, 0, 0, 1], [0, 0, 0, 1]],
+        "capacity": ["capacity", 30, [1, 4, 2, 1], [41, 255, 255, 0]],
+    }
+    assert {about: cbor2.loads(bytes.fromhex(RECORDED["messages"][about][2:])) for about in fields} == fields
+
+
+def test_recorded_invalid_vectors_are_up_to_date() -> None:
+    refused = message_vectors.refused(message_vectors.encoded(bytes.fromhex(RECORDED["certificate"][2:])))
+    assert {about: "0x" + data.hex() for about, data in refused.items()} == RECORDED["refused"]
 
 
 @pytest.mark.parametrize("about", RECORDED["refused"])

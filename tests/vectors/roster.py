@@ -1,0 +1,141 @@
+"""Entries of the roster, and the union of two copies (docs/reference/protocol/network.md, "The roster")."""
+
+from hashlib import sha256
+from typing import Any
+
+from swarmp2p.common.identity import Key, keccak256
+from tests.vectors.encoding import canonical_json
+
+FOUNDER = Key.from_seed("founder")
+CONTRACT = "03" * 20
+DOMAIN = b"swarmp2p roster 1\0"
+START = 1_800_000_000
+DAY = 86_400
+
+
+def _key(name: str) -> str:
+    return Key.from_seed(name).address.hex()
+
+
+def _ticket(name: str) -> str:
+    secret = sha256(name.encode()).digest()[:16]
+    return sha256(secret).hexdigest()
+
+
+def _admission(name: str, holder: str, time: int) -> dict[str, Any]:
+    return {
+        "kind": "admission",
+        "name": name,
+        "key": _key(holder),
+        "ticket": _ticket(name),
+        "seat": name == "south",
+        "max_weight": 1_000_000,
+        "duration": 365 * DAY,
+        "is_renewable": True,
+        "time": time,
+        "expires": time + 365 * DAY,
+    }
+
+
+def _order(ballot: int) -> dict[str, Any]:
+    return {
+        "kind": "order",
+        "id": 1,
+        "contract": CONTRACT,
+        "action": "rollback",
+        "arg": 4,
+        "round": 6,
+        "ballot": ballot,
+    }
+
+
+FACTS: dict[str, dict[str, Any]] = {
+    "admission": _admission("south", "south", START),
+    "admission with a name outside ASCII": _admission("Zürich 🏔", "zurich", START + 1),
+    "later admission of another key with the same ticket": _admission("south", "impostor", START + 2),
+    "renewal": {"kind": "renewal", "key": _key("south"), "expires": START + 500 * DAY},
+    "later renewal": {"kind": "renewal", "key": _key("south"), "expires": START + 700 * DAY},
+    "automatic renewal": {"kind": "automatic-renewal", "contract": CONTRACT},
+    "revocation of a key": {"kind": "revocation", "name": "east", "key": _key("east"), "ticket": ""},
+    "revocation of a ticket": {"kind": "revocation", "name": "Zürich 🏔", "key": "", "ticket": _ticket("Zürich 🏔")},
+    "withdrawal": {"kind": "withdrawal", "ticket": _ticket("south")},
+    "order": _order(ballot=0),
+    "order for a later ballot": _order(ballot=1),
+    "completion": {"kind": "completion", "subject": "1", "took_effect": True},
+    "unknown kind": {"kind": "from-a-later-release", "values": [1, {"b": None, "a": "x"}]},
+}
+
+UNIONS: list[tuple[str, list[str], list[str], list[str]]] = [
+    ("nothing", [], [], []),
+    ("one entry", ["admission"], [], []),
+    ("a later renewal replaces an earlier one", ["admission", "renewal", "later renewal"], ["renewal"], []),
+    ("an order for a later ballot replaces an earlier one", ["order for a later ballot", "order"], ["order"], []),
+    ("a withdrawal revokes nobody", ["admission", "withdrawal"], [], []),
+    (
+        "the second key with one ticket is revoked",
+        ["later admission of another key with the same ticket", "admission"],
+        [],
+        ["impostor"],
+    ),
+    (
+        "a ticket's revocation covers the key that used it",
+        ["admission with a name outside ASCII", "revocation of a ticket"],
+        [],
+        ["zurich"],
+    ),
+    ("everything", [*FACTS], ["renewal", "order"], ["impostor", "zurich", "east"]),
+]
+"""A name, the facts that a member has received, those of them that it drops, and the holders of the revoked keys."""
+
+
+def _entry(fact: dict[str, Any], signer: Key = FOUNDER, domain: bytes = DOMAIN) -> dict[str, Any]:
+    return {"fact": fact, "signature": signer.sign(keccak256(domain + canonical_json(fact).encode())).hex()}
+
+
+def _id(fact: dict[str, Any]) -> str:
+    return sha256(canonical_json(fact).encode()).hexdigest()[:16]
+
+
+def _describe_entry(name: str, fact: dict[str, Any]) -> dict[str, Any]:
+    form = canonical_json(fact)
+    signed_hash = keccak256(DOMAIN + form.encode())
+    return {"name": name, "entry": _entry(fact), "canonical": form, "signed_hash": signed_hash.hex(), "id": _id(fact)}
+
+
+def _union(name: str, received: list[str], dropped: list[str], revoked: list[str]) -> dict[str, Any]:
+    ids = sorted(_id(FACTS[fact]) for fact in received if fact not in dropped)
+    return {
+        "name": name,
+        "received": [_id(FACTS[fact]) for fact in received],
+        "ids": ids,
+        "digest": sha256("".join(ids).encode("ascii")).hexdigest(),
+        "revoked": sorted(map(_key, revoked)),
+    }
+
+
+def _refused_entries() -> dict[str, Any]:
+    fact = FACTS["renewal"]
+    signature = _entry(fact)["signature"]
+    return {
+        "signed by another key": _entry(fact, signer=Key.from_seed("impostor")),
+        "signed without the prefix": _entry(fact, domain=b""),
+        "changed after signing": {"fact": FACTS["later renewal"], "signature": signature},
+        "a signature with 0x": {"fact": fact, "signature": f"0x{signature}"},
+        "a signature in uppercase": {"fact": fact, "signature": signature.upper()},
+        "no kind": _entry({"key": fact["key"], "expires": fact["expires"]}),
+        "a missing key": _entry({"kind": "renewal", "key": fact["key"]}),
+        "a time as text": _entry(fact | {"expires": str(START)}),
+        "an address with 0x": _entry(fact | {"key": f"0x{fact['key']}"}),
+    }
+
+
+def vectors() -> dict[str, Any]:
+    return {
+        "about": "Signed entries of a founder's roster, and what a member keeps of them "
+        "(docs/reference/protocol/network.md, The roster).",
+        "founder": FOUNDER.address.hex(),
+        "founder_secret": FOUNDER.secret.hex(),
+        "entries": [_describe_entry(name, fact) for name, fact in FACTS.items()],
+        "unions": [_union(*union) for union in UNIONS],
+        "refused": _refused_entries(),
+    }
