@@ -9,7 +9,7 @@ from interop.adapters.confined_support import folder, training_by  # noqa: F401
 from swarmp2p.ml.merge.tensors import read_weights
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, load_project_swarm_settings
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
-from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.quick_swarm import open_quick_swarm
 
 
 class Unchanged:
@@ -46,7 +46,7 @@ async def test_no_weight_file_of_the_script_remains_while_a_member_waits_to_mask
         first = {name: np.array(value) for name, value in read_weights(script.get_weights()).items()}
         assert len([*scratch.rglob("given*")]) == 1
         rule = "weighted_mean;range=8.0;top=10;wire=masked"
-        async with open_memory_swarm(first, ["a", "b", "c"], rounds=2, folder=tmp_path / "homes", rule=rule) as swarm:
+        async with open_quick_swarm(first, ["a", "b", "c"], rounds=2, folder=tmp_path / "homes", rule=rule) as swarm:
             with trio.fail_after(120):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(run_learner, swarm, "a", script, inspect)

@@ -12,10 +12,11 @@ import trio
 
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS
 from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, check_agreed, start
 from tests.peer.round.full_disk_support import GRACE, ROUNDS, VICTIM, Victim, check_clean, check_took_part, run_others
+from tests.quick_swarm import open_quick_swarm
 
 SIZE = "16m"
 PIECE = 1 << 16
@@ -62,7 +63,7 @@ async def test_member_resumes_when_disk_space_is_freed(mounted: Path, tmp_path: 
     """Its key and journal are on that disk as well."""
     heads: dict[str, str] = {}
     disk = RealDisk(mounted)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS),
         NAMES,
         rounds=ROUNDS,

@@ -11,14 +11,22 @@ from eth_utils.address import to_checksum_address
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key, keccak256
-from swarmp2p.control.chain.faucet import fund
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.chain.fees import FeeOracle
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.chain.transactions import is_insufficient_funds
 from swarmp2p.core.errors import WrongChain
+from swarmp2p.testing.chain_swarm import (
+    DEFAULT_CHAIN_TIMEOUT,
+    FOUNDER_GAS,
+    MEMBER_GAS,
+    check_rounds_on_chain,
+    open_funded_accounts,
+)
 
 COUNTER_CONTRACT_LOG_TOPIC = 42
+_RPC_CHECK_GAS = 1_000_000
 
 _COUNTER_RUNTIME_CODE = bytes.fromhex(
     "3615600f57366000600037366000fd"  # If there is calldata, revert with it.
@@ -35,17 +43,24 @@ TransactionSigner = Callable[[int, bytes | None, bytes], str]
 
 
 async def check_chain(
-    url: str, chain_id: int, *, clock: Callable[[], float] | None = None, purse: Key | None = None
+    url: str,
+    chain_id: int,
+    *,
+    clock: Callable[[], float] | None = None,
+    purse: Key | None = None,
+    timeout: float = DEFAULT_CHAIN_TIMEOUT,
 ) -> None:
     """Check that a running chain supports everything that a swarm needs.
 
-    The check deploys a small contract and sends transactions from a new account.
+    The check deploys a small contract and sends transactions. It then founds a swarm, in which two real peers merge a
+    round, restart, and merge another. It uses only new accounts, and its contracts stay on the chain.
 
     Args:
         url: The chain's RPC endpoint.
         chain_id: The expected chain ID.
         clock: Deprecated. A function that returns the Unix time that block times must follow.
-        purse: A funding account, for a chain that has no faucet known to `fund`.
+        purse: A funding account, for a chain that has no faucet known to `fund`. It gets the unspent funds back.
+        timeout: The seconds within which the peers must finish.
 
     Raises:
         AssertionError: At the first check that fails.
@@ -53,21 +68,24 @@ async def check_chain(
     require_trio("check_chain")
     if clock is not None:
         warn_deprecated("check_chain(clock=...)", "Omit it to compare block times with the system clock.")
-    key = Key.generate()
-    async with RpcClient([url], chain_id=chain_id, poll_interval=0.02) as rpc:
-        assert int(await rpc.call("net_version")) == chain_id
-        free = (await FeeOracle(rpc, key.address).fees()).is_free
-        assert free or await fund(rpc, key.address, purse)
-        assert not await fund(rpc, key.address, purse), (
-            "fund() must not send more to an account that already has enough funds"
-        )
-        sign = await _make_transaction_signer(rpc, key, chain_id)
-        contract = await _check_contract_deployment(rpc, sign)
-        await _check_transaction_sending(rpc, sign, contract, clock or time.time)
-        await _check_reverts(rpc, sign, contract, key)
-        await _check_rejected_transactions(rpc, sign, contract, free=free)
-        await _check_chain_state_reads(rpc, contract, key)
-    await _check_chain_id_mismatch_detected(url, chain_id)
+    with simplify_user_facing_errors():
+        async with RpcClient([url], chain_id=chain_id, poll_interval=0.02) as rpc:
+            assert int(await rpc.call("net_version")) == chain_id
+            async with open_funded_accounts(rpc, [_RPC_CHECK_GAS], purse) as (key,):
+                await _check_rpc_methods(rpc, key, chain_id, clock or time.time)
+            await _check_chain_id_mismatch_detected(url, chain_id)
+            async with open_funded_accounts(rpc, [FOUNDER_GAS, MEMBER_GAS], purse) as keys:
+                await check_rounds_on_chain(rpc, keys, timeout)
+
+
+async def _check_rpc_methods(rpc: RpcClient, key: Key, chain_id: int, clock: Callable[[], float]) -> None:
+    free = (await FeeOracle(rpc, key.address).fees()).is_free
+    sign = await _make_transaction_signer(rpc, key, chain_id)
+    contract = await _check_contract_deployment(rpc, sign)
+    await _check_transaction_sending(rpc, sign, contract, clock)
+    await _check_reverts(rpc, sign, contract, key)
+    await _check_rejected_transactions(rpc, sign, contract, free=free)
+    await _check_chain_state_reads(rpc, contract, key)
 
 
 async def _make_transaction_signer(rpc: RpcClient, key: Key, chain_id: int) -> TransactionSigner:

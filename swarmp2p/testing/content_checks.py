@@ -1,29 +1,107 @@
 """Conformance checks for built-in and custom implementations of `ContentStore`."""
 
+import inspect
 import tempfile
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack, closing
+from functools import partial
+from itertools import count
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 
+from swarmp2p.common.deprecation import warn_deprecated
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.dataplane.content.interface import ContentStore, PartFinishesUnflushed, PartFlushesChunks
+from swarmp2p.dataplane.content.interface import ContentStore, OpenStore, PartFinishesUnflushed, PartFlushesChunks
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, Hashed, hash_bytes, leaf_at, slice_digest
+from swarmp2p.testing.memory_swarm import open_memory_swarm
+from swarmp2p.testing.round_checks import (
+    DEFAULT_TIMEOUT,
+    MEMBERS,
+    StepLearner,
+    check_weighted_mean_rounds,
+    failing_as_assertion,
+    step_arguments,
+)
+from swarmp2p.testing.running import run_blocking
 
+_THREADS = 4
 _TEST_FILE_SIZES = (0, 1, CHUNK_SIZE - 1, CHUNK_SIZE, CHUNK_SIZE + 1, 3 * CHUNK_SIZE, 5 * CHUNK_SIZE + 77)
 
 
-def check_content_store(maker: Callable[[], ContentStore]) -> None:
-    """Check that an implementation satisfies the `ContentStore` interface.
+def check_content_store(
+    maker: OpenStore | Callable[[], ContentStore], *, persistent: bool = True, timeout: float = DEFAULT_TIMEOUT
+) -> None:
+    """Check that an implementation satisfies the `ContentStore` interface. This call blocks.
+
+    The check calls the store's methods, also from several threads, and reopens it. Finally, three real peers with this
+    store merge a round, restart, and merge another.
 
     Args:
-        maker: A function that returns a new, empty store on each call. Any quota must be at least 10 MiB. The check
-            closes each store.
+        maker: A function that opens the store in a directory, as for `SwarmPeer.open(content=…)`. A new directory must
+            give an empty store, and any quota must be at least 10 MiB. The check closes each store. With
+            `persistent=False`, the function may take no argument instead.
+        persistent: Whether the store keeps its content when it is closed. If not, it stays open while its peer restarts.
+        timeout: The seconds within which the peers must finish.
 
     Raises:
         AssertionError: At the first check that fails.
+
+    Example:
+        ```python
+        check_content_store(MyStore)
+        ```
     """
+    takes_folder = _requires_argument(maker)
+    if persistent and not takes_folder:
+        warn_deprecated(
+            "check_content_store with a function that takes no directory",
+            "The check cannot reopen such a store. Pass a function that opens it in a directory, or persistent=False.",
+        )
+    with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temporary:
+        folders = (Path(temporary) / str(number) for number in count())
+
+        def open_store(folder: Path) -> ContentStore:
+            return cast(OpenStore, maker)(folder) if takes_folder else cast(Callable[[], ContentStore], maker)()
+
+        _check_methods(lambda: open_store(next(folders)))
+        can_reopen = persistent and takes_folder
+        if can_reopen:
+            _check_reopening(partial(open_store, next(folders)))
+        with simplify_user_facing_errors(), ExitStack() as stack:
+            contents = [
+                open_store if can_reopen else stack.enter_context(closing(open_store(next(folders)))) for _ in MEMBERS
+            ]
+            run_blocking(partial(_check_in_swarm, contents, timeout))
+
+
+def _requires_argument(function: Callable[..., object]) -> bool:
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        return True
+    except ValueError:  # A function of a C extension may have no signature.
+        pass
+    return False
+
+
+async def _check_in_swarm(contents: Sequence[ContentStore | OpenStore], timeout: float) -> None:
+    async with AsyncExitStack() as stack:
+        with failing_as_assertion("The founder cannot store the initial model"):
+            arguments = step_arguments(len(MEMBERS))
+            swarm = await stack.enter_async_context(
+                open_memory_swarm(StepLearner(), MEMBERS, content=contents[0], **arguments)
+            )
+        swarm.options = {name: {"content": content} for name, content in zip(MEMBERS, contents, strict=True)}
+        await check_weighted_mean_rounds(swarm.peer, MEMBERS, timeout)
+
+
+def _check_methods(maker: Callable[[], ContentStore]) -> None:
     for check in (
         _check_file_round_trips,
         _check_invalid_requests,
@@ -34,12 +112,49 @@ def check_content_store(maker: Callable[[], ContentStore]) -> None:
         _check_identical_file_slices,
         _check_stored_chunks_are_reused,
         _check_garbage_collection,
+        _check_threads,
     ):
         store = maker()
         try:
             check(store)
         finally:
             store.close()
+
+
+def _check_threads(store: ContentStore) -> None:
+    data = _sample_bytes(_THREADS * CHUNK_SIZE)
+    part = store.assemble("threads", len(data))
+    start = threading.Barrier(_THREADS)
+
+    def work(index: int) -> None:
+        own = bytes([index]) * 1000
+        start.wait()
+        part.write_chunks(index, _chunk_at(data, index))
+        for content in (own, b"stored by every thread"):
+            assert store.read(store.put(content).digest) == content, "read() returned other bytes than put() stored"
+
+    with failing_as_assertion("The store must work from several threads at once"):
+        with ThreadPoolExecutor(_THREADS) as pool:
+            list(pool.map(work, range(_THREADS)))
+        part.finish(hash_bytes(data).digest)
+
+
+def _check_reopening(reopen: Callable[[], ContentStore]) -> None:
+    data = _sample_bytes(3 * CHUNK_SIZE)
+    with closing(reopen()) as store:
+        stored = store.put(data[CHUNK_SIZE:])
+        part = store.assemble("round-1", len(data))
+        part.write_chunks(0, _chunk_at(data, 0))
+        name = part.seal_slice(0, 1)
+        part.flush()
+    with closing(reopen()) as store:
+        assert store.has(stored.digest), "A stored file must still be there after the store is closed and reopened"
+        assert store.read(stored.digest) == data[CHUNK_SIZE:], "A stored file has changed in the reopened store"
+        assert store.held(name) == b"\x01", "A sealed and flushed slice must still be served by the reopened store"
+        assert store.read_chunk(name, 0) == _chunk_at(data, 0), "A sealed slice has changed in the reopened store"
+        assert 0 not in store.assemble("round-1", len(data)).missing(), (
+            "assemble() must resume with the sealed slices from before the store was reopened"
+        )
 
 
 def _sample_bytes(size: int) -> bytes:

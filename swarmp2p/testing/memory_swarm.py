@@ -1,15 +1,17 @@
 """Complete peers in one process and one trio event loop, with an in-memory contract, network and content store.
 
-All code above those layers is the production code. Tests can drop messages, partition the network or close a peer at
-any chosen moment, and a round takes milliseconds.
+All code above those layers is the production code, which includes the meaning of `create`'s arguments. Tests can drop
+messages, partition the network or close a peer at any chosen moment, and a round takes milliseconds.
 """
 
+import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack, cast
 
 import trio
 
@@ -18,31 +20,44 @@ from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, Home
 from swarmp2p.common.identity import Key, save_key
+from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import PeerSettings
+from swarmp2p.core.errors import ConfigError, SwarmWaiting
 from swarmp2p.core.messages import Invite
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.network.host import open_host
-from swarmp2p.dataplane.network.interface import Host
+from swarmp2p.dataplane.network.interface import Host, OpenHost
 from swarmp2p.ml.tied_tensors import write_initial_model
-from swarmp2p.peer.events import StepHook
+from swarmp2p.peer.events import Result, StepHook
+from swarmp2p.peer.hosting.creating import _prepare_initial_model
+from swarmp2p.peer.hosting.hosted_member import MemberSetup
+from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner
-from swarmp2p.peer.startup import open_on
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.options import PeerOptions, require_known_keywords
+from swarmp2p.peer.startup import open_content_store, open_on
 from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
 from swarmp2p.testing.fake_control_plane import MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, MemoryChain
-from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, local_draft
+from swarmp2p.testing.memory_arguments import MemoryArguments
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_network import MemoryNetwork, open_memory_network
+from swarmp2p.testing.running import describe_peers, run_blocking
 
 SHORT_TIMEOUT_PEER_SETTINGS = PeerSettings(
     leader_timeout=0.5, fetch_timeout=0.3, slack=0.2, stagger=0.05, announce_interval=0.2, linger=20.0
 )
 """Local settings with very short timeouts, for peers that are microseconds apart."""
 SECONDS_PER_YEAR = 365 * 86_400
+_DEPRECATED_DEFAULT_WEIGHT = 10
 
 
 @dataclass
@@ -58,7 +73,11 @@ class MemorySwarm:
         folder: The directory that holds the members' home directories.
         real_layers: Whether the members connect through libp2p and TLS instead of `network`.
         invitations: Invitations to use instead of the founders' default ones, by member name.
-        max_weight: The largest aggregation weight that the founders' default invitations allow.
+        max_weight: The largest aggregation weight that the founders' default invitations allow. With None, the
+            limits are those of `create` and of a ticket.
+        observers: The names of the members that are invited only to follow the swarm.
+        options: The default options of `peer`, by member name.
+        saves_models: Whether peers save their models for `load_weights`.
         chain: The in-memory chain. The contract model is `chain.model`.
     """
 
@@ -69,7 +88,10 @@ class MemorySwarm:
     folder: Path
     real_layers: bool = False
     invitations: dict[str, Invitation] = field(default_factory=dict)
-    max_weight: int = 2**32 - 1
+    max_weight: int | None = None
+    observers: Collection[str] = ()
+    options: dict[str, dict[str, Any]] = field(default_factory=dict)
+    saves_models: bool = True
     chain: MemoryChain = field(init=False)
 
     def __post_init__(self) -> None:
@@ -84,12 +106,27 @@ class MemorySwarm:
         Returns:
             The entry in `invitations`, or else a new invitation that the founders have signed.
         """
+        return self._invite(name, None)
+
+    def _invite(self, name: str, weight: object) -> Invitation:
         if name in self.invitations:
             return self.invitations[name]
         config = self.chain.model.config
         until = int(time.time()) + SECONDS_PER_YEAR
         member = self.chain.model.member_of(self.keys[name].address)
-        return self._sign_as_founders(new_invitation_payload(member, config.purpose, self.max_weight, until, until))
+        max_weight = self._max_weight_of(name, weight)
+        return self._sign_as_founders(new_invitation_payload(member, config.purpose, max_weight, until, until))
+
+    def _max_weight_of(self, name: str, weight: object) -> int:
+        if name in self.observers:
+            return 0
+        if self.max_weight is not None:
+            return self.max_weight
+        ticket_limit = NodeSettings().max_weight
+        needs_larger_ticket = isinstance(weight, Real) and float(weight) > ticket_limit
+        if needs_larger_ticket or self.keys[name].address in self.manifest.founders:
+            return MAX_MEMBER_AGGREGATION_WEIGHT
+        return ticket_limit
 
     def _sign_as_founders(self, body: Invite) -> Invitation:
         invitation = Invitation(MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, body)
@@ -114,7 +151,7 @@ class MemorySwarm:
         name: str,
         learner: Learner | None,
         *,
-        weight: int | Callable[[], int] = 10,
+        weight: int | Callable[[], int] | None = None,
         on_step: StepHook | None = None,
         **options: Any,
     ) -> AsyncIterator[SwarmPeer]:
@@ -123,29 +160,56 @@ class MemorySwarm:
         Args:
             name: The member's name.
             learner: The member's learner, or None for a peer that does not train.
-            weight: The weight of the member's updates, or a function that returns it.
+            weight: The weight of the member's updates, or a function that returns it. The default is `learner.weight`.
             on_step: A callback that is called just before each protocol step of a round, for example to inject a fault.
             **options: Additional options of `SwarmPeer.open`.
 
         Yields:
             The running peer.
         """
-        options = {"invitation": self.invitation(name), "content": self.stores.get(name), **options}
-        options |= {"weight": weight, "on_step": on_step}
+        options = {"content": self.stores.get(name), **self.options.get(name, {}), **options}
+        if weight is not None:
+            options["weight"] = weight
+        if on_step is not None:
+            options["on_step"] = on_step
+        has_weight = options.get("weight") is not None or LearnerCapabilities(learner).declared_weight is not None
+        if learner is not None and not has_weight:
+            warn_deprecated(
+                "A learner without a `weight` in an in-memory swarm",
+                "A real peer refuses it. Give the learner that attribute, or pass `weight`.",
+            )
+            options["weight"] = _DEPRECATED_DEFAULT_WEIGHT
+        options.setdefault("invitation", self._invite(name, options.get("weight")))
         with Home.open(self.folder / name) as home:
             control = self.chain.control(home.key.address)
             async with (
-                self._open_network(home.key.secret) as (host, tls),
+                self._open_network(home.key.secret, options.get("network")) as (host, tls),
                 open_on(
                     self.manifest, self.chain.model.config, home, control, host, tls=tls, learner=learner, **options
                 ) as context,
                 SwarmPeer.running(context) as peer,
+                self._save_models(peer),
             ):
                 yield peer
 
     @asynccontextmanager
-    async def _open_network(self, secret: bytes) -> AsyncIterator[tuple[Host, TlsConnectionManager | None]]:
-        if self.real_layers:
+    async def _save_models(self, peer: SwarmPeer) -> AsyncIterator[None]:
+        if not self.saves_models:
+            yield
+            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(peer._models.keep_saving)
+            yield
+            nursery.cancel_scope.cancel()
+
+    @asynccontextmanager
+    async def _open_network(
+        self, secret: bytes, custom: OpenHost | None
+    ) -> AsyncIterator[tuple[Host, TlsConnectionManager | None]]:
+        if custom is not None:
+            async with custom(secret) as own:
+                yield own, None
+        elif self.real_layers:
             async with open_host(secret) as host, open_tls_connection_manager(host, secret) as tls:
                 yield host, tls
         else:
@@ -165,68 +229,115 @@ class MemorySwarm:
 @accepts_old_names("knobs")
 @asynccontextmanager
 async def open_memory_swarm(
-    weights: Mapping[str, Any],
+    weights: Learner | Mapping[str, Any] | None,
     members: Sequence[str],
     *,
-    rounds: int,
-    folder: str | Path,
+    folder: str | Path | None = None,
+    observers: Sequence[str] = (),
     seed: int = 0,
     settings: PeerSettings | None = None,
     real_layers: bool = False,
     founders: int = 1,
     **overrides: Any,
 ) -> AsyncIterator[MemorySwarm]:
-    """Create an in-memory swarm for the duration of an `async with` block.
+    """Create an in-memory swarm for the duration of an `async with` block. This requires trio.
+
+    The swarm has the settings that `SwarmPeer.create` would give it. Start its members with `MemorySwarm.peer`.
 
     Args:
-        weights: The initial model, as returned by a learner's `get_weights`.
-        members: The members' names. The first is a founder and holds the initial model.
-        rounds: The number of merged rounds after which the swarm stops.
-        folder: The directory for the members' data directories and scratch files. It may contain those of an earlier
-            swarm with the same seed.
+        weights: The founder's learner, whose weights become the initial model, or only those weights. With None, pass
+            `initial_model`.
+        members: The names of the members for which the first round waits. The first is a founder.
+        folder: The directory for the members' homes, which have the members' names. It may contain those of an earlier
+            swarm with the same seed. By default, a temporary directory.
+        observers: The names of the members that only follow the swarm, and for which no round waits. They may include
+            the founder.
         seed: The seed for the members' keys and for message loss.
-        settings: The local settings of all members. By default, settings that suit the network.
+        settings: The local settings of all members.
         real_layers: Whether members connect through libp2p and TLS and keep content in their data directories, as they
             would on separate machines. Only the chain is then simulated.
         founders: The number of members, from the start of `members`, that are founders (they sign the swarm's
             configuration and first invitations).
-        **overrides: Additional `Manifest` fields.
+        **overrides: The arguments of `SwarmPeer.create`, such as `rounds`, `metric` and `codec`, with the same
+            defaults. As there, a peer's options such as `weight` apply to the founder. Nothing connects to `rpc`, and
+            `home`, `manifest`, `experiment`, `listen`, `announce`, `mdns`, `relay`, `validators` and `on_message` have
+            no effect. Other fields of `Manifest` are accepted too, and are not validated.
 
     Yields:
         The founded swarm.
 
+    Raises:
+        ConfigError: If an argument is invalid, or the draft has rewards.
+
     Example:
         ```python
-        async with open_memory_swarm(weights, ["ann", "bob"], rounds=2, folder=tmp_path) as swarm:
+        async with open_memory_swarm(ann_learner, ["ann", "bob"], rounds=2, metric="loss") as swarm:
             heads = await run_all(swarm, {"ann": ann_learner, "bob": bob_learner})
         ```
     """
-    require_trio("open_memory_swarm")
-    folder = expand_user(folder)
-    keys = {name: Key.from_seed(f"memory swarm {seed} {name}") for name in members}
-    for name, key in keys.items():
-        if not (folder / name / KEY_FILE).exists():
-            save_key(key, folder / name / KEY_FILE)
-    model = folder / "genesis.safetensors"
+    require_trio("open_memory_swarm", "run_memory_swarm")
+    if isinstance(members, int) or not members:
+        raise ConfigError(
+            f"Invalid value for `members`: {members!r:.60}.", 'Pass their names, such as ["north", "south"].'
+        )
+    keys = {name: Key.from_seed(f"memory swarm {seed} {name}") for name in (*members, *observers)}
+    arguments = MemoryArguments({"members": len(keys.keys() - {*observers}), "settings": settings, **overrides})
+    stated, draft = arguments.build([keys[name].address for name in members[:founders]])
+    options = arguments.founder_options
+    founder = members[0]
+    with ExitStack() as stack:
+        if folder is None:
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="swarmp2p-"))
+        folder = expand_user(folder).absolute()
+        stores: dict[str, ContentStore] = {}
+        for name, key in keys.items():
+            if not (folder / name / KEY_FILE).exists():
+                save_key(key, folder / name / KEY_FILE)
+            has_own_store = name == founder and any(options.get(each) is not None for each in ("content", "ipfs"))
+            if not (real_layers or has_own_store):
+                stores[name] = MemoryStore()
+        stack.callback(_close_stores, stores)
+        with Home.open(folder / founder) as home:
+            model = await _write_first_model(home, weights, stated, draft, options)
+            manifest = complete_draft_manifest(draft, model)
+            async with open_content_store(stores.get(founder, options.get("content")), home) as store:
+                await trio.to_thread.run_sync(
+                    store_initial_model_and_terms_file, home, draft, manifest.digest, model, store
+                )
+        manifest = manifest.with_contract(MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS)
+        own = {name: value for name, value in options.items() if value is not None and name != "settings"}
+        async with open_memory_network(seed) as network:
+            yield MemorySwarm(
+                network, manifest, keys, stores, folder, real_layers, observers=observers, options={founder: own}
+            )
+
+
+def _close_stores(stores: Mapping[str, ContentStore]) -> None:
+    for store in stores.values():
+        store.close()
+
+
+async def _write_first_model(
+    home: Home,
+    weights: Learner | Mapping[str, Any] | None,
+    stated: SwarmDraft,
+    draft: Manifest,
+    options: Mapping[str, Any],
+) -> Path:
+    if weights is None or hasattr(weights, "get_weights"):
+        setup = MemberSetup.of(PeerOptions(learner=cast(Learner | None, weights), home=home.path, **options), None)
+        await _prepare_initial_model(home, setup, draft, stated.initial_model)
+        return home.path / INITIAL_MODEL_FILE
+    if stated.initial_model is not None:
+        return stated.initial_model
+    model = home.path.parent / "genesis.safetensors"
     write_initial_model(weights, model)
-    draft = local_draft(
-        tuple(keys[name].address for name in members[:founders]), len(members), rounds, ("memory:",), **overrides
-    )
-    stores: dict[str, ContentStore] = {} if real_layers else {name: MemoryStore() for name in members}
-    manifest = complete_draft_manifest(draft, model)
-    with Home.open(folder / members[0]) as founder:
-        store_initial_model_and_terms_file(founder, draft, manifest.digest, model, stores.get(members[0]))
-    settings = settings or (LOCAL_SETTINGS if real_layers else SHORT_TIMEOUT_PEER_SETTINGS)
-    manifest = replace(manifest.with_contract(MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS), settings=settings)
-    async with open_memory_network(seed) as network:
-        try:
-            yield MemorySwarm(network, manifest, keys, stores, folder, real_layers=real_layers)
-        finally:
-            for store in stores.values():
-                store.close()
+    return model
 
 
-async def run_all(swarm: MemorySwarm, learners: Mapping[str, Learner], names: Collection[str] = ()) -> dict[str, str]:
+async def run_all(
+    swarm: MemorySwarm, learners: Mapping[str, Learner | None], names: Collection[str] = ()
+) -> dict[str, str]:
     """Run members of an in-memory swarm concurrently until the swarm stops.
 
     Args:
@@ -249,3 +360,74 @@ async def run_all(swarm: MemorySwarm, learners: Mapping[str, Learner], names: Co
         for name in names or learners:
             nursery.start_soon(run, name)
     return heads
+
+
+def run_memory_swarm(
+    learners: Mapping[str, Learner | None],
+    *,
+    folder: str | Path | None = None,
+    timeout: float = 120.0,
+    **options: Unpack[CreateKeywords],
+) -> Result:
+    """Train learners in an in-memory swarm until it stops. This call blocks, and needs no event loop, chain or port.
+
+    The learners end with the model that they would get from `SwarmPeer.create` and `SwarmPeer.join`.
+
+    Args:
+        learners: The learner of each member by name, or None for a member that only follows. The first is the founder.
+        folder: A directory in which to keep the members' homes, for `load_weights(folder / name)`.
+        timeout: The seconds after which a swarm that has not stopped fails the test.
+        **options: The arguments of `SwarmPeer.create`, with the same defaults. `members` defaults to the number of
+            learners. `open_memory_swarm` lists those that have no effect in memory.
+
+    Returns:
+        The founder's result.
+
+    Raises:
+        ConfigError: If `create` or `join` would refuse an argument or a learner, or `members` exceeds the learners.
+        LearnerFailed: If a learner raises an exception.
+        SchemaMismatch: If a learner's tensors do not match the founder's.
+        SwarmWaiting: If the swarm has not stopped within `timeout`.
+
+    Example:
+        ```python
+        result = run_memory_swarm({"north": north, "south": south}, rounds=3, metric="loss")
+        assert result.reason == "max_rounds"
+        ```
+    """
+    require_known_keywords("run_memory_swarm", options, CreateKeywords)
+    observers = [name for name, learner in learners.items() if learner is None]
+    trainers = len(learners) - len(observers)
+    if not trainers:
+        raise ConfigError("`learners` has no learner.", 'Pass them by name, as in {"north": learner, "south": other}.')
+    options.setdefault("members", trainers)
+    awaited = SwarmDraft(options).build(bytes(20)).initial_members
+    if awaited > trainers:
+        raise ConfigError(
+            f"`members` is {awaited}, so the first round would wait forever for more than {trainers} learners.",
+            "Pass a learner for each member, or omit `members`.",
+        )
+    founder, *others = learners
+    for name in others:
+        PeerOptions(learner=learners[name])  # This refuses what `join` refuses.
+    arguments: dict[str, Any] = {**options}
+    arguments["initial_members"] = arguments.pop("members")
+    peers: dict[str, SwarmPeer] = {}
+
+    async def run() -> Result:
+        async with (
+            open_memory_swarm(learners[founder], [*learners], folder=folder, observers=observers, **arguments) as swarm,
+            AsyncExitStack() as stack,
+        ):
+            for name, learner in learners.items():
+                peers[name] = await stack.enter_async_context(swarm.peer(name, learner))
+            with trio.move_on_after(timeout):
+                results = [await peer.run() for peer in peers.values()]
+                return results[0]
+            raise SwarmWaiting(
+                f"The in-memory swarm has not stopped after {timeout:g} s. {describe_peers(peers)}",
+                "Pass fewer `rounds`, or a larger `timeout`.",
+            )
+
+    with simplify_user_facing_errors():
+        return run_blocking(run)

@@ -5,17 +5,35 @@ or on how the work is split, the sign of zero, memory shared with the inputs, an
 `AssertionError` that describes the problem.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from functools import partial
+from itertools import count
+from typing import cast
 
 import numpy as np
 
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.control.terms.manifest import secure_aggregation_group_size
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ITEM_SIZE_BY_DTYPE, ModelFileSchema, canonical_model_file_schema
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.ml.merge.chunk_layout import FileChunkBytes, make_bytes_chunk_reader
 from swarmp2p.ml.merge.floats import FLOATS
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
-from swarmp2p.ml.merge.rule import RoundInputs, RoundMerge, Rule
+from swarmp2p.ml.merge.registry import BUILTIN_RULES, require_rule_suits_update_codec, rule_from_id
+from swarmp2p.ml.merge.rule import RoundInputs, RoundMerge, Rule, format_rule_id, parse_rule_id
 from swarmp2p.ml.merge.self_test import generate_random_test_elements
+from swarmp2p.testing.memory_swarm import open_memory_swarm
+from swarmp2p.testing.round_checks import (
+    DEFAULT_TIMEOUT,
+    MEMBERS,
+    StepLearner,
+    check_rounds,
+    failing_as_assertion,
+    step_arguments,
+)
+from swarmp2p.testing.running import run_blocking
 
 TEST_NOISE_PERIOD_ELEMENTS = 509
 """The number of elements after which the test noise repeats. It is not a multiple of any processor's vector width."""
@@ -23,16 +41,19 @@ TEST_MEMBER_COUNT = 5
 TEST_AGGREGATION_WEIGHTS = (3_000_000_019, 7, 1_000_003, 12, 5)
 TEST_TENSOR_ELEMENT_COUNT = 40_000
 """The size of a test tensor. It exceeds two kernel blocks, and all tensors together span several chunks."""
+_CHECK_NUMBERS = count(1)
 
 
-def check_merge_rule(rule: Rule) -> None:
-    """Check that a merge rule is deterministic and does not modify its inputs.
+def check_merge_rule(rule: Rule, *, timeout: float = DEFAULT_TIMEOUT) -> None:
+    """Check that a merge rule is deterministic and does not modify its inputs. This call blocks.
 
     The test model has tensors of every supported dtype. Its two-dimensional tensors are treated as trained, and the
-    others as untrained.
+    others as untrained. Finally, real peers merge a round with the rule, restart, and merge another, unless no swarm
+    accepts the rule with its codec.
 
     Args:
-        rule: The merge rule to check.
+        rule: The merge rule to check. Its package need not be installed.
+        timeout: The seconds within which the peers must finish.
 
     Raises:
         AssertionError: At the first check that fails.
@@ -59,6 +80,44 @@ def check_merge_rule(rule: Rule) -> None:
     check_inputs_untouched(rule, model, files, heads)
     check_numpy_error_settings(rule, model, files, heads, reference)
     check_signed_zeros(rule)
+    try:
+        require_rule_suits_update_codec(rule)
+    except ConfigError:
+        return
+    with simplify_user_facing_errors(), _registered(rule) as rule_id:
+        run_blocking(partial(_check_in_swarm, rule_id, rule.min_updates, timeout))
+
+
+@contextmanager
+def _registered(rule: Rule) -> Iterator[str]:
+    """Yield an ID under which peers find the rule's class. One that is not installed gets a name for the block."""
+    try:
+        is_installed = type(rule_from_id(rule.id)) is type(rule)
+    except ConfigError:
+        is_installed = False
+    if is_installed:
+        yield rule.id
+        return
+    name = f"{rule.NAME}_check{next(_CHECK_NUMBERS)}"
+    _, version, parameters = parse_rule_id(rule.id)
+    parameters.pop("package", None)
+    known = cast(dict[str, type[Rule]], BUILTIN_RULES)
+    known[name] = type(type(rule).__name__, (type(rule),), {"NAME": name, "PACKAGE": ""})
+    try:
+        yield format_rule_id(name, version, parameters)
+    finally:
+        del known[name]
+
+
+async def _check_in_swarm(rule_id: str, min_updates: int, timeout: float) -> None:
+    members = max(len(MEMBERS), min_updates, secure_aggregation_group_size(rule_id))
+    names = tuple(str(number) for number in range(members))
+    arguments = {**step_arguments(members), "rule": rule_id, "colluders": 1}
+    async with AsyncExitStack() as stack:
+        with failing_as_assertion("No swarm can be created from the rule's ID"):
+            swarm = await stack.enter_async_context(open_memory_swarm(StepLearner(), names, **arguments))
+        learner, *_ = await check_rounds(swarm.peer, names, StepLearner, timeout)
+    assert np.isfinite(learner.values).all(), "The merged model contains NaN or infinity"
 
 
 def check_chunk_order_independence(

@@ -2,15 +2,25 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import TypeVar
 
 import trio
 
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.interface import MAX_MESSAGE, Host, OpenHost, Stream
+from swarmp2p.testing.memory_swarm import open_memory_swarm
+from swarmp2p.testing.round_checks import (
+    DEFAULT_TIMEOUT,
+    MEMBERS,
+    StepLearner,
+    check_weighted_mean_rounds,
+    step_arguments,
+)
 
 ExceptionT = TypeVar("ExceptionT", bound=Exception)
 
@@ -19,16 +29,20 @@ CHECK_TIMEOUT = 30.0
 """Seconds after which an unfinished check fails."""
 
 
-async def check_host(make: OpenHost) -> None:
+async def check_host(make: OpenHost, *, timeout: float = DEFAULT_TIMEOUT) -> None:
     """Check that an implementation satisfies the `Host` interface.
+
+    The check tries gossip, streams and admission. Finally, three real peers on this network merge a round, restart, and
+    merge another.
 
     Args:
         make: A function that opens a host for a 32-byte secret key. All hosts that it opens must be able to reach each
             other.
+        timeout: The seconds within which the peers must finish.
 
     Raises:
         AssertionError: At the first check that fails.
-        trio.TooSlowError: If a check takes longer than `CHECK_TIMEOUT` seconds.
+        trio.TooSlowError: If a check of the interface takes longer than `CHECK_TIMEOUT` seconds.
     """
     require_trio("check_host")
     for check in (
@@ -50,6 +64,9 @@ async def check_host(make: OpenHost) -> None:
                 await check(a, b, c)
     with trio.fail_after(CHECK_TIMEOUT):
         await _check_restart(make)
+    with simplify_user_facing_errors():
+        async with open_memory_swarm(StepLearner(), MEMBERS, **step_arguments(len(MEMBERS))) as swarm:
+            await check_weighted_mean_rounds(partial(swarm.peer, network=make), MEMBERS, timeout)
 
 
 def _test_private_key(name: str) -> bytes:

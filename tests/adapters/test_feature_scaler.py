@@ -17,8 +17,8 @@ from sklearn.preprocessing import StandardScaler
 import swarmp2p
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.long_runs import long_cases
+from tests.quick_swarm import open_quick_swarm
 
 swarm_scaler = partial(swarmp2p.swarm_scaler, send_small_groups=True)
 """The scaler of a consenting member, because some of these tables have only a few rows."""
@@ -85,7 +85,7 @@ async def run(tmp_path: Path, kind: type[Any], **settings: Any) -> tuple[dict[st
     """Run an in-memory swarm, and return the learners by name and the last merged model."""
     learners = {name: kind(table(name)) for name in ROWS}
     first = kind(table("alice")).get_weights()
-    async with open_memory_swarm(first, list(ROWS), folder=tmp_path, min_updates=3, **settings) as swarm:
+    async with open_quick_swarm(first, list(ROWS), folder=tmp_path, min_updates=3, **settings) as swarm:
 
         async def run_learner(name: str) -> None:
             async with swarm.peer(name, learners[name], weight=ROWS[name]) as peer:

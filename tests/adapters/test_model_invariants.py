@@ -10,7 +10,8 @@ from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, write_weights
 from swarmp2p.ml.tied_tensors import copy_without_aliases, write_initial_model
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
+from tests.quick_swarm import open_quick_swarm
 
 TOKENS = torch.tensor([1, 2, 3])
 
@@ -41,7 +42,7 @@ def average(model):
 async def test_a_member_that_unfreezes_a_layer_stops_before_it_submits(tmp_path):
     model = with_frozen_base()
     learner = TorchLearner(model, [0], lambda _: train(model.requires_grad_()), weight=1, share="trainable")
-    async with open_memory_swarm(learner.get_weights(), ["alice"], rounds=1, folder=tmp_path, sync_interval=1) as swarm:
+    async with open_quick_swarm(learner.get_weights(), ["alice"], rounds=1, folder=tmp_path, sync_interval=1) as swarm:
         with pytest.RaisesGroup(pytest.RaisesExc(LearnerFailed, match=r"0\.weight"), flatten_subgroups=True):
             await run_all(swarm, {"alice": learner})
         assert not swarm.chain.model.merged_rounds
@@ -100,7 +101,7 @@ async def test_class_weights_stay_local_in_a_new_swarm_and_an_existing_one_warns
     founder = with_loss(1.0, 19.0)
     partner = with_loss(2.0, 1.0)
     initial = founder.get_weights() if is_new else founder.model.state_dict()
-    async with open_memory_swarm(initial, ["alice", "bob"], rounds=2, folder=tmp_path) as swarm:
+    async with open_quick_swarm(initial, ["alice", "bob"], rounds=2, folder=tmp_path) as swarm:
         await run_all(swarm, {"alice": founder, "bob": partner})
     assert partner.model["loss"].weight.tolist() == ([2, 1] if is_new else [1, 19])
     assert sum("loss.weight" in message for message in caplog.messages) == (not is_new)

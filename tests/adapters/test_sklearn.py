@@ -29,7 +29,8 @@ from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn import SklearnLearner, SwarmCallback
 from swarmp2p.adapters.sklearn_bayes import GaussianNBLearner
 from swarmp2p.simulation import by_column
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -77,7 +78,7 @@ async def test_sklearn_swarm_matches_the_numpy_reference(tmp_path: Path) -> None
         assert not any(array.any() for array in first.values())
         folder = tmp_path / make.__name__
         terms = {"rounds": 3, "sync_interval": 10, "grace": 300}  # No update is late, even on a slow machine.
-        async with open_memory_swarm(first, NAMES, folder=folder, **terms) as swarm:
+        async with open_quick_swarm(first, NAMES, folder=folder, **terms) as swarm:
             await run_all(swarm, learners)
         all_have = [learner.get_weights() for learner in learners.values()]
         for name in first:

@@ -18,7 +18,7 @@ from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.dry_run import dry_run_script_on_one_batch
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 from swarmp2p.simulation.swarm import simulate
-from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.quick_swarm import open_quick_swarm
 from tests.sandbox.study_site import make_project, program_and_terms
 
 SCRIPT = """
@@ -80,7 +80,7 @@ async def test_members_train_together_and_the_export_has_all_names(tmp_path, fir
             assert ("head.weight" in stored) == (first_share is not None)
             await peer.export(tmp_path / f"{name}.safetensors", "head")
 
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         first, [*learners], rounds=2, folder=tmp_path / "homes", rule=rule, min_updates=2
     ) as swarm:
         with trio.fail_after(120):

@@ -20,7 +20,7 @@ from swarmp2p.sandbox.dry_run import (
     dry_run_script_on_one_batch,
     load_project_swarm_settings,
 )
-from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.quick_swarm import open_quick_swarm
 
 
 class Counting:
@@ -75,7 +75,7 @@ def test_an_existing_first_model_keeps_its_bytes(tmp_path):
     ],
 )
 async def test_exports_have_the_format_of_the_first_model(tmp_path, first, rule, expected):
-    async with open_memory_swarm({"w": first}, ["alice"], rounds=2, folder=tmp_path, rule=rule) as swarm:
+    async with open_quick_swarm({"w": first}, ["alice"], rounds=2, folder=tmp_path, rule=rule) as swarm:
         with trio.fail_after(60):
             async with swarm.peer("alice", Counting()) as peer:
                 async for _ in peer.watch_best(tmp_path / "watched"):

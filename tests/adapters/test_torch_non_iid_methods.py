@@ -27,8 +27,8 @@ from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.simulation import History
 from swarmp2p.testing.local_swarm import local_swarm
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.long_runs import long_cases
+from tests.quick_swarm import open_quick_swarm
 
 RATE, STEPS, ROUNDS = 0.05, 3, 4
 MEMBERS = range(3)
@@ -262,7 +262,7 @@ async def test_peers_produce_the_same_models_as_a_simulation(tmp_path: Path, met
             told[member] = [(str(each.merged), each.metrics) async for each in peer.rounds()]
 
     settings: dict[str, Any] = {"min_updates": 3, "sync_interval": STEPS, "apply": apply, "metric": LOSS}
-    async with open_memory_swarm(first, "abc", rounds=ROUNDS, folder=tmp_path, **settings) as swarm:
+    async with open_quick_swarm(first, "abc", rounds=ROUNDS, folder=tmp_path, **settings) as swarm:
         with trio.fail_after(120):
             async with trio.open_nursery() as nursery:
                 for member, name in enumerate(sorted("abc", key=lambda name: swarm.keys[name].address)):

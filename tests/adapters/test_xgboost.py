@@ -20,7 +20,8 @@ from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import COLUMN_NAMES_METADATA_KEY, compare_model_metadata
 from swarmp2p.simulation import simulate
 from swarmp2p.testing.local_swarm import local_swarm
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
+from tests.quick_swarm import open_quick_swarm
 
 MEMBERS = 3
 PARAMS = {"max_depth": 3, "objective": "binary:logistic", "nthread": 1}
@@ -78,7 +79,7 @@ def test_members_have_the_same_model_after_one_misses_a_round() -> None:
 
 async def test_a_swarm_collects_trees(tmp_path: Path) -> None:
     learners = {name: learner(place) for place, name in enumerate(("alice", "bob", "carol"))}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         learner(0).get_weights(), list(learners), rounds=4, folder=tmp_path, min_updates=MEMBERS
     ) as swarm:
         await run_all(swarm, learners)

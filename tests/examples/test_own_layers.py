@@ -1,6 +1,5 @@
 """The example's custom layers pass their conformance checks, and a swarm runs on all of them together."""
 
-from itertools import count
 from pathlib import Path
 
 import pytest
@@ -24,9 +23,8 @@ from tests.examples.own_layers_support import check_outcome
 
 
 @pytest.mark.integration
-def test_store_passes_the_conformance_check(tmp_path: Path) -> None:
-    numbers = count()
-    check_content_store(lambda: SqliteStore(tmp_path / str(next(numbers))))
+def test_store_passes_the_conformance_check() -> None:
+    check_content_store(SqliteStore)
 
 
 def test_store_survives_a_restart_and_drops_corrupted_chunks(tmp_path: Path) -> None:

@@ -21,10 +21,10 @@ from swarmp2p.money.payments import open_money, prove
 from swarmp2p.peer.message_delivery import MessageDelivery
 from swarmp2p.peer.round import attestations as module
 from swarmp2p.peer.round.attestations import RoundMessenger
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.control.chain.paid_swarm import paid_swarm
 from tests.core import builders
 from tests.peer.memory_swarm_support import NAMES, SEED, SMALL, learners, start
+from tests.quick_swarm import open_quick_swarm
 
 CLAIM = Claim(3, b"\1" * 32, 0, 0, b"\2" * 32)
 
@@ -56,7 +56,7 @@ def test_proof_is_saved_once_and_round_trips(tmp_path: Path) -> None:
 @pytest.mark.integration
 async def test_peers_save_proof_when_a_member_equivocates(tmp_path: Path) -> None:
     """Dave runs an honest peer, while the test publishes conflicting claims with his key."""
-    async with open_memory_swarm(start(SMALL), NAMES, rounds=1000, folder=tmp_path, seed=SEED) as swarm:
+    async with open_quick_swarm(start(SMALL), NAMES, rounds=1000, folder=tmp_path, seed=SEED) as swarm:
         dave, model = swarm.keys["dave"], swarm.chain.model
         topic = topic_name(swarm.manifest.chain_id, swarm.manifest.contract, "round")
         evidence = [tmp_path / name / "evidence" for name in NAMES[:3]]

@@ -18,9 +18,10 @@ from swarmp2p.core.errors import ChainUnreachable, SwarmError, TransactionFailed
 from swarmp2p.peer import chain_watcher, context, startup
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import MemorySwarm, run_all
 from tests.peer.on_chain import NAMES, peers_on
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -54,7 +55,7 @@ async def test_transactions_lost_in_a_reorganization_are_resent(
             vanished.append(what)
             return Receipt(bytes(32), self._chain.model.block.number + 1000, 0)
 
-    async with open_memory_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
+    async with open_quick_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
         monkeypatch.setattr(swarm.chain, "control", lambda account: Forgetful(swarm.chain, account))
         assert len(await run(swarm)) == 1
     assert sorted(vanished) == ["merge", "update"]
@@ -79,7 +80,7 @@ async def test_peer_survives_temporary_chain_read_errors(
                 raise unread.pop()
             return await super().addresses()
 
-    async with open_memory_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
+    async with open_quick_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
         monkeypatch.setattr(swarm.chain, "control", lambda account: FlakyClient(swarm.chain, account))
         assert len(await run(swarm)) == 1
     assert not trouble
@@ -101,7 +102,7 @@ async def test_peer_warns_and_retries_while_gas_is_above_the_limit(
                 raise TransactionFailed(f"The gas price is {dear[round_]} gwei", error=fees.FEE_TOO_HIGH_ERROR)
             return await super()._send(call, sent)
 
-    async with open_memory_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
+    async with open_quick_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
         monkeypatch.setattr(swarm.chain, "control", lambda account: ExpensiveGasClient(swarm.chain, account))
         assert len(await run(swarm)) == 1
     assert not any(dear.values())
@@ -131,7 +132,7 @@ async def test_missing_enrollment_is_tolerated_for_a_grace_period(
             await trio.sleep(0.02)
             return await super().wait_for_change(seen, timeout)
 
-    async with open_memory_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
+    async with open_quick_swarm(START, TWO, rounds=ROUNDS, folder=tmp_path) as swarm:
         monkeypatch.setattr(swarm.chain, "control", lambda account: MissingMemberClient(swarm.chain, account))
         if comes_back:
             assert len(await run(swarm)) == 1

@@ -25,9 +25,9 @@ from swarmp2p.peer import status_text, task_reconciler
 from swarmp2p.peer.connectivity import IsolationMonitor, explain_why_no_member_is_connected
 from swarmp2p.peer.context import Context
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.core.builders import T0, address, collecting
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 THERE = "/ip4/192.0.2.7/tcp/4001"
 HERE = "/ip4/198.51.100.9/tcp/4002/p2p/16Uiu2HAm2tPSDWoJLo58eJczCx41rY3k3PjShG8bhMKRZCNCqGUS"
@@ -215,7 +215,7 @@ async def test_unreachable_founder_is_reported_as_a_missing_initial_model(
     monkeypatch.setattr(status_text, "FIRST_WAIT_REMINDER_DELAY", 0.01)
     monkeypatch.setattr(task_reconciler, "FAILURES_BEFORE_WARNING", 1)
     start, names = {"mean": np.zeros(3, np.float32)}, ("alice", "bob", "carol")
-    async with open_memory_swarm(start, names, rounds=1, folder=tmp_path) as swarm:
+    async with open_quick_swarm(start, names, rounds=1, folder=tmp_path) as swarm:
         swarm.cut_off("alice")
         with trio.fail_after(30):
             async with (

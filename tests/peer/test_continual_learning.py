@@ -12,8 +12,8 @@ import trio
 from swarmp2p import PeerSettings
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.types import Phase
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.virtual_swarm import Buffered, draft_of, merges_of
+from tests.quick_swarm import open_quick_swarm
 
 HOUR, DAY = 3600, 86_400
 
@@ -21,7 +21,7 @@ HOUR, DAY = 3600, 86_400
 def open_swarm(folder, names, every=HOUR, **settings):
     draft = draft_of(every=every, rounds=None)
     settings |= {key: getattr(draft, key) for key in ("every", "grace", "collect_timeout", "abandon_after")}
-    return open_memory_swarm(
+    return open_quick_swarm(
         Buffered().get_weights(), names, rounds=draft.max_rounds, folder=folder, settings=PeerSettings(), **settings
     )
 

@@ -9,8 +9,9 @@ import pytest
 import trio
 
 from swarmp2p.peer import task_reconciler
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, run_all
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, learners, start
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -27,7 +28,7 @@ async def test_late_member_gets_the_final_model_from_a_restarted_peer(
 ) -> None:
     monkeypatch.setattr(task_reconciler, "FAILURES_BEFORE_WARNING", 1)
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=1.0)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS), NAMES, rounds=4, folder=tmp_path, settings=settings, grace=1, collect_timeout=3
     ) as swarm:
         heads: dict[str, str] = {}
@@ -56,7 +57,7 @@ async def test_late_member_gets_the_final_model_from_a_restarted_peer(
 
 async def test_downloads_over_network_streams_count_as_activity(tmp_path: Path) -> None:
     """As with TLS downloads, they delay the exit of the serving peer."""
-    async with open_memory_swarm(start(FOUR_CHUNKS), NAMES[:2], rounds=2, folder=tmp_path) as swarm:
+    async with open_quick_swarm(start(FOUR_CHUNKS), NAMES[:2], rounds=2, folder=tmp_path) as swarm:
         members = learners(FOUR_CHUNKS)
         with trio.fail_after(60):
             async with swarm.peer("alice", members["alice"]) as founder:

@@ -20,8 +20,9 @@ from swarmp2p.core.types import ValidationReportFlag, VoteKind
 from swarmp2p.peer import BestModel
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_content import MemoryStore
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
 from tests.peer.swarm_support import START, Average
+from tests.quick_swarm import open_quick_swarm, without_grace
 
 pytestmark = pytest.mark.integration
 
@@ -51,7 +52,7 @@ async def numbers(peer: SwarmPeer, most: int = ROUNDS) -> list[int]:
 
 
 async def test_round_iterators_are_independent_and_lose_no_rounds(tmp_path: Path) -> None:
-    async with open_memory_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path) as swarm:
         with trio.fail_after(30):
             async with swarm.peer("alice", Average(1.0)) as peer:
                 await peer.wait_for_round(1)
@@ -67,7 +68,7 @@ async def test_round_iterators_are_independent_and_lose_no_rounds(tmp_path: Path
 async def test_round_includes_all_metrics_and_timings(tmp_path: Path) -> None:
     metric = Metric("accuracy", True, None, 0.0)
     rounds: list[Round] = []
-    async with open_memory_swarm(START, ["alice"], rounds=2, folder=tmp_path, metric=metric) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=2, folder=tmp_path, metric=metric) as swarm:
         with trio.fail_after(30):
             async with swarm.peer("alice", ScriptedMetrics([0.5, 0.75])) as peer:
                 rounds = [round_ async for round_ in peer.rounds()]
@@ -80,7 +81,7 @@ async def test_round_includes_all_metrics_and_timings(tmp_path: Path) -> None:
 
 async def test_round_eventually_includes_all_members_reports(tmp_path: Path) -> None:
     metric, rounds = Metric("accuracy", True, None, 0.0), dict[str, list[Round]]()
-    async with open_memory_swarm(START, ["alice", "bob"], rounds=2, folder=tmp_path, metric=metric) as swarm:
+    async with open_quick_swarm(START, ["alice", "bob"], rounds=2, folder=tmp_path, metric=metric) as swarm:
 
         async def run(name: str, metrics: list[float]) -> None:
             async with swarm.peer(name, ScriptedMetrics(metrics)) as peer:
@@ -99,7 +100,7 @@ async def test_round_eventually_includes_all_members_reports(tmp_path: Path) -> 
 
 async def test_votes_only_mode_selects_the_best_model_without_publishing_metrics(tmp_path: Path) -> None:
     metric = Metric("accuracy", True, None, 0.0, "votes")
-    async with open_memory_swarm(START, ["alice"], rounds=2, folder=tmp_path, metric=metric) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=2, folder=tmp_path, metric=metric) as swarm:
         with trio.fail_after(30):
             async with swarm.peer("alice", ScriptedMetrics([0.75, 0.5])) as peer:
                 rounds = [round_ async for round_ in peer.rounds()]
@@ -113,7 +114,7 @@ async def test_votes_only_mode_selects_the_best_model_without_publishing_metrics
 
 async def test_watch_best_saves_only_improved_models(tmp_path: Path) -> None:
     metric, found = Metric("accuracy", True, None, 0.0), dict[int, float]()
-    async with open_memory_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path, metric=metric) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path, metric=metric) as swarm:
         with trio.fail_after(30):
             async with swarm.peer("alice", ScriptedMetrics([0.5, 0.6, 0.4, 0.5, 0.7, 0.1])) as peer:
                 async for best in peer.watch_best(tmp_path / "best.safetensors"):
@@ -171,12 +172,13 @@ def test_blocking_peer_has_the_api_of_the_async_peer(tmp_path: Path, chain_url: 
             peer.run()
 
 
+@without_grace
 async def test_a_member_without_a_learner_follows_the_swarm(tmp_path: Path) -> None:
     key = Key.from_seed("olga")
     save_key(key, tmp_path / "olga" / KEY_FILE)
     found: list[BestModel] = []
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=0.5)
-    async with open_memory_swarm(START, ["alice"], rounds=8, folder=tmp_path, settings=settings, grace=0) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=8, folder=tmp_path, settings=settings, grace=0) as swarm:
         swarm.keys, swarm.stores["olga"] = {**swarm.keys, "olga": key}, MemoryStore()
         with trio.fail_after(30):
             async with swarm.peer("olga", None) as olga, trio.open_nursery() as nursery:
@@ -190,10 +192,11 @@ async def test_a_member_without_a_learner_follows_the_swarm(tmp_path: Path) -> N
     assert (state.merged_rounds, member is not None and member.last_round) == (8, 0), "it handed in nothing"
 
 
+@without_grace
 async def test_observer_loads_models_without_training_or_delaying_rounds(tmp_path: Path) -> None:
     key, learner = Key.from_seed("olga"), Average(5.0)
     save_key(key, tmp_path / "olga" / KEY_FILE)
-    async with open_memory_swarm(START, ["alice"], rounds=4, folder=tmp_path, grace=0) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=4, folder=tmp_path, grace=0) as swarm:
         swarm.keys, swarm.stores["olga"] = {**swarm.keys, "olga": key}, MemoryStore()
         swarm.max_weight = 0
         swarm.invitations["olga"] = swarm.invitation("olga")

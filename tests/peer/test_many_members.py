@@ -7,9 +7,10 @@ import trio
 
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.model_slices import members_aggregating_from_the_start
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, SEED, check_agreed, learners, start
 from tests.peer.round.bandwidth_receipts_support import receipts_of
+from tests.quick_swarm import open_quick_swarm
 
 NAMES = [f"member {number}" for number in range(6)]
 ROUNDS = 2
@@ -39,7 +40,7 @@ async def test_all_updates_are_merged_and_receipts_reach_only_their_server(
 ) -> None:
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     terms = {"k_max": 2, "f": 1, "grace": 600, "merge_timeout": 600, "collect_timeout": 600}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS),
         NAMES,
         rounds=ROUNDS,

@@ -9,7 +9,7 @@ import trio
 from swarmp2p import SwarmPeer
 from swarmp2p.core.types import StopReason
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
 from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import (
     FOUR_CHUNKS,
@@ -22,10 +22,11 @@ from tests.peer.memory_swarm_support import (
     learners,
     start,
 )
+from tests.quick_swarm import open_quick_swarm
 
 
 async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
-    async with open_memory_swarm(start(SMALL), NAMES, rounds=4, folder=tmp_path, seed=SEED, k_max=1) as swarm:
+    async with open_quick_swarm(start(SMALL), NAMES, rounds=4, folder=tmp_path, seed=SEED, k_max=1) as swarm:
         with trio.fail_after(60):
             heads = await run_all(swarm, learners())
         check_agreed(swarm, heads)
@@ -34,7 +35,7 @@ async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
 @pytest.mark.integration
 async def test_swarm_is_abandoned_if_an_initial_member_never_joins(tmp_path: Path) -> None:
     names, timing = NAMES[:2], {"collect_timeout": 1, "merge_timeout": 1, "abandon_after": 3}
-    async with open_memory_swarm(start(SMALL), NAMES[:3], rounds=4, folder=tmp_path, **timing) as swarm:
+    async with open_quick_swarm(start(SMALL), NAMES[:3], rounds=4, folder=tmp_path, **timing) as swarm:
         with trio.fail_after(60):
             assert len(await run_all(swarm, learners(names=names))) == 2
         state = swarm.chain.model.state()
@@ -46,7 +47,7 @@ async def test_one_leader_and_four_make_the_same_models(tmp_path: Path) -> None:
     heads = set()
     for k in (1, 4):
         folder = tmp_path / str(k)
-        async with open_memory_swarm(
+        async with open_quick_swarm(
             start(FOUR_CHUNKS), NAMES, rounds=2, folder=folder, seed=SEED, k_max=k, grace=60, settings=PATIENT
         ) as swarm:
             with trio.fail_after(60):
@@ -58,7 +59,7 @@ async def test_one_leader_and_four_make_the_same_models(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 async def test_swarm_finishes_despite_message_loss_and_delay(tmp_path: Path) -> None:
-    async with open_memory_swarm(start(SMALL), NAMES, rounds=6, folder=tmp_path, seed=SEED) as swarm:
+    async with open_quick_swarm(start(SMALL), NAMES, rounds=6, folder=tmp_path, seed=SEED) as swarm:
         swarm.network.loss, swarm.network.delay = 0.5, (0.0, 0.05)
         with trio.fail_after(60):
             heads = await run_all(swarm, learners())
@@ -70,7 +71,7 @@ async def test_partitioned_member_catches_up_after_reconnecting(tmp_path: Path) 
     heads: dict[str, str] = {}
     applied: dict[str, list[int]] = {name: [] for name in NAMES}
 
-    async with open_memory_swarm(start(SMALL), NAMES, rounds=12, folder=tmp_path, seed=SEED, grace=1) as swarm:
+    async with open_quick_swarm(start(SMALL), NAMES, rounds=12, folder=tmp_path, seed=SEED, grace=1) as swarm:
 
         async def run(name: str) -> None:
             async with swarm.peer(name, learners()[name]) as peer:
@@ -104,7 +105,7 @@ async def test_swarm_finishes_despite_cancellation_at_any_step(
     heads: dict[str, str] = {}
     cancelled: list[tuple[str, str]] = []
 
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS), names, rounds=rounds, folder=tmp_path, seed=SEED, settings=settings
     ) as swarm:
 
@@ -137,7 +138,7 @@ async def test_member_that_serves_corrupt_content_is_excluded(tmp_path: Path) ->
     """Its slices are downloaded from the members that recomputed them."""
     heads: dict[str, str] = {}
 
-    async with open_memory_swarm(start(FOUR_CHUNKS), NAMES, rounds=2, folder=tmp_path, seed=SEED) as swarm:
+    async with open_quick_swarm(start(FOUR_CHUNKS), NAMES, rounds=2, folder=tmp_path, seed=SEED) as swarm:
 
         async def run(name: str) -> None:
             async with swarm.peer(name, learners(FOUR_CHUNKS)[name]) as peer:
@@ -161,7 +162,7 @@ async def test_member_that_serves_corrupt_content_is_excluded(tmp_path: Path) ->
 async def test_peer_reports_its_status_and_exports_safetensors(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with open_memory_swarm(start(SMALL), NAMES[:2], rounds=2, folder=tmp_path, seed=SEED) as swarm:
+    async with open_quick_swarm(start(SMALL), NAMES[:2], rounds=2, folder=tmp_path, seed=SEED) as swarm:
         made = learners(names=NAMES[:2])
 
         async def other() -> None:

@@ -9,8 +9,9 @@ import trio
 
 from swarmp2p import ConfigError, LearnerFailed
 from swarmp2p.peer.options import BatchesPerRoundProvider, PeerOptions
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import MemorySwarm
 from tests.peer.swarm_support import Counting
+from tests.quick_swarm import open_quick_swarm
 
 
 class ScriptedMetrics(Counting):
@@ -35,7 +36,7 @@ async def alone(swarm: MemorySwarm, learner: Counting, sync_interval: Any) -> No
 @pytest.mark.integration
 async def test_interval_function_is_called_each_round_and_keeps_the_full_weight(tmp_path: Path) -> None:
     learner = Counting()
-    async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=3, folder=tmp_path) as swarm:
+    async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=3, folder=tmp_path) as swarm:
         with trio.fail_after(30):
             await alone(swarm, learner, lambda round_: np.int64(10 * round_))
         assert swarm.chain.model.state().members[0].weight == 10
@@ -48,7 +49,7 @@ async def test_adaptive_interval_follows_the_validation_metric(
 ) -> None:
     learner = ScriptedMetrics([0.1, 0.2, 0.2, None, 0.1, 0.3])
     start = {"mean": np.zeros(3, np.float32)}
-    async with open_memory_swarm(start, ["alice"], rounds=6, folder=tmp_path, sync_interval=8) as swarm:
+    async with open_quick_swarm(start, ["alice"], rounds=6, folder=tmp_path, sync_interval=8) as swarm:
         with trio.fail_after(30):
             await alone(swarm, learner, "adaptive")
     assert learner.calls == [8, 4, 2, 4, 4, 8], "no report changes nothing"

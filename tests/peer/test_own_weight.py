@@ -12,8 +12,9 @@ from swarmp2p import LearnerFailed
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.contract_events import Updated
 from swarmp2p.peer.options import AggregationWeightProvider
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import MemorySwarm
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 
 async def weights_of(swarm: MemorySwarm, name: str, weight: Any) -> list[int]:
@@ -30,7 +31,7 @@ async def test_weight_function_is_called_per_update_and_capped_by_the_invitation
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     grows = iter([4, np.int64(9), 11, 10**12])
-    async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=4, folder=tmp_path) as swarm:
+    async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=4, folder=tmp_path) as swarm:
         swarm.max_weight = 10
         with trio.fail_after(30), caplog.at_level(logging.WARNING):
             assert await weights_of(swarm, "alice", lambda: next(grows)) == [4, 9, 10, 10]
@@ -39,7 +40,7 @@ async def test_weight_function_is_called_per_update_and_capped_by_the_invitation
 
 @pytest.mark.integration
 async def test_invitation_with_a_higher_limit_is_redeemed_at_startup(tmp_path: Path) -> None:
-    async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=2, folder=tmp_path) as swarm:
+    async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=2, folder=tmp_path) as swarm:
         swarm.max_weight = 10
         with trio.fail_after(30):
             async with swarm.peer("alice", Average(1.0), weight=5) as peer:
@@ -53,7 +54,7 @@ async def test_invitation_with_a_higher_limit_is_redeemed_at_startup(tmp_path: P
 async def test_invalid_weight_function_result_stops_the_peer(tmp_path: Path, wrong: Any) -> None:
     with pytest.raises(LearnerFailed, match=r"The `weight` function failed\. Invalid value .*number of local samples"):
         AggregationWeightProvider(lambda: wrong).next_weight(10)
-    async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=1, folder=tmp_path) as swarm:
+    async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=1, folder=tmp_path) as swarm:
         with trio.fail_after(30), pytest.raises(LearnerFailed):
             await weights_of(swarm, "alice", lambda: wrong)
 

@@ -21,9 +21,9 @@ from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.round_times import RoundTimer, RoundTimes
 from swarmp2p.peer.status import status_to_json
 from swarmp2p.peer.status_text import describe_round_seconds
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.swarm_support import Average
 from tests.peer.virtual_swarm import draft_of
+from tests.quick_swarm import open_quick_swarm
 
 
 class ScriptedPeer:
@@ -158,7 +158,7 @@ async def test_the_status_counts_a_pause_as_waiting(tmp_path, virtual_time):
     timing = {key: getattr(draft, key) for key in ("every", "grace", "collect_timeout", "abandon_after")}
     weights = Average(1.0).get_weights()
     async with (
-        open_memory_swarm(weights, "ab", rounds=9, folder=tmp_path, settings=PeerSettings(), **timing) as swarm,
+        open_quick_swarm(weights, "ab", rounds=9, folder=tmp_path, settings=PeerSettings(), **timing) as swarm,
         AsyncExitStack() as stack,
     ):
         peer = await stack.enter_async_context(swarm.peer("a", Average(1.0)))

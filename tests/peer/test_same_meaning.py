@@ -10,7 +10,8 @@ import trio
 from swarmp2p import read_table
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular import data_dictionary
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -59,7 +60,7 @@ def _write(folder: Path, text: str, age: int = 40) -> tuple[Path, Path]:
 async def test_peer_requires_data_loaded_with_the_agreed_dictionary(tmp_path: Path) -> None:
     _, agreed = _write(tmp_path / "founder", COLUMNS)
     learners = {name: TargetLearner(1.0) for name in "ab"}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         learners["a"].get_weights(), "ab", rounds=1, folder=tmp_path, data_file=str(agreed)
     ) as swarm:
 
@@ -87,7 +88,7 @@ async def test_member_with_conflicting_data_is_warned_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, aims: tuple[float, float], told: int
 ) -> None:
     learners = {name: TargetLearner(aim) for name, aim in zip("ab", aims, strict=True)}
-    async with open_memory_swarm(learners["a"].get_weights(), "ab", rounds=12, folder=tmp_path) as swarm:
+    async with open_quick_swarm(learners["a"].get_weights(), "ab", rounds=12, folder=tmp_path) as swarm:
         with caplog.at_level(logging.WARNING):
             await run_all(swarm, learners)
     said = [record.getMessage() for record in caplog.records if "differ in meaning" in record.getMessage()]

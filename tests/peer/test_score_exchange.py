@@ -15,9 +15,10 @@ from swarmp2p.core.best_model import ScoreComparison
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_cbor_list, encode_score_comparison
 from swarmp2p.peer import score_exchange
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.peer.memory_swarm_support import NAMES, PATIENT
 from tests.peer.swarm_support import START, Average
+from tests.quick_swarm import open_quick_swarm
 
 
 class Scripted(Average):
@@ -53,7 +54,7 @@ async def choose(folder, scores, *, report="metric", patience=0, name="accuracy"
     metric = Metric(name, name == "accuracy", None, 0.0, report)
     rounds = len(scores[0])
     settings |= {"settings": PATIENT, "sync_interval": 1, "min_updates": len(scores), "patience": patience}
-    async with open_memory_swarm(START, [*learners], rounds=rounds, folder=folder, metric=metric, **settings) as swarm:
+    async with open_quick_swarm(START, [*learners], rounds=rounds, folder=folder, metric=metric, **settings) as swarm:
         kept = [round(float(model["mean"][0])) for model in await train(swarm, learners)]
     history = simulate(
         lambda member: Scripted(scores[member]), members=len(scores), rounds=rounds, sync_interval=1,
@@ -105,14 +106,14 @@ async def test_a_member_that_cannot_score_the_best_model_keeps_its_own_record(tm
     scores = [[0.5, 0.6, 0.61, 0.1], [0.5, 0.6, 0.4, 0.1], [0.9, math.nan, 0.2, 0.1]]
     learners = dict(zip(NAMES, map(Scripted, scores), strict=False))
     settings = {"settings": PATIENT, "sync_interval": 1}
-    async with open_memory_swarm(START, [*learners], rounds=4, folder=tmp_path, **settings) as swarm:
+    async with open_quick_swarm(START, [*learners], rounds=4, folder=tmp_path, **settings) as swarm:
         await run_all(swarm, learners)
         assert swarm.chain.model.best_round == 2
 
 
 async def test_a_member_without_a_score_is_left_out(tmp_path):
     learners = dict(zip(NAMES, map(Scripted, [*TWO_GAIN_MUCH[:3], [None] * 3]), strict=True))
-    async with open_memory_swarm(START, NAMES, rounds=3, folder=tmp_path, settings=PATIENT, sync_interval=1) as swarm:
+    async with open_quick_swarm(START, NAMES, rounds=3, folder=tmp_path, settings=PATIENT, sync_interval=1) as swarm:
         await run_all(swarm, learners)
         assert swarm.chain.model.best_round == 3
 
@@ -152,7 +153,7 @@ async def test_on_skewed_digits_the_best_model_is_as_good_as_the_latest(tmp_path
     owner = (rng.random((len(rest), 1)) > rng.dirichlet([0.3] * 4, 10).cumsum(axis=1)[y[rest]]).sum(axis=1)
     learners = {name: Softmax(x[rest[owner == index]], y[rest[owner == index]]) for index, name in enumerate(NAMES)}
     first = learners["alice"].get_weights()
-    async with open_memory_swarm(first, NAMES, rounds=30, folder=tmp_path, settings=PATIENT, sync_interval=20) as swarm:
+    async with open_quick_swarm(first, NAMES, rounds=30, folder=tmp_path, settings=PATIENT, sync_interval=20) as swarm:
         best, latest = (
             ((x[test] @ model["w"]).argmax(axis=1) == y[test]).mean() for model in await train(swarm, learners)
         )

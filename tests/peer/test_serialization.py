@@ -15,8 +15,8 @@ from swarmp2p import Result
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, TransactionFailed
 from swarmp2p.sandbox.message_codec import decode_message, encode_message
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +25,7 @@ def records(tmp_path_factory):
     folder = tmp_path_factory.mktemp("swarm")
 
     async def train():
-        async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["ann"], rounds=1, folder=str(folder)) as swarm:
+        async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["ann"], rounds=1, folder=str(folder)) as swarm:
             async with swarm.peer("ann", Average(1.0)) as peer:
                 events = peer.events()
                 rounds = [round_ async for round_ in peer.rounds()]

@@ -21,8 +21,9 @@ from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.startup import sync_learner_privacy_ledger
 from swarmp2p.testing.fake_control_plane import MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
-from swarmp2p.testing.memory_swarm import SECONDS_PER_YEAR, MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SECONDS_PER_YEAR, MemorySwarm, run_all
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -40,7 +41,7 @@ def invite(swarm: MemorySwarm, name: str, max_weight: int) -> None:
 
 
 async def test_an_invitation_for_a_larger_weight_is_used(tmp_path: Path) -> None:
-    async with open_memory_swarm(START, MEMBERS, rounds=1, folder=tmp_path) as swarm:
+    async with open_quick_swarm(START, MEMBERS, rounds=1, folder=tmp_path) as swarm:
         invite(swarm, "bob", 100)
         with pytest.raises(ConfigError, match="The aggregation weight 250 exceeds the maximum of 100"):
             async with swarm.peer("bob", Average(1.0), weight=250):
@@ -76,7 +77,7 @@ async def test_reused_home_carries_no_state_into_a_new_swarm(tmp_path: Path) -> 
     """The earlier best metric and update must be ignored, even though the initial model is the same."""
     bests = []
     for name in ("first", "second"):
-        async with open_memory_swarm(START, MEMBERS, rounds=3, folder=tmp_path, name=name) as swarm:
+        async with open_quick_swarm(START, MEMBERS, rounds=3, folder=tmp_path, name=name) as swarm:
             heads = await run_all(swarm, {"alice": Average(1.0), "bob": Average(3.0)})
             model = swarm.chain.model
             assert len(set(heads.values())) == 1

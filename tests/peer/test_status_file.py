@@ -10,8 +10,8 @@ import trio
 from swarmp2p.peer import status, status_file
 from swarmp2p.peer.status_file import STATUS_FILE, read_status
 from swarmp2p.testing.fake_control_plane import MEMORY_CONTRACT_ADDRESS
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 NAMES = ("alice", "bob")
 
@@ -22,7 +22,7 @@ async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, mo
     start, home = {"mean": np.zeros(3, np.float32)}, tmp_path / "alice"
     said = []
 
-    async with open_memory_swarm(start, NAMES, rounds=3, folder=tmp_path) as swarm:
+    async with open_quick_swarm(start, NAMES, rounds=3, folder=tmp_path) as swarm:
 
         async def run_learner(name: str) -> None:
             async with swarm.peer(name, Average(1.0)) as peer:

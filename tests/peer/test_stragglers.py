@@ -10,8 +10,8 @@ import trio
 from swarmp2p import PeerSettings
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.peer.round.train import LocalUpdateTrainer
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.virtual_swarm import Buffered, draft_of, merges_of
+from tests.quick_swarm import open_quick_swarm
 
 
 class Steady(Buffered):
@@ -35,7 +35,7 @@ def run_swarm(tmp_path, monkeypatch):
         keys = "grace", "offline_grace", "collect_timeout", "fraction", "min_updates", "max_missed"
         settings = {key: getattr(draft_of(members=5), key) for key in keys}
         async with (
-            open_memory_swarm(
+            open_quick_swarm(
                 Steady().get_weights(), names, rounds=rounds, folder=tmp_path, settings=PeerSettings(), **settings
             ) as swarm,
             AsyncExitStack() as stack,

@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 import trio
 
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import MemorySwarm, run_all
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = [
     pytest.mark.integration,
@@ -30,8 +31,8 @@ async def exported(swarm: MemorySwarm, path: Path) -> bytes:
 async def test_running_a_second_swarm_keeps_the_models_of_the_first(tmp_path: Path) -> None:
     with trio.fail_after(600):
         async with (
-            open_memory_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="first") as first,
-            open_memory_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="second") as second,
+            open_quick_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="first") as first,
+            open_quick_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="second") as second,
         ):
             await run_all(first, {name: Average(3.0) for name in NAMES})  # must keep the second's initial model
             before = await exported(first, tmp_path / "before")

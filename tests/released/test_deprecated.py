@@ -30,10 +30,11 @@ from swarmp2p.simulation import History
 from swarmp2p.testing.chain_checks import check_chain
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_network import open_memory_network
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.control.chain.failover_support import Nodes
 from tests.control.chain.swarm_on_chain import chain, swarm
 from tests.peer.memory_swarm_support import check_agreed, learners, start
+from tests.quick_swarm import open_quick_swarm
 
 RECORDS = sorted(Path(__file__).parent.glob("signatures_*.json"))
 
@@ -181,7 +182,7 @@ async def test_a_chain_is_checked_against_the_given_clock(tmp_path):
 
 @pytest.mark.integration
 async def test_a_memory_swarm_renews_a_membership_and_names_leaders(tmp_path):
-    async with open_memory_swarm(start(3), ["alice", "bob"], rounds=1, folder=tmp_path, founders=2) as founded:
+    async with open_quick_swarm(start(3), ["alice", "bob"], rounds=1, folder=tmp_path, founders=2) as founded:
         controls = {name: founded.chain.control(key.address) for name, key in founded.keys.items()}
         for name, control in controls.items():
             invitation = founded.invitation(name)
@@ -222,7 +223,7 @@ async def test_a_swarm_trains_on_a_control_with_only_the_members_of_a_release(tm
             return getattr(self._control, name)
 
     names = ("alice", "bob", "carol")
-    async with open_memory_swarm(start(3), names, rounds=3, folder=tmp_path) as founded:
+    async with open_quick_swarm(start(3), names, rounds=3, folder=tmp_path) as founded:
         control = founded.chain.control
         founded.chain.control = lambda account: Released(control(account))
         with trio.fail_after(60):

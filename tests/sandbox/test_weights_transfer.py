@@ -27,7 +27,7 @@ from swarmp2p.sandbox.weights_transfer import (
     require_same_tensors,
     send_weights,
 )
-from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.quick_swarm import open_quick_swarm
 from tests.sandbox.study_site import make_project, program_and_terms
 
 SIZE = 1_500_000
@@ -255,7 +255,7 @@ async def test_a_swarm_keeps_the_last_update_as_the_local_model_without_asking_f
         monkeypatch.setattr(site.learner, "write_weights_into", lambda *words: transfers.append(transfer(*words)))
         monkeypatch.setattr(site.learner, "get_weights", lambda: pytest.fail("The weights were copied to a file."))
         rule, homes = f"weighted_mean;wire={wire}", tmp_path / "homes"
-        async with open_memory_swarm(
+        async with open_quick_swarm(
             tmp_path / "model", ["a"], rounds=2, folder=homes, rule=rule, real_layers=True
         ) as swarm:
             with trio.fail_after(120):

@@ -16,9 +16,10 @@ from swarmp2p.common.identity import load_key
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.peer import Round
 from swarmp2p.testing.local_swarm import local_swarm
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import MemorySwarm
 from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import PATIENT
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -90,7 +91,7 @@ async def rounds_of_peers(swarm: MemorySwarm, names: Sequence[str]) -> dict[str,
     ids=lambda settings: " ".join(settings.values()),
 )
 async def test_simulation_matches_in_memory_peers(tmp_path: Path, settings: Mapping[str, Any]) -> None:
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), NAMES, rounds=ROUNDS, folder=tmp_path, min_updates=3, settings=PATIENT, **settings
     ) as swarm:
         names = sorted(NAMES, key=lambda name: swarm.keys[name].address)

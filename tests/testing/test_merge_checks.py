@@ -83,5 +83,6 @@ def test_faulty_rules_fail_the_checks(rule: type[Rule], word: str) -> None:
         check_merge_rule(rule())
 
 
+@pytest.mark.integration
 def test_rule_that_copies_one_update_passes_the_checks() -> None:
     check_merge_rule(Careless())

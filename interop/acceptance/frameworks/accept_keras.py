@@ -16,7 +16,8 @@ import trio
 from interop.acceptance.frameworks.support import OTHERS, ROOT
 from interop.acceptance.frameworks.task import INTERVAL, ROUNDS, ByHand, initial_model
 from swarmp2p.testing.local_swarm import local_swarm
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
+from tests.quick_swarm import open_quick_swarm
 from tests.reader.blocks import blocks_of
 from tests.reader.following import reader_in
 
@@ -79,7 +80,7 @@ def test_swarm_of_three_backends_matches_the_numpy_reference(tmp_path: Path) -> 
     learners = {name: ByHand(name) for name in PYTHONS}
 
     async def by_hand() -> None:
-        async with open_memory_swarm(initial_model(), list(PYTHONS), folder=tmp_path / "numpy", **SETTINGS) as numpys:
+        async with open_quick_swarm(initial_model(), list(PYTHONS), folder=tmp_path / "numpy", **SETTINGS) as numpys:
             await run_all(numpys, learners)
 
     trio.run(by_hand)

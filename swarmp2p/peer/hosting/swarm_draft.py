@@ -44,6 +44,8 @@ _KEY_BY_ARGUMENT = {
     "rpc": ("chain", "rpc"),
 }
 """The section and key of `swarm.toml` that each argument sets."""
+DRAFT_ARGUMENTS = frozenset({*_KEY_BY_ARGUMENT, "codec", "draft"})
+"""The arguments of `create` that `SwarmDraft` reads."""
 _HASHED_AS = {
     ("", "purpose_file"): ("", "purpose"),
     ("model", "file"): ("model", "genesis"),

@@ -27,9 +27,10 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.contract_model import ContractModel
 from swarmp2p.core.errors import NotAMember
 from swarmp2p.core.types import VoteKind
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.control.audit.honest_run import SIZE, Run, ended
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 NAMES = ("alice", "bob", "carol", "dave", "erin")
 LEFT = ("alice", "bob", "carol")
@@ -139,7 +140,7 @@ def eventful_run() -> Run:
     async def run(folder: Path) -> Run:
         settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=100)
         start = {"mean": np.zeros(SIZE, np.float32)}
-        async with open_memory_swarm(
+        async with open_quick_swarm(
             start, NAMES, rounds=50, folder=folder, seed=7, settings=settings, k_max=2, grace=60
         ) as swarm:
             with trio.fail_after(60):

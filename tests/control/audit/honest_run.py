@@ -20,9 +20,10 @@ from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.peer.memory_swarm_support import Rotten
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 ROUNDS = 3
 CHUNKS = 4
@@ -115,7 +116,7 @@ def honest_run(
         settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds)
         start = {"mean": np.zeros(SIZE, np.float32)}
         learners = {name: Average(float(number), SIZE) for number, name in enumerate(members, 1)}
-        async with open_memory_swarm(
+        async with open_quick_swarm(
             start, members, rounds=ROUNDS, folder=folder, seed=7, settings=settings, k_max=k_max, rule=rule
         ) as swarm:
             with trio.fail_after(60):

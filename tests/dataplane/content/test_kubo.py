@@ -76,9 +76,8 @@ def test_fake_kubo_passes_the_contract_test(node: FakeKubo) -> None:
 
 
 @pytest.mark.integration
-def test_kubo_store_conforms_and_publishes_nothing_implicitly(node: FakeKubo, tmp_path: Path) -> None:
-    count = iter(range(100))
-    check_content_store(lambda: KuboStore(tmp_path / str(next(count)), node.multiaddr))
+def test_kubo_store_conforms_and_publishes_nothing_implicitly(node: FakeKubo) -> None:
+    check_content_store(lambda folder: KuboStore(folder, node.multiaddr))
     assert {command for command, *_ in node.asked} == {"version"}
 
 

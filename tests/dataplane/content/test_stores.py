@@ -1,5 +1,3 @@
-from pathlib import Path
-
 import pytest
 
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
@@ -8,14 +6,13 @@ from swarmp2p.testing.memory_content import MemoryStore
 
 
 @pytest.mark.integration
-def test_embedded_store_passes_the_conformance_check(tmp_path: Path) -> None:
-    count = iter(range(100))
-    check_content_store(lambda: EmbeddedStore(tmp_path / str(next(count))))
+def test_embedded_store_passes_the_conformance_check() -> None:
+    check_content_store(EmbeddedStore)
 
 
 @pytest.mark.integration
 def test_memory_store_passes_the_conformance_check() -> None:
-    check_content_store(MemoryStore)
+    check_content_store(MemoryStore, persistent=False)
 
 
 def test_conformance_check_detects_a_store_that_loses_files() -> None:
@@ -24,4 +21,4 @@ def test_conformance_check_detects_a_store_that_loses_files() -> None:
             return False
 
     with pytest.raises(AssertionError):
-        check_content_store(Forgets)
+        check_content_store(Forgets, persistent=False)

@@ -16,9 +16,9 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, write_weights
 from swarmp2p.testing.local_swarm import local_draft
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.ml.merge.files import merge_file
 from tests.peer.exported_run import run_and_export
+from tests.quick_swarm import open_quick_swarm
 
 MEMBERS, WEIGHTS, MERGES = 3, [3, 1, 2], 20
 
@@ -154,7 +154,7 @@ async def test_swarm_respects_and_exports_the_non_trainable_list_of_the_initial_
     write_weights(Norm(None).net, first, untrained=["seen"])
     learners = {"alice": Norm(None), "bob": Norm(tmp_path / "bob's")}
     weights: Any = first
-    async with open_memory_swarm(weights, [*learners], rounds=4, folder=tmp_path, rule=text) as swarm:
+    async with open_quick_swarm(weights, [*learners], rounds=4, folder=tmp_path, rule=text) as swarm:
         await run_and_export(swarm, learners, exported)
     merged = load_file(exported)
     assert (merged["seen"] == 4).all() == (text != "fedavgm/1")

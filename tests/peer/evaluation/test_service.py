@@ -29,9 +29,10 @@ from swarmp2p.peer.evaluation.signed_results import (
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_EXCHANGE_PROTOCOL_ID, SIGNED_FILE_MESSAGE_PREFIX
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.peer.evaluation.made_up import pooled
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -88,7 +89,7 @@ def results_in(swarm: MemorySwarm, table: ResultsTable) -> dict[Any, Any]:
 @pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8"])
 async def test_members_share_results_according_to_their_tell_and_lend_options(tmp_path: Path, rule: str) -> None:
     write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
-    async with open_memory_swarm(FIRST, NAMES, rounds=6, folder=tmp_path, rule=rule) as swarm:
+    async with open_quick_swarm(FIRST, NAMES, rounds=6, folder=tmp_path, rule=rule) as swarm:
         learners = sites()
         lends = {"share_local_model": True}
         await run(
@@ -133,7 +134,7 @@ async def test_per_case_scores_reach_the_other_members(tmp_path, caplog):
         def evaluate(self):
             return SampleScores({"error": np.arange(10 + self.number)}, metrics={swarm.manifest.metric.name: 0.5})
 
-    async with open_memory_swarm(FIRST, NAMES[:2], rounds=2, folder=tmp_path) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:2], rounds=2, folder=tmp_path) as swarm:
         learners = {"alice": Regressor(1.0), "bob": Regressor(2.0)}
         await run(swarm, learners, alice=TABLE, bob=TABLE)
         details = [result.details for result in tables(swarm, "alice")["bob"].results if result.details]
@@ -168,7 +169,7 @@ async def test_the_last_model_is_evaluated_when_its_reports_make_it_the_best(tmp
     monkeypatch.setattr(InMemorySwarmContractClient, "report", report_once_all_have_begun)
     monkeypatch.setattr(evaluator, "FINAL_REPORTS_TIMEOUT_AS_FRACTION_OF_LINGER", 0 if reports_are_late else 10)
     first = {"mean": np.full(3, 4, np.float32)}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         first, names, rounds=2, folder=tmp_path, f=0, metric=Metric("accuracy", True, None, 0.0)
     ) as swarm:
         await run(
@@ -183,7 +184,7 @@ async def test_the_last_model_is_evaluated_when_its_reports_make_it_the_best(tmp
 
 async def test_lent_model_is_deleted_after_the_run(tmp_path: Path) -> None:
     write_weights({"mean": np.full(3, 0.25, np.float32)}, own := tmp_path / "own.safetensors")
-    async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0, settings=QUICK) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0, settings=QUICK) as swarm:
         await run(
             swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE | {"share_local_model": True, "local_model": own}
         )
@@ -211,19 +212,19 @@ async def test_an_offer_that_failed_during_training_is_repeated_before_the_exit(
 
     monkeypatch.setattr(statement_sync, "send_request_and_read_response", fail_once)
     monkeypatch.setattr(statement_sync, "INITIAL_RETRY_DELAY", statement_sync.MAX_RETRY_DELAY)
-    async with open_memory_swarm(FIRST, NAMES[:2], rounds=3, folder=tmp_path, f=0, settings=QUICK) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:2], rounds=3, folder=tmp_path, f=0, settings=QUICK) as swarm:
         await run(swarm, {"alice": Site(1), "bob": Site(2)}, alice=TABLE)
         assert tables(swarm, "bob")["alice"].final
 
 
 async def test_no_statements_are_written_if_no_member_shares_results(tmp_path: Path) -> None:
-    async with open_memory_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
         await run(swarm, {name: Average(1.0) for name in NAMES[:3]})
     assert [*tmp_path.glob("*/sites")] == []
 
 
 async def test_secure_aggregation_shares_only_summed_metrics(tmp_path: Path) -> None:
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         FIRST, NAMES, rounds=1, folder=tmp_path, rule="weighted_mean;wire=masked;range=4"
     ) as swarm:
         learners = sites()
@@ -246,7 +247,7 @@ async def test_secure_aggregation_shares_only_summed_metrics(tmp_path: Path) -> 
 
 
 async def test_masked_metric_sum_needs_more_than_two_members(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async with open_memory_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path, epsilon=8.0) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path, epsilon=8.0) as swarm:
         await run(swarm, {name: sites()[name] for name in NAMES[:3]}, alice=TABLE, bob=TABLE)
         assert [each.share.masked for each in tables(swarm, "carol").values()] == ["", ""]
     assert "left out of the securely aggregated metrics" in caplog.text
@@ -259,7 +260,7 @@ async def test_a_learner_without_metrics_gets_no_warning_about_cases(
         def evaluate(self) -> None:
             return None
 
-    async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path) as swarm:
         await run(swarm, {"alice": WithoutMetrics(1), "bob": WithoutMetrics(2)}, alice=TABLE, bob=TABLE)
     assert "`ClassificationResults`" not in caplog.text
 
@@ -273,7 +274,7 @@ async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog
 
     write_weights({"mean": np.full(3, 77, np.float32)}, odd := tmp_path / "odd.safetensors")
     write_weights({"other": np.zeros(3, np.float32)}, other := tmp_path / "other.safetensors")
-    async with open_memory_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
         learners = {"alice": Site(1), "bob": FailsOnOneModel(2), "carol": Average(3)}
         lends = TABLE | {"share_local_model": True}
         await run(swarm, learners, alice=lends | {"local_model": odd}, bob=lends | {"local_model": other}, carol=TABLE)
@@ -286,7 +287,7 @@ async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog
 
 
 async def test_a_lender_that_dies_is_not_waited_for(tmp_path: Path) -> None:
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         FIRST, NAMES, rounds=4, folder=tmp_path, settings=QUICK, grace=1, max_missed=1
     ) as swarm:
         learners = sites()
@@ -306,7 +307,7 @@ async def test_a_lender_that_dies_is_not_waited_for(tmp_path: Path) -> None:
 
 
 async def test_reopened_swarm_is_evaluated_again(tmp_path: Path) -> None:
-    async with open_memory_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:2], rounds=1, folder=tmp_path, f=0) as swarm:
         options = TABLE | {"share_local_model": True}
         async with swarm.peer("alice", Site(1), **options) as alice, swarm.peer("bob", Site(2), **options) as bob:
             with trio.fail_after(50):
@@ -338,7 +339,7 @@ async def test_a_learner_that_manages_its_rounds_is_compared_with_one_that_train
         return learner
 
     learners = {"alice": make_learner(slice(470)), "bob": make_learner(slice(470, 500))}
-    async with open_memory_swarm(learners["alice"].get_weights(), NAMES[:2], rounds=30, folder=tmp_path) as swarm:
+    async with open_quick_swarm(learners["alice"].get_weights(), NAMES[:2], rounds=30, folder=tmp_path) as swarm:
         await run(swarm, learners, alice=TABLE | {"weight": 470}, bob=TABLE | {"weight": 30})
         results = results_in(swarm, tables(swarm, "alice")["bob"])
     alone = LogisticRegression().fit((x[470:500] - x[470:500].mean(0)) / x[470:500].std(0), y[470:500])
@@ -348,14 +349,14 @@ async def test_a_learner_that_manages_its_rounds_is_compared_with_one_that_train
 
 
 async def test_a_restart_warns_if_a_model_no_longer_gives_the_shared_result(tmp_path, caplog) -> None:
-    async with open_memory_swarm(FIRST, NAMES[:1], rounds=2, folder=tmp_path) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:1], rounds=2, folder=tmp_path) as swarm:
         for number, warnings in ((2, 0), (2, 0), (3, 1)):
             await run(swarm, {"alice": Site(number)}, alice=TABLE | {"settings": replace(QUICK, linger=0.2)})
             assert caplog.text.count("no longer gives the test results") == warnings
 
 
 async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None:
-    async with open_memory_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path) as swarm:
+    async with open_quick_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path) as swarm:
         box = EvaluationStatementStore(tmp_path / "elsewhere", swarm.manifest)
         made = [
             box.sign_and_add(ResultsTable(tells="table"), key) for key in (Key.from_seed("stranger"), swarm.keys["bob"])
@@ -396,7 +397,7 @@ async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None
 async def test_invalid_evaluation_options_are_rejected(
     tmp_path: Path, terms: dict[str, Any], options: dict[str, Any], said: str
 ) -> None:
-    async with open_memory_swarm(FIRST, NAMES, rounds=1, folder=tmp_path, **terms) as swarm:
+    async with open_quick_swarm(FIRST, NAMES, rounds=1, folder=tmp_path, **terms) as swarm:
         with pytest.RaisesGroup(
             pytest.RaisesExc(ConfigError, match=said), allow_unwrapped=True, flatten_subgroups=True
         ):

@@ -32,8 +32,8 @@ from swarmp2p.peer.roster_file import ROSTER_FILE
 from swarmp2p.peer.startup import OpenedPeerResources
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_content import MemoryStore
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.virtual_swarm import merges_of
+from tests.quick_swarm import open_quick_swarm
 
 FOUNDER = "founder"
 PACE = 20
@@ -214,7 +214,7 @@ async def open_fleet(folder, *devices, rounds=UNLIMITED_ROUNDS, founder_trains=T
     members = max(members, len(devices) + founder_trains)
     async with AsyncExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        opening = open_memory_swarm(
+        opening = open_quick_swarm(
             Stepper().get_weights(), [FOUNDER, *map(str, range(members - 1))], rounds=rounds, folder=folder,
             settings=PeerSettings(), abandon_after=10**8, **settings,
         )  # fmt: skip

@@ -8,8 +8,8 @@ import numpy as np
 import trio
 
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 SIZE = 6 * CHUNK_SIZE // 4
 MEMBERS = {"alice": 1.0, "bob": 3.0, "carol": 8.0}
@@ -38,7 +38,7 @@ async def check_agreed(folder: Path, f: int = 0) -> None:
             assert model.stat().st_size > SIZE * 4
 
     start = {"mean": np.zeros(SIZE, np.float32)}
-    async with open_memory_swarm(start, [*MEMBERS], rounds=2, folder=folder, real_layers=True, f=f) as swarm:
+    async with open_quick_swarm(start, [*MEMBERS], rounds=2, folder=folder, real_layers=True, f=f) as swarm:
         with trio.fail_after(600):
             async with trio.open_nursery() as nursery:
                 for name, number in MEMBERS.items():

@@ -9,8 +9,9 @@ import trio
 from multiformats import CID
 
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import MemorySwarm, run_all
 from tests.peer.memory_swarm_support import PATIENT
+from tests.quick_swarm import open_quick_swarm
 
 SEED = 20_261_127
 NAMES = ("alice", "bob", "carol", "dave", "erin")
@@ -50,7 +51,7 @@ async def run(tmp_path: Path, rule: str, members: int = 3, **settings: Any) -> t
     """Run a swarm with this rule, and assert that all members finish with the contract's head."""
     names = NAMES[:members]
     learners = {name: Drift(number) for name, number in zip(names, np.linspace(1, 5, members), strict=True)}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(),
         names,
         rounds=3,

@@ -27,10 +27,11 @@ from swarmp2p.peer.round.bandwidth_receipts import (
     MAX_RECEIPT_MESSAGES_PER_ROUND,
     TransferReceiptExchange,
 )
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.core import builders
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, PATIENT, SEED, THREE, learners, start
 from tests.peer.round.bandwidth_receipts_support import receipts_of
+from tests.quick_swarm import open_quick_swarm
 
 ROUNDS = 3
 
@@ -39,7 +40,7 @@ ROUNDS = 3
 async def test_receipts_reach_all_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # With the delay, all rounds could finish before any receipt is signed.
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS), THREE, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         with trio.fail_after(60):
@@ -68,7 +69,7 @@ async def test_old_receipts_are_compacted_into_totals(tmp_path: Path, monkeypatc
     for name, rounds in (("RECEIPT_COMPACTION_INTERVAL_ROUNDS", 2), ("MAX_RECEIPT_AGE_ROUNDS", 1)):
         monkeypatch.setattr(f"swarmp2p.peer.round.bandwidth_receipts.{name}", rounds)
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS), THREE, rounds=6, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         with trio.fail_after(60):
@@ -99,7 +100,7 @@ async def test_receipts_are_stored_again_after_a_full_disk(tmp_path: Path, monke
     at_first_full("add_all")
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.POST_ROUND_RECEIPT_SIGNING_DELAY", 0.0)
     monkeypatch.setattr("swarmp2p.peer.round.bandwidth_receipts.DISK_FULL_RETRY_DELAY", 0.0)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS), THREE, rounds=ROUNDS, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         with trio.fail_after(60):
@@ -114,7 +115,7 @@ async def test_receipts_are_stored_again_after_a_full_disk(tmp_path: Path, monke
 )
 async def test_invalid_receipts_are_discarded(tmp_path: Path, how: str) -> None:
     names = NAMES[:2]
-    async with open_memory_swarm(start(3), names, rounds=1, folder=tmp_path, seed=SEED) as swarm:
+    async with open_quick_swarm(start(3), names, rounds=1, folder=tmp_path, seed=SEED) as swarm:
         alice, bob = (swarm.keys[name] for name in names)
         topic = topic_name(swarm.manifest.chain_id, swarm.manifest.contract, "receipts")
         with trio.fail_after(60):

@@ -7,9 +7,9 @@ from safetensors.numpy import load_file
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.types import VoteKind
 from swarmp2p.peer.round.best_score import MAX_METRIC_IN_MILLIONTHS, BestScore, to_millionths
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.memory_swarm_support import PATIENT
 from tests.peer.swarm_support import START, Average
+from tests.quick_swarm import open_quick_swarm
 
 LOSS = Metric("loss", False, None, 0.0)
 
@@ -37,7 +37,7 @@ class Stepping(Average):
 
 
 def swarm_of(folder, rounds, names=("alice",), **settings):
-    return open_memory_swarm(
+    return open_quick_swarm(
         START, names, rounds=rounds, folder=folder, settings=PATIENT, metric=LOSS, sync_interval=1, **settings
     )
 

@@ -9,8 +9,8 @@ import trio
 from swarmp2p.dataplane.content.exchange import client
 from swarmp2p.ml.merge import tensors
 from swarmp2p.peer.round import merge
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -34,7 +34,7 @@ async def test_a_round_of_a_small_model_allocates_small_buffers(
 
     start = {"mean": np.zeros(3, np.float32)}
     async with (
-        open_memory_swarm(start, ("alice", "bob"), rounds=1, folder=tmp_path, seed=3) as swarm,
+        open_quick_swarm(start, ("alice", "bob"), rounds=1, folder=tmp_path, seed=3) as swarm,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(run_learner, "alice", 1.0)

@@ -10,8 +10,9 @@ from safetensors.numpy import load_file, save_file
 
 from swarmp2p.peer.model_files import ScratchFiles
 from swarmp2p.testing.memory_content import MemoryStore
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.peer.memory_swarm_support import SEED, check_agreed
+from tests.quick_swarm import open_quick_swarm
 
 NAMES = ("alice", "bob")
 
@@ -47,7 +48,7 @@ async def test_file_learner_receives_files_with_only_its_own_tensors(tmp_path: P
     (tmp_path / "models").mkdir()
     made = {name: FileLearner(tmp_path / "models" / name, number) for number, name in enumerate(NAMES, 1)}
     start = {"mean": np.zeros(3, np.float32), "steps": np.zeros(2, np.int64)}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start, NAMES, rounds=2, folder=tmp_path / "swarm", seed=SEED, rule=rule, apply=apply
     ) as swarm:
         with trio.fail_after(60):

@@ -7,7 +7,6 @@ import trio
 
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, SEED, check_agreed, start
 from tests.peer.round.full_disk_support import (
     GRACE,
@@ -19,6 +18,7 @@ from tests.peer.round.full_disk_support import (
     check_took_part,
     run_others,
 )
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -30,7 +30,7 @@ async def test_member_reports_a_full_disk_and_resumes_when_space_is_freed(
     """The disk fills while weights are written, while they are stored, or while a merge is assembled."""
     heads: dict[str, str] = {}
     disk = Disk(tmp_path / VICTIM / CONTENT_STORE_FOLDER, monkeypatch)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, k_max=4, grace=GRACE[step]
     ) as swarm:
         swarm.stores[VICTIM].close()

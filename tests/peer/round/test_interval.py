@@ -8,15 +8,16 @@ import trio
 
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.round import train as own_update
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.core.builders import GENESIS, HEAD
 from tests.peer.swarm_support import Counting
+from tests.quick_swarm import open_quick_swarm
 
 
 @pytest.mark.integration
 async def test_fast_learner_gets_one_train_call_per_interval(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     learners = {"alice": Counting(), "bob": Counting()}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         {"mean": np.zeros(3, np.float32)}, [*learners], rounds=3, folder=tmp_path, sync_interval=8
     ) as swarm:
         with trio.fail_after(60):
@@ -35,7 +36,7 @@ async def test_update_weight_is_scaled_by_the_fraction_of_batches_trained(
         {"mean": np.zeros(3, np.float32)},
         {"interval_seconds": own_update.LONG_TRAINING_INTERVAL_SECONDS, "collect_timeout": 100},
     )
-    async with open_memory_swarm(start, [*learners], rounds=2, folder=tmp_path, sync_interval=8, **long) as swarm:
+    async with open_quick_swarm(start, [*learners], rounds=2, folder=tmp_path, sync_interval=8, **long) as swarm:
         with trio.fail_after(60):
             await run_all(swarm, learners)
         weights = [member.weight for member in swarm.chain.model.state().members]

@@ -12,8 +12,9 @@ import trio
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.contract_events import Merged, Updated
 from swarmp2p.core.types import Digest
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -66,7 +67,7 @@ async def test_updates_are_retained_until_their_merge_is_confirmed(tmp_path: Pat
 
 async def check_kept(tmp_path: Path, settings: PeerSettings, first_kept: Callable[[MemorySwarm], int]) -> None:
     start: dict[str, Any] = {"mean": np.zeros(3, np.float32)}
-    async with open_memory_swarm(start, NAMES, rounds=ROUNDS, folder=tmp_path, seed=3, settings=settings) as swarm:
+    async with open_quick_swarm(start, NAMES, rounds=ROUNDS, folder=tmp_path, seed=3, settings=settings) as swarm:
         await run(swarm, restart_after=2)
         held, kept_from = swarm.stores["bob"].digests(), first_kept(swarm)
         for round_, digests in updates(swarm).items():

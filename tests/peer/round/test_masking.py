@@ -29,10 +29,11 @@ from swarmp2p.peer.round.masking import (
     require_enough_owners_in_masking_group,
     total_weight_of_other_members,
 )
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, run_all
 from tests.core.builders import CONFIG, address, collecting, member
 from tests.long_runs import long_cases
 from tests.peer.round.merge_rules_support import NAMES, SEED, Drift, run, start
+from tests.quick_swarm import open_quick_swarm
 
 MASKED = "weighted_mean;range=8.0;top=10;wire=masked"
 
@@ -79,7 +80,7 @@ async def run_learner(swarm: MemorySwarm, name: str, dies_at: str = "", dies_in:
 @pytest.mark.parametrize("step", ["mask", "attest", *long_cases(["submit", "claim", "finalize"])])
 async def test_masked_swarm_survives_a_member_crash_at_any_step(tmp_path: Path, step: str) -> None:
     heads: dict[str, str] = {}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), NAMES, rounds=2, folder=tmp_path, seed=SEED, rule=MASKED, min_updates=3, grace=1
     ) as swarm:
 
@@ -96,7 +97,7 @@ async def test_masked_swarm_survives_a_member_crash_at_any_step(tmp_path: Path, 
 
 @pytest.mark.integration
 async def test_update_masked_before_a_restart_is_merged(tmp_path: Path) -> None:
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), NAMES, rounds=1, folder=tmp_path, seed=SEED, rule=MASKED, min_updates=3, grace=30
     ) as swarm:
         with trio.fail_after(60):
@@ -143,7 +144,7 @@ async def run_with_bad_masks(
 
     monkeypatch.setattr(SecureAggregationMasker, "_pair_mask", wrong)
     patient = replace(KEEPING, leader_timeout=20, fetch_timeout=20)  # nobody dies here, but the machine may be busy
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), names, rounds=2, folder=folder, seed=SEED, settings=patient, rule=rule, min_updates=3, grace=20
     ) as swarm:
         spoiler.append(swarm.keys[names[-1]].address)
@@ -187,7 +188,7 @@ async def test_wrong_masks_exclude_only_the_affected_group(tmp_path: Path, monke
 @pytest.mark.integration
 async def test_members_with_separate_node_keys_can_mask(tmp_path: Path) -> None:
     owners = {name: Key.from_seed(f"owner of {name}") for name in NAMES[1:]}
-    async with open_memory_swarm(start(), NAMES, rounds=1, folder=tmp_path, rule=MASKED, min_updates=5) as swarm:
+    async with open_quick_swarm(start(), NAMES, rounds=1, folder=tmp_path, rule=MASKED, min_updates=5) as swarm:
         model, domain, founder = swarm.chain.model, swarm.chain.domain, swarm.keys[NAMES[0]]
         for name, owner in owners.items():
             node = swarm.keys[name].address

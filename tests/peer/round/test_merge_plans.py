@@ -22,8 +22,9 @@ from swarmp2p.peer.prefetch import ModelSliceStreamer
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import MemorySwarm
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = [
     pytest.mark.integration,
@@ -111,7 +112,7 @@ async def open_run(
 ) -> AsyncIterator[Run]:
     start = {"mean": np.zeros(SIZE, np.float32)}
     overrides |= {"f": 1, "min_updates": len(NAMES), "merge_timeout": 3600, "collect_timeout": 3600}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start, NAMES, rounds=rounds, folder=folder, real_layers=True, settings=settings, **overrides
     ) as swarm:
         names = {key.address: name for name, key in swarm.keys.items()}

@@ -19,11 +19,12 @@ from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.testing.local_swarm import local_draft
 from swarmp2p.testing.memory_content import MemoryStore
-from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import MemorySwarm, run_all
 from tests.long_runs import long_cases
 from tests.peer.exported_run import run_and_export
 from tests.peer.memory_swarm_support import PATIENT
 from tests.peer.round.merge_rules_support import NAMES, SEED, SIZE, Drift, run, start
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -97,7 +98,7 @@ async def test_error_feedback_adds_the_residual_to_the_next_update(tmp_path: Pat
         def set_weights(self, new: Mapping[str, Any]) -> None:
             self.weights = dict(new)
 
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         weights, names, rounds=12, folder=tmp_path, seed=SEED, rule="weighted_mean;wire=int8"
     ) as swarm:
 
@@ -132,7 +133,7 @@ async def test_finished_member_accumulates_no_residual(tmp_path: Path) -> None:
     names = NAMES[:2]
     finished, other = Finished(1.0), Drift(2.0)
     finished.train(1)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), names, rounds=4, folder=tmp_path, seed=SEED, rule="weighted_mean;wire=sparse"
     ) as swarm:
         with trio.fail_after(120):
@@ -163,7 +164,7 @@ async def test_nesterov_members_progress_faster_and_finish_with_the_head(tmp_pat
 
 
 async def test_optimizer_state_is_stored_in_the_head_but_not_exported(tmp_path: Path) -> None:
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), NAMES[:2], rounds=2, folder=tmp_path, seed=SEED, rule="fedadam;rate=0.1"
     ) as swarm:
         learners = {name: Drift(number) for number, name in enumerate(NAMES[:2], 1)}
@@ -215,7 +216,7 @@ def test_draft_completion_expands_and_validates_the_rule(tmp_path: Path) -> None
 async def test_earlier_heads_are_retained_and_refetched_after_data_loss(tmp_path: Path) -> None:
     """Two members, both of whom have to recompute every merge; one comes back on an empty disk."""
     names, rounds, left_after = NAMES[:2], 7, 3
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), names, rounds=rounds, folder=tmp_path, seed=SEED, rule="fedavgm;momentum=0.5", f=1
     ) as swarm:
 
@@ -243,7 +244,7 @@ async def test_earlier_heads_are_retained_and_refetched_after_data_loss(tmp_path
 
 async def test_earlier_heads_returns_the_two_models_before_a_round(tmp_path: Path) -> None:
     """Finished rounds matter too, because their head may have to be recomputed."""
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), ["alice"], rounds=5, folder=tmp_path, seed=SEED, rule="fedavgm;wire=int8"
     ) as swarm:
         genesis, seen = swarm.manifest.genesis, list[int]()
@@ -289,7 +290,7 @@ async def test_only_robust_rules_withstand_one_byzantine_member_of_five(
     tmp_path: Path, rule: str, withstands: bool
 ) -> None:
     learners = {name: Drift(1.0 + number / 10) for number, name in enumerate(NAMES)} | {"erin": Liar(1.0)}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), NAMES, rounds=3, folder=tmp_path, seed=SEED, rule=rule, min_updates=5, settings=PATIENT
     ) as swarm:
         with trio.fail_after(60):

@@ -9,8 +9,9 @@ import pytest
 
 from swarmp2p import ClassificationResults, LearnerFailed, simulate
 from swarmp2p.peer.learner import parse_metrics
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 
 class Tensor:
@@ -75,7 +76,7 @@ class Undefined(Average):
 
 @pytest.mark.integration
 async def test_peer_warns_once_about_a_nan_metric(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async with open_memory_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=3, folder=tmp_path) as swarm:
+    async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=3, folder=tmp_path) as swarm:
         await run_all(swarm, {"alice": Undefined()})
     assert caplog.text.count("returned nan for accuracy. Most likely") == 1
 

@@ -17,7 +17,8 @@ from swarmp2p.ml.merge.tensors import read_weights, write_weights_with_chunk_cal
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.update_guard import OversizedUpdate
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
+from tests.quick_swarm import open_quick_swarm
 
 NAMES = ("alice", "bob", "carol")
 ROUNDS = 4
@@ -93,7 +94,7 @@ async def run(folder, faulty, *, rounds=UNLIMITED_ROUNDS, local=None, **terms):
                 nursery.cancel_scope.cancel()
             await trio.sleep_forever()
 
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         Approaching().weights, NAMES, rounds=rounds, folder=folder, settings=settings, grace=60, min_updates=3, **terms
     ) as swarm:
         for name in NAMES:
@@ -184,7 +185,7 @@ async def test_naive_bayes_gets_the_exact_means_of_large_values(tmp_path, caplog
     x, y = np.random.default_rng(0).normal(1450, 50, size=(2, 10, 3)), np.arange(10) % 2
     learners = {name: GaussianNBLearner(GaussianNB(), x[n], y, classes=[0, 1]) for n, name in enumerate("ab")}
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, limit_updates=True)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         learners["a"].get_weights(), "ab", rounds=1, folder=tmp_path, settings=settings
     ) as swarm:
         await run_all(swarm, learners)

@@ -8,9 +8,10 @@ import trio
 from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, NAMES, PATIENT, SEED, THREE, check_agreed, learners, start
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -38,7 +39,7 @@ def damage(path: Path, kind: str) -> None:
 async def test_corrupted_update_is_retrained_and_merged(tmp_path: Path, kind: str) -> None:
     folder = tmp_path / VICTIM / CONTENT_STORE_FOLDER
     learner = Counted(1.0, FOUR_CHUNKS)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS), THREE, rounds=2, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         genesis = swarm.chain.model.config.genesis
@@ -71,7 +72,7 @@ async def test_corrupted_update_is_retrained_and_merged(tmp_path: Path, kind: st
 async def test_only_the_final_and_best_models_are_flushed(tmp_path: Path) -> None:
     """Most other models are deleted before the OS writes them. Attested data is flushed separately."""
     folder = tmp_path / OTHER / CONTENT_STORE_FOLDER
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(FOUR_CHUNKS), THREE, rounds=3, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
     ) as swarm:
         swarm.stores[OTHER].close()

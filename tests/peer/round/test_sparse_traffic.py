@@ -19,8 +19,8 @@ from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.peer import prefetch
 from swarmp2p.peer.round.transactions import TransactionSender
 from swarmp2p.testing.local_swarm import local_draft
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.long_runs import long_cases
+from tests.quick_swarm import open_quick_swarm
 
 NAMES = ("alice", "bob", "carol", "dave")
 RULE, ROUNDS = "weighted_mean;wire=topk", 2
@@ -87,7 +87,7 @@ def uninterrupted_downloads(monkeypatch, no_hedged_requests):
 @pytest.mark.parametrize("leaders", [16, *long_cases([1])])
 async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: Path, leaders: int) -> None:
     learners, received = {name: RandomWalk(member) for member, name in enumerate(NAMES)}, dict[str, int]()
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         INITIAL,
         NAMES,
         rounds=ROUNDS,
@@ -130,7 +130,7 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
 @pytest.mark.parametrize(("wire", "max_share"), [("topk", 0.04), ("int4", 0.14)])
 async def test_a_member_that_missed_the_merge_receives_only_the_difference(tmp_path, wire, max_share):
     options = {"real_layers": True, "rule": f"weighted_mean;wire={wire}", "min_updates": 2, "collect_timeout": 2}
-    async with open_memory_swarm(INITIAL, NAMES[:3], rounds=1, folder=tmp_path, **options) as swarm:
+    async with open_quick_swarm(INITIAL, NAMES[:3], rounds=1, folder=tmp_path, **options) as swarm:
         with trio.fail_after(120):
             async with swarm.peer("alice", RandomWalk(0)) as alice:
                 async with swarm.peer("carol", None) as carol:

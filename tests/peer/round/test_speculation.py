@@ -16,9 +16,10 @@ from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, NO_DIGEST, Digest, ValidationReportFlag, VoteKind
 from swarmp2p.peer.round.train import CompressionResidualStore
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.long_runs import long_cases
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 SEED = 20_261_218
 NAMES = ("alice", "bob", "carol")
@@ -123,7 +124,7 @@ async def run(
         SPECULATIVE if speculative else PLAIN,
         InMemorySwarmContractClient.finalize,
     )
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start, NAMES, rounds=ROUNDS, folder=folder, seed=SEED, settings=settings, grace=60, rule=rule
     ) as swarm:
         rounds = Rounds(swarm, speculative, meddle)
@@ -181,7 +182,7 @@ async def test_a_model_that_does_not_become_the_head_leaves_no_trace(
 @pytest.mark.integration
 async def test_speculation_is_rejected_with_elastic_averaging(tmp_path: Path) -> None:
     start, apply = {"mean": np.zeros(3, np.float32)}, "elastic;alpha=0.5"
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start, NAMES[:2], rounds=1, folder=tmp_path, settings=SPECULATIVE, apply=apply
     ) as swarm:
         with pytest.raises(ConfigError, match="speculative") as caught:

@@ -14,9 +14,9 @@ from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, STEP_AHEAD_SHARE, a
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, write_weights
 from swarmp2p.ml.merge.top_k import decode_top_k
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.cli.in_process import swarmp2p
 from tests.long_runs import long_cases
+from tests.quick_swarm import open_quick_swarm
 
 RULE, ROUNDS, NAMES = "weighted_mean;wire=topk", 4, ("alice", "bob")
 INITIAL: dict[str, Any] = {"w": np.zeros(4096, np.float32)}
@@ -78,7 +78,7 @@ async def test_peers_train_as_simulated_and_evaluate_the_merged_model(
 ) -> None:
     learners = [FileDescent(member, tmp_path) if as_files else Descent(member) for member in range(len(NAMES))]
     options: dict[str, Any] = {"rule": RULE, "min_updates": 2, "settings": PeerSettings(speculative=speculative)}
-    async with open_memory_swarm(INITIAL, NAMES, rounds=ROUNDS, folder=tmp_path, **options) as swarm:
+    async with open_quick_swarm(INITIAL, NAMES, rounds=ROUNDS, folder=tmp_path, **options) as swarm:
 
         async def run_member(name: str, learner: Descent) -> None:
             async with swarm.peer(name, learner, sync_interval=1) as peer:
@@ -123,7 +123,7 @@ swarmp2p.run_learner(Recording(0))
 @pytest.mark.parametrize("is_corrupted", [False, True])
 async def test_a_restarted_member_steps_ahead_if_its_residual_is_intact(tmp_path: Path, is_corrupted: bool) -> None:
     residual, restarted = tmp_path / "alice" / COMPRESSION_RESIDUAL_FILE, Descent(0)
-    async with open_memory_swarm(INITIAL, NAMES, rounds=2, folder=tmp_path, rule=RULE, min_updates=2) as swarm:
+    async with open_quick_swarm(INITIAL, NAMES, rounds=2, folder=tmp_path, rule=RULE, min_updates=2) as swarm:
         with trio.fail_after(120):
             async with swarm.peer("alice", Descent(0), sync_interval=1) as alice:
                 while alice._ctx.store.update is None:

@@ -14,8 +14,9 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
 from tests.peer.round.training_on_support import INTERVAL, ROUNDS, Steady, start
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -37,7 +38,7 @@ async def test_no_batch_is_lost_or_counts_twice(tmp_path: Path, monkeypatch: pyt
         return await finalize(control, round_, *arguments)
 
     monkeypatch.setattr(InMemorySwarmContractClient, "finalize", held_back)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), NAMES, rounds=ROUNDS, folder=tmp_path, seed=SEED, settings=OVERLAPPING, sync_interval=INTERVAL,
         rule=rule, grace=60, min_updates=3,
     ) as swarm:  # fmt: skip
@@ -66,7 +67,7 @@ async def test_overlap_defaults_to_on_for_slow_links(
     monkeypatch.setattr(Context, "slow_links", slow)
     monkeypatch.setattr(DuringMergeTrainer, "decide_overlap", lambda on: chosen.append(choose(on)) or chosen[-1])
     learners = {name: Steady(3) for name in NAMES[:2]}
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), NAMES[:2], rounds=ROUNDS, folder=tmp_path, seed=SEED,
         settings=replace(SHORT_TIMEOUT_PEER_SETTINGS, overlap=overlap),
         sync_interval=INTERVAL, apply=apply, grace=60, min_updates=2,
@@ -78,7 +79,7 @@ async def test_overlap_defaults_to_on_for_slow_links(
 
 
 async def test_elastic_averaging_cannot_be_combined_with_overlap(tmp_path: Path) -> None:
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(), NAMES[:2], rounds=1, folder=tmp_path, settings=OVERLAPPING, apply="elastic;alpha=0.5"
     ) as swarm:
         with pytest.raises(ConfigError, match="overlap") as caught:

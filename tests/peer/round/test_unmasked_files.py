@@ -10,7 +10,7 @@ import trio
 from safetensors.numpy import load_file
 
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.testing.memory_swarm import open_memory_swarm
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -62,7 +62,7 @@ async def test_a_kill_at_any_step_would_leave_no_unmasked_weights(tmp_path, as_f
             await peer.export(tmp_path / f"{name}.safetensors", "head")
 
     rule = "weighted_mean;range=8.0;top=10;wire=masked"
-    async with open_memory_swarm({"w": np.zeros(SIZE, np.float32)}, NAMES, rounds=2, folder=homes, rule=rule) as swarm:
+    async with open_quick_swarm({"w": np.zeros(SIZE, np.float32)}, NAMES, rounds=2, folder=homes, rule=rule) as swarm:
         swarm.stores.pop("carol").close()  # Her content is now in her home.
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:

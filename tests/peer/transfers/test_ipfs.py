@@ -16,9 +16,10 @@ from swarmp2p.dataplane.content.kubo import KuboStore
 from swarmp2p.dataplane.content.unixfs import cid, hash_file
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.peer.ipfs import run_bitswap_service
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.dataplane.content.wire import pattern
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = [
     pytest.mark.integration,
@@ -35,7 +36,7 @@ async def test_a_visitor_gets_merged_models_only_and_the_peer_fetches_from_it(tm
     store = EmbeddedStore(tmp_path / "store")
     with trio.fail_after(600):
         async with (
-            open_memory_swarm(START, ["alice"], rounds=2, folder=tmp_path, real_layers=True) as swarm,
+            open_quick_swarm(START, ["alice"], rounds=2, folder=tmp_path, real_layers=True) as swarm,
             open_host(Key.generate().secret) as host,
             run_bitswap_service(host, store, max_ipfs_peers=0, public=store.digests) as fetch,
             swarm.peer("alice", Average(1.0), max_ipfs_peers=1) as peer,
@@ -66,7 +67,7 @@ async def test_non_members_cannot_connect_unless_visitors_are_allowed(tmp_path: 
     store = EmbeddedStore(tmp_path / "store")
     with trio.fail_after(600):
         async with (
-            open_memory_swarm(START, ["alice"], rounds=1, folder=tmp_path, real_layers=True) as swarm,
+            open_quick_swarm(START, ["alice"], rounds=1, folder=tmp_path, real_layers=True) as swarm,
             swarm.peer("alice", Average(1.0)) as peer,
             open_host(Key.generate().secret) as host,
             run_bitswap_service(host, store, max_ipfs_peers=0, public=frozenset) as fetch,
@@ -78,7 +79,7 @@ async def test_non_members_cannot_connect_unless_visitors_are_allowed(tmp_path: 
 
 
 async def test_unreachable_ipfs_node_fails_startup_with_a_hint(tmp_path: Path) -> None:
-    async with open_memory_swarm(START, ["alice"], rounds=1, folder=tmp_path, real_layers=True) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=1, folder=tmp_path, real_layers=True) as swarm:
         with socket.socket() as nobody, trio.fail_after(600):
             nobody.bind(("127.0.0.1", 0))
             api = f"/ip4/127.0.0.1/tcp/{nobody.getsockname()[1]}"

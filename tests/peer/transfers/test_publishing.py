@@ -17,11 +17,12 @@ from swarmp2p.core.errors import ConfigError, StoreUnreachable
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.ipfs import PUBLISH_RETRY_DELAY, are_models_public, keep_publishing_files_to_ipfs
 from swarmp2p.testing.memory_content import MemoryStore
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import run_all
 from tests.control.terms.manifest_support import MINIMAL
 from tests.dataplane.content.fake_kubo import fake_kubo
 from tests.limits import support
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 
 class Publisher(MemoryStore):
@@ -54,7 +55,7 @@ async def until(condition: Callable[[], bool]) -> None:
 async def test_only_merged_models_of_public_swarms_are_published(tmp_path: Path, public: bool | None) -> None:
     learners = {"alice": Average(1.0), "bob": Average(3.0)}
     weights = {"mean": np.zeros(3, np.float32)}
-    async with open_memory_swarm(weights, list(learners), rounds=3, folder=tmp_path, public=public) as swarm:
+    async with open_quick_swarm(weights, list(learners), rounds=3, folder=tmp_path, public=public) as swarm:
         swarm.stores["bob"].close()
         store = swarm.stores["bob"] = Publisher()
         heads = await run_all(swarm, learners)
@@ -73,7 +74,7 @@ async def test_only_merged_models_of_public_swarms_are_published(tmp_path: Path,
     [(None, None, "not public"), (False, None, "not public"), (True, MemoryStore, "`content`")],
 )
 async def test_ipfs_option_is_refused_before_the_member_enrolls(tmp_path, public, content, cause) -> None:
-    async with open_memory_swarm({"mean": np.zeros(3)}, ["alice"], rounds=1, folder=tmp_path, public=public) as swarm:
+    async with open_quick_swarm({"mean": np.zeros(3)}, ["alice"], rounds=1, folder=tmp_path, public=public) as swarm:
         with fake_kubo() as node, pytest.RaisesGroup(pytest.RaisesExc(ConfigError, match=cause), allow_unwrapped=True):
             async with swarm.peer("alice", None, content=content, ipfs=node.multiaddr):
                 pass

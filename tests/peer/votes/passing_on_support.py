@@ -12,9 +12,10 @@ import trio
 from swarmp2p import SwarmPeer
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import NotAMember
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.peer.memory_swarm_support import NAMES, SEED, SMALL, start
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm
 
 ROUNDS = 1000
 """More rounds than any test reaches."""
@@ -101,7 +102,7 @@ async def with_members(
 ) -> MemorySwarm:
     # Rounds are short, so retain old models as rollback targets.
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, keep_rounds=keep_rounds, sign_invitations=sign_invitations)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(SMALL), NAMES, rounds=rounds, folder=folder, seed=SEED, settings=settings, **overrides
     ) as swarm:
         with trio.fail_after(60):

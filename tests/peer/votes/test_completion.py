@@ -12,10 +12,11 @@ from swarmp2p import SwarmPeer
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.core.types import StopReason
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, open_memory_swarm, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
 from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, check_agreed, start
 from tests.peer.swarm_support import Average
+from tests.quick_swarm import open_quick_swarm, without_grace
 
 pytestmark = pytest.mark.integration
 
@@ -61,7 +62,7 @@ MASKED = {"rule": "weighted_mean;top=10;wire=masked", "min_updates": 3}
 async def test_a_swarm_stops_when_all_have_finished(tmp_path: Path, size: int, snapshot: bool) -> None:
     members = learners(size, snapshot=snapshot)
     # With a short grace period, a member could miss rounds on a busy machine, and the swarm would need more of them.
-    async with open_memory_swarm(start(size), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=60) as swarm:
+    async with open_quick_swarm(start(size), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=60) as swarm:
         with trio.fail_after(60):
             heads = await run_all(swarm, members)
         check_agreed(swarm, heads, len(LASTS))
@@ -74,7 +75,7 @@ async def test_a_swarm_stops_when_all_have_finished(tmp_path: Path, size: int, s
 async def test_masked_swarm_stops_when_too_few_members_still_train(tmp_path: Path) -> None:
     """Finished members add nothing, so the sum would reveal the update of a member that still trains."""
     members = learners()
-    async with open_memory_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, **MASKED) as swarm:
+    async with open_quick_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, **MASKED) as swarm:
         with trio.fail_after(60):
             heads = await run_all(swarm, members)
         check_agreed(swarm, heads, len(LASTS))
@@ -88,7 +89,7 @@ async def test_restarted_member_completes_its_training(tmp_path: Path, missed: i
     """It restarts after the others have finished. With `missed`, they have merged a round without it."""
     members, heads = learners(), dict[str, str]()
     timing: dict[str, Any] = {"interval_seconds": 0.1, "grace": 1}
-    async with open_memory_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, **timing) as swarm:
+    async with open_quick_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, **timing) as swarm:
 
         async def run(name: str) -> None:
             async with swarm.peer(name, members[name]) as peer:
@@ -118,10 +119,11 @@ async def test_restarted_member_completes_its_training(tmp_path: Path, missed: i
     assert state.merged_rounds < 12
 
 
+@without_grace
 async def test_swarm_stops_even_if_a_crashed_member_never_returns(tmp_path: Path) -> None:
     members, heads = learners(), dict[str, str]()
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=1.0)
-    async with open_memory_swarm(
+    async with open_quick_swarm(
         start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=0, settings=settings
     ) as swarm:
 
@@ -147,7 +149,7 @@ async def test_swarm_stops_even_if_a_crashed_member_never_returns(tmp_path: Path
 async def test_swarm_continues_if_a_member_never_reports_completion(tmp_path: Path) -> None:
     """Earlier releases do not report it."""
     members = {**learners(), "carol": Average(3.0)}
-    async with open_memory_swarm(start(3), [*LASTS], rounds=8, folder=tmp_path) as swarm:
+    async with open_quick_swarm(start(3), [*LASTS], rounds=8, folder=tmp_path) as swarm:
         with trio.fail_after(60):
             check_agreed(swarm, await run_all(swarm, members), len(LASTS))
         assert swarm.chain.model.state().stop_reason is StopReason.MAX_ROUNDS
@@ -156,7 +158,7 @@ async def test_swarm_continues_if_a_member_never_reports_completion(tmp_path: Pa
 async def test_swarm_continues_if_most_nodes_cannot_vote_for_their_owners(tmp_path: Path) -> None:
     """Two of the three members have separate node keys, and one vote is not a majority."""
     members = learners()
-    async with open_memory_swarm(start(3), [*LASTS], rounds=8, folder=tmp_path) as swarm:
+    async with open_quick_swarm(start(3), [*LASTS], rounds=8, folder=tmp_path) as swarm:
         nodes = {f"node of {name}": Key.from_seed(name) for name in ("alice", "bob")}
         for (name, node), learner in zip(nodes.items(), ("alice", "bob"), strict=True):
             save_key(node, tmp_path / name / KEY_FILE)
@@ -176,7 +178,7 @@ async def test_swarm_continues_if_most_nodes_cannot_vote_for_their_owners(tmp_pa
 
 async def test_finished_members_do_not_start_the_grace_period(tmp_path: Path) -> None:
     members, seen = learners(), list[int]()
-    async with open_memory_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, interval_seconds=20.0) as swarm:
+    async with open_quick_swarm(start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, interval_seconds=20.0) as swarm:
 
         class Slow(Finite):
             """Blocks in training until the finished members are ready to submit."""
@@ -211,7 +213,7 @@ async def test_finished_members_do_not_start_the_grace_period(tmp_path: Path) ->
 
 async def test_completion_vote_works_over_real_connections(tmp_path: Path) -> None:
     members = {"alice": Finite(1.0, 1), "bob": Finite(1.0, 2)}
-    async with open_memory_swarm(start(3), [*members], rounds=ROUNDS, folder=tmp_path, real_layers=True) as swarm:
+    async with open_quick_swarm(start(3), [*members], rounds=ROUNDS, folder=tmp_path, real_layers=True) as swarm:
         with trio.fail_after(60):
             check_agreed(swarm, await run_all(swarm, members), 2)
         assert swarm.chain.model.state().stop_reason is StopReason.VOTE
@@ -228,7 +230,7 @@ async def test_members_without_a_metric_leave_when_all_have_the_last_model(tmp_p
     """`linger` applies only while some member has not responded."""
     members = {name: Silent(float(number)) for number, name in enumerate(LASTS, 1)}
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=3600.0)
-    async with open_memory_swarm(start(3), [*LASTS], rounds=2, folder=tmp_path, settings=settings) as swarm:
+    async with open_quick_swarm(start(3), [*LASTS], rounds=2, folder=tmp_path, settings=settings) as swarm:
         with trio.fail_after(60):
             heads = await run_all(swarm, members)
         assert not swarm.chain.model.state().reported

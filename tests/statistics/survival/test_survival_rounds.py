@@ -22,8 +22,8 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.statistics.survival import CoxLearner, read_cox, read_kaplan_meier
 from swarmp2p.statistics.survival.fixed_point_sums import WIDE_RANGE_FIXED_POINT_FORMAT
 from swarmp2p.statistics.survival.newton import RISK_SET_SUM_FIXED_POINT_FORMAT
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.long_runs import long_cases
+from tests.quick_swarm import open_quick_swarm
 from tests.statistics.survival.survival_sites import (
     PATIENTS,
     SITES,
@@ -233,7 +233,7 @@ async def test_peers_reach_the_pooled_fit_when_one_restarts(rule: str, tmp_path:
     first = make_cox_learner(PATIENTS).get_weights()
     with trio.fail_after(300):
         async with (
-            open_memory_swarm(first, [*SITES], rounds=1000, folder=tmp_path, **settings) as swarm,
+            open_quick_swarm(first, [*SITES], rounds=1000, folder=tmp_path, **settings) as swarm,
             trio.open_nursery() as nursery,
         ):
             for name in SITES:

@@ -1,0 +1,100 @@
+"""The conformance check for an app's learner."""
+
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, Unpack
+
+from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
+from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
+from swarmp2p.peer.learner import Learner, LearnerThread
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.model_files import save_learner_weights
+from swarmp2p.peer.options import require_known_keywords
+from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
+from swarmp2p.testing.round_checks import DEFAULT_TIMEOUT, MEMBERS, ROUNDS, check_rounds, failing_as_assertion
+from swarmp2p.testing.running import run_blocking
+
+_NOT_PASSED_ON = ("members", "every", "weight", "content", "ipfs")
+
+
+def check_learner(
+    make: Callable[[int], Learner], *, timeout: float = DEFAULT_TIMEOUT, **options: Unpack[CreateKeywords]
+) -> None:
+    """Check that a learner works in a swarm, also after a restart. This call blocks, and needs no chain or port.
+
+    Real peers merge one round in memory, restart with new learners, and merge another. As in any swarm, they call the
+    learners from several threads. The check then verifies that `set_weights` replaces every tensor that `get_weights`
+    returns, unless the learner has `shares_statistics` or `manages_rounds`.
+
+    Args:
+        make: A function that returns a new learner for a member's number, which starts at 0. It is called again for
+            the restart.
+        timeout: The seconds within which both rounds must finish.
+        **options: Your app's arguments of `SwarmPeer.create`, such as `metric` and `rule`. `members` defaults to 3. The
+            check always merges two rounds of all members' updates, and ignores `every`, `weight`, `content` and `ipfs`.
+
+    Raises:
+        AssertionError: At the first check that fails. An error of a peer or a learner is its cause.
+        ConfigError: If `create` would refuse one of the swarm's settings.
+
+    Example:
+        ```python
+        check_learner(lambda number: MyLearner(SHARDS[number]), metric="loss")
+        ```
+    """
+    require_known_keywords("check_learner", options, CreateKeywords)
+    arguments: dict[str, Any] = {name: value for name, value in options.items() if name not in _NOT_PASSED_ON}
+    count = SwarmDraft({"members": len(MEMBERS), **options}).build(bytes(20)).initial_members
+    names = tuple(str(number) for number in range(count))
+    arguments |= {"rounds": ROUNDS, "min_updates": count}
+
+    async def check() -> None:
+        async with AsyncExitStack() as stack:
+            with failing_as_assertion("The learner cannot found a swarm"):
+                swarm = await stack.enter_async_context(open_memory_swarm(make(0), names, **arguments))
+            learner, *_ = await check_rounds(swarm.peer, names, make, timeout)
+            if not LearnerCapabilities(learner).shares_statistics:
+                await _check_models_are_loaded(swarm, names[0], learner)
+
+    with simplify_user_facing_errors():
+        run_blocking(check)
+
+
+async def _check_models_are_loaded(swarm: MemorySwarm, founder: str, learner: Learner) -> None:
+    """Load the initial and the final model in turn. A tensor that keeps the learner's own values differs from one."""
+    first = swarm.folder / founder / INITIAL_MODEL_FILE
+    final = swarm.stores[founder].path(swarm.chain.model.state().head)
+    schema = rule_from_id(swarm.manifest.rule).weights_schema(read_schema(final))
+    returned = swarm.folder / "returned.safetensors"
+
+    def load_and_save(own: Learner, model: Path) -> None:
+        scratch = swarm.folder / "copy.safetensors"
+        own.set_weights(load_model_as_arrays_or_file(own.get_weights(), model, schema, lambda: scratch))
+        save_learner_weights(own, returned, schema)
+
+    for model in (first, final):
+        with failing_as_assertion("The learner cannot load a model"):
+            await LearnerThread(learner).call(partial(load_and_save, model=model))
+        differing = _differing_tensors(model, returned, schema)
+        assert not differing, f"After set_weights(), get_weights() returns other values for {', '.join(differing[:5])}"
+    assert _differing_tensors(first, final, schema) or LearnerCapabilities(learner).has_finished(), (
+        "The merged model equals the initial one, so train() does not change what get_weights() returns"
+    )
+
+
+def _differing_tensors(one: Path, other: Path, schema: ModelFileSchema) -> list[str]:
+    def read(path: Path, name: str) -> bytes:
+        tensor = tensors[path][name]
+        with path.open("rb") as file:
+            file.seek(tensor.start)
+            return file.read(tensor.stop - tensor.start)
+
+    tensors = {path: read_schema(path).by_name() for path in (one, other)}
+    return [name for name in schema.by_name() if read(one, name) != read(other, name)]
