@@ -69,8 +69,9 @@ class Round(_CidReprMixin, _JsonMixin):
     training: float = 0.0
     """Seconds spent in the learner's `train` during this round."""
     merged_rounds: int = 0
-    """The number of rounds that the swarm has merged so far. The swarm stops after `max_rounds`."""
+    """The number of rounds that the swarm has merged so far."""
     max_rounds: int = 0
+    """The number of merged rounds after which the swarm stops."""
 
     def __str__(self) -> str:
         metrics_text = "".join(f", {name} {value:.3g}" for name, value in self.metrics.items())
@@ -203,16 +204,16 @@ class Status(_CidReprMixin, _JsonMixin):
 
 @dataclass(frozen=True, slots=True)
 class Event(_JsonMixin):
-    """A notification of something that happened in a peer. `data` holds only JSON-serializable values."""
+    """A notification of something that happened in a peer. docs/reference/events.md lists the kinds and their data."""
 
     kind: str
-    """The name of the event, such as "phase", "applied" or "trouble" (an action failed), or that of a step (see
-    `StepHook`).
-    """
+    """The name of the event, such as "phase", "applied" or "trouble" (an action failed)."""
     round: int
+    """The round that the event is about, or else the current round."""
     time: float
     """The Unix time of the event."""
     data: dict[str, Any] = field(default_factory=dict)
+    """The details, which depend on `kind`. All values are JSON-serializable."""
 
 
 StepHook = Callable[[str, int, int | None], None]
