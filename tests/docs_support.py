@@ -1,7 +1,6 @@
 """Runs the code blocks of a documentation page, and reads its tables."""
 
 import re
-import shutil
 from pathlib import Path
 
 from tests.reader.blocks import ROOT, Block, blocks_of
@@ -20,8 +19,6 @@ def blocks_to_follow(page: str) -> list[Block]:
 
 def follow(page: str, folder: Path) -> None:
     """Run a page's code blocks in a new folder."""
-    if page.startswith("examples/"):
-        shutil.copytree((ROOT / page).parent, folder, ignore=shutil.ignore_patterns("__pycache__"))
     folder.mkdir(exist_ok=True)
     with reader_in(folder) as reader:
         reader.follow(blocks_to_follow(page))
