@@ -167,7 +167,9 @@ def test_only_the_deprecated_chains_target_needs_their_programs(files):
 def test_every_page_with_code_to_run_is_an_input_of_the_manual(files, inputs):
     for page in fnmatch.filter(files, "docs/*.md"):
         blocks = [block for block in blocks_of(ROOT / page) if block.language in ("bash", "python")]
-        if any("untried" not in block.marks for block in blocks) and not page.startswith("docs/development/"):
+        if any(not block.marks & {"untried", "picture"} for block in blocks) and not page.startswith(
+            "docs/development/"
+        ):
             assert page in inputs["accept-manual"], f"Add {page} to the inputs of accept-manual."
 
 

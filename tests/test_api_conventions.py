@@ -39,7 +39,7 @@ pytestmark = pytest.mark.integration
 def documented():
     """The documented functions and classes, except for those that import an ML framework."""
     text = "".join(page.read_text() for page in sorted(PAGES.glob("*.md")) if page.stem != "frameworks")
-    return [pkgutil.resolve_name(name) for name in re.findall(r"(?m)^::: (\S+)", text) if "onnx" not in name]
+    return [pkgutil.resolve_name(name) for name in re.findall(r"(?m)^Import path: `(\S+)`", text) if "onnx" not in name]
 
 
 def test_every_path_parameter_accepts_a_string(documented):

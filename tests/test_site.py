@@ -1,4 +1,7 @@
-"""The navigation and the generated references of the documentation site are complete. `make docs` checks the links."""
+"""The navigation and the generated references of the documentation site are complete.
+
+`make docs` checks the links, and that the generated pages are up to date.
+"""
 
 import re
 import subprocess
@@ -12,6 +15,7 @@ from typing import Any
 import pytest
 
 from swarmp2p.core.config import PeerSettings
+from tests.docs_support import supported
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -30,13 +34,15 @@ def test_the_navigation_lists_every_page_once() -> None:
 
 
 def test_the_api_pages_show_exactly_the_public_names() -> None:
-    overview = (REFERENCE / "python.md").read_text(encoding="utf-8")
-    listed = [
-        f"{module}.{name}" for name, module in re.findall(r"^\| `(\w+)` \| `([\w.]+)` \|", overview, re.MULTILINE)
-    ]
+    listed = [f"{module}.{name}" for module, name in supported()]
     pages = "\n".join(page.read_text(encoding="utf-8") for page in (REFERENCE / "python").glob("*.md"))
     assert len(listed) > 100
-    assert sorted(re.findall(r"^::: (\S+)$", pages, re.MULTILINE)) == sorted(listed)
+    assert sorted(re.findall(r"^Import path: `(\S+)`$", pages, re.MULTILINE)) == sorted(listed)
+
+
+def test_every_public_name_has_a_description() -> None:
+    overview = (REFERENCE / "python.md").read_text(encoding="utf-8")
+    assert re.findall(r"^\| `(\w+)` \| `[\w.]+` \|[ |]*$", overview, re.MULTILINE) == []
 
 
 @pytest.mark.integration

@@ -15,6 +15,6 @@ A block's role follows the language in its fence, where the rendered page does n
     later               this output must appear by the end of the page
     close               the percentages in this output must be within 15 points of the real ones
     checkout            run in the repository's root
-    picture             a diagram or formula, which is also assumed for text before the first command
+    picture             a diagram, formula or generated excerpt, which is also assumed for text before the first command
     untried             not run, for a reason that is listed in `tests/test_docs.py`
 """

@@ -14,6 +14,7 @@ from tests.released.documented_imports import find_import_paths
         ("import swarmp2p.adapters.keras", {"adapters.keras"}),
         ("Run `python -m swarmp2p.testing.protocol_sim`.", {"testing.protocol_sim"}),
         ("::: swarmp2p.control.chain.fund", {"control.chain.fund"}),
+        ("Import path: `swarmp2p.control.chain.fund`", {"control.chain.fund"}),
         ("swarmp2p run swarmp2p.apps.demo.learner:Learner", {"apps.demo.learner.Learner"}),
         ("See swarmp2p/peer/status.py, the key swarmp2p.tied and ~/.swarmp2p.toml.", set()),
     ],

@@ -1,14 +1,16 @@
 """Build the documentation site into site/, and fail on any warning. `make docs` runs this script.
 
-Zensical's strict mode covers links and anchors. This script also covers the warnings that its Python plugins log, such
-as a docstring that describes an argument that does not exist.
+It first checks that the generated pages are up to date. Zensical's strict mode covers links and anchors. This script also
+covers the warnings that are logged, such as Griffe's about a docstring that describes an argument that does not exist.
 """
 
 import logging
 import sys
 from pathlib import Path
 
+import reference
 import zensical
+from pages import require_up_to_date
 
 
 class WarningCounter(logging.StreamHandler):
@@ -29,8 +31,9 @@ def main() -> None:
     warnings = WarningCounter()
     logging.getLogger().addHandler(warnings)
     logging.captureWarnings(True)
+    require_up_to_date(reference.render_pages(), reference.COMMAND)
     try:
-        # Cached pages would hide warnings, and would miss changes to the commands.
+        # Cached pages would hide warnings.
         zensical.build(str(Path("zensical.toml").resolve()), {"clean": True, "strict": True})
     except RuntimeError as error:
         sys.exit(f"error: {error}")
