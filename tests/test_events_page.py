@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import trio
 
-from swarmp2p.testing.memory_swarm import open_memory_swarm
 from tests.docs_support import rows
 from tests.peer.memory_swarm_support import PATIENT, SMALL, THREE, learners, start
+from tests.quick_swarm import open_quick_swarm
 from tests.reader.blocks import ROOT
 from tests.released.interfaces import describe_source
 
@@ -75,7 +75,7 @@ async def test_the_events_of_a_swarm_have_the_documented_types(tmp_path: Path) -
         async with subscription:
             events.extend([event async for event in subscription])
 
-    async with open_memory_swarm(start(SMALL), THREE, rounds=2, folder=tmp_path, settings=PATIENT) as swarm:
+    async with open_quick_swarm(start(SMALL), THREE, rounds=2, folder=tmp_path, settings=PATIENT) as swarm:
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for name, learner in learners(names=THREE).items():
