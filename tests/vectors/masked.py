@@ -98,10 +98,11 @@ def _encode_changes(member: _Member, clip_range: float, top: int, n: int) -> lis
     """Return a member's elements before masking, in the order of the update's file."""
     elements = []
     for name in sorted(TENSORS):
-        limit = Fraction(_range_of(DTYPES[name], clip_range))
+        limit = _range_of(DTYPES[name], clip_range)
+        factor = ((min(member.weight, top) / top) / n) * (2**30 / limit)
         for x, h in zip(member.trained[name], HEAD[name], strict=True):
-            change = max(-limit, min(limit, x - h))
-            elements.append(round(change * min(member.weight, top) / top * 2**30 / (limit * n)))
+            change = max(-limit, min(limit, float(x) - float(h)))
+            elements.append(round(change * factor))
     return elements
 
 

@@ -1,7 +1,6 @@
-"""Merge plans, computed in exact arithmetic (docs/reference/protocol.md, section 5)."""
+"""Merge plans (docs/reference/protocol.md, section 5)."""
 
 from collections.abc import Mapping, Sequence
-from fractions import Fraction
 from statistics import median_low
 from typing import Any, NamedTuple
 
@@ -15,9 +14,12 @@ class Announced(NamedTuple):
     merges: int = 1
 
 
-def _load(m: int, n: int, q: int) -> Fraction:
-    """Return L(m), the number of models that each of `m` leaders uploads."""
-    return q - Fraction(min(q, m), m) + Fraction(n - q + (n - m) * (q - 1) - max(0, q - m), m)
+def _load(m: int, n: int, q: int) -> float:
+    """Return L(m), the number of models that each of `m` leaders uploads. The order of the operations decides ties."""
+    own = q - min(q, m) / m
+    merged = (n - q) / m
+    forwarded = ((n - m) * (q - 1)) / m - max(0, q - m) / m
+    return (own + merged) + forwarded
 
 
 def _behind_a_busy_relay(announced: Mapping[int, Announced], q: int) -> set[int]:
@@ -30,7 +32,7 @@ def _behind_a_busy_relay(announced: Mapping[int, Announced], q: int) -> set[int]
     if not paths:
         return set()
     busiest = max(paths, key=paths.__getitem__)
-    is_overloaded = _load(n, n, q) * (n - 1 + paths[busiest]) / (n - 1) > _load(1, n, q)
+    is_overloaded = (_load(n, n, q) / (n - 1)) * (n - 1 + paths[busiest]) > _load(1, n, q)
     return set(announced) - {busiest} if is_overloaded else set()
 
 
@@ -47,7 +49,7 @@ def _slow(announced: Mapping[int, Announced], q: int) -> set[int]:
 
 
 def _mostly_relayed(announced: Mapping[int, Announced]) -> set[int]:
-    half = Fraction(len(announced), 2)
+    half = len(announced) / 2
     relayed = {index for index, capacity in announced.items() if capacity.paths >= half}
     return relayed if len(relayed) < half else set()
 
@@ -111,6 +113,7 @@ def vectors() -> dict[str, Any]:
             _case("one member relays all the others, with q = 1", [Announced(), *[through_0] * 5], q=1),
             _case("the relay does not merge", [only_trains, *[through_0] * 5]),
             _case("the relay's load equals L(1)", [usual, *[Announced(23, 1, 0)] * 3], q=1),
+            _case("float64 rounds the relay's load above L(1)", [usual, *[Announced(23, 2, 0)] * 5], q=1),
             _case(
                 "a tie between relays", [*[Announced(paths=6, relay=7)] * 4, *[Announced(paths=6, relay=2)] * 4], q=1
             ),
