@@ -6,10 +6,15 @@ import shutil
 import time
 from contextlib import ExitStack
 
+import pytest
 from safetensors.numpy import load_file, save_file
 
 from interop.acceptance.embedding.hosts import firewalled_sites
 from interop.support import embedded_app
+from swarmp2p import BlockingSwarmPeer, NotAMember
+from swarmp2p.control.validator.health import read_chain_health
+from swarmp2p.peer.hosting import founder_contact
+from swarmp2p.peer.hosting.membership import Membership
 
 ALL_VALIDATE = "continues without any 1"
 
@@ -60,6 +65,41 @@ def test_a_single_open_port_is_reported(tmp_path):
             ticket = founder.until(rf"ticket {name} (\S+)\n")[1]
             sites[name].start("python", embedded_app.__file__, json.dumps(options), ticket)
         assert founder.says("would not survive the loss of founder")
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_revoked_seat_that_the_chain_needs_is_handed_over_although_its_holder_has_asked(tmp_path, monkeypatch):
+    """The holders ask the founder about their standing all the time, as they do after losing their link to it."""
+    monkeypatch.setattr(Membership, "_is_cut_off", lambda _: True)
+    for name in ("DOUBT_CHECK_INTERVAL", "FIRST_INQUIRY_DELAY", "MAX_INQUIRY_DELAY"):
+        monkeypatch.setattr(founder_contact, name, 0.5)
+
+    def options(name):
+        return {"home": tmp_path / name, "learner": embedded_app.Counter(), "listen": "127.0.0.1:0"}
+
+    def wait_for_chain(condition):
+        deadline = time.monotonic() + 90
+        while not ((health := read_chain_health(tmp_path / "north")) and condition(health)):
+            assert time.monotonic() < deadline, health
+            time.sleep(0.2)
+
+    with ExitStack() as stack:
+        founder = stack.enter_context(BlockingSwarmPeer.create(**options("north"), members=5, validators=True))
+        tickets = {name: founder.ticket(name) for name in ("south", "east", "west")}
+        others = [
+            stack.enter_context(BlockingSwarmPeer.join(tickets[name], **options(name))) for name in ("east", "west")
+        ]
+        south = BlockingSwarmPeer.join(tickets["south"], **options("south")).start()
+        stack.callback(south.close)
+        wait_for_chain(lambda health: health.spare == 1)
+        # The site with the lowest address takes the chain over, so it must be running.
+        max(others, key=lambda peer: peer.address.lower()).close()
+        wait_for_chain(lambda health: health.spare == 0)
+        founder.revoke("south")
+        for end in (south.run, south.close):
+            with pytest.raises(NotAMember):
+                end()
+        wait_for_chain(lambda health: len(health.validators) == 1)
 
 
 def test_a_fleet_with_two_small_devices_finishes_without_its_founder(tmp_path):

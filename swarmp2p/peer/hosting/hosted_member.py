@@ -211,6 +211,8 @@ async def start_member(
         if description.role is Role.FOUNDER:
             await trio.to_thread.run_sync(FounderRecords(home.path, home.key, roster).migrate, terms.contract)
         ask_founder = _make_founder_inquiry(home, terms, description)
+        if validator is not None:
+            ask_founder = partial(validator.watch_inquiry, ask_founder)
         has_started = trio.Event()
         if description.role is Role.TICKET_HOLDER and validator is None:  # The chain may still need a revoked seat.
             await stack.enter_async_context(refuse_hopeless_start(ask_founder, options.read_invitation(), has_started))

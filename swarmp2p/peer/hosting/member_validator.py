@@ -2,11 +2,11 @@
 
 import json
 import logging
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 
@@ -26,7 +26,7 @@ from swarmp2p.control.validator.messages import Account
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.routes import TunnelRoutes
 from swarmp2p.control.validator.seat import SeatConnection, hold_seat
-from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
+from swarmp2p.core.errors import ConfigError, MessageRefused, NotAMember, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP
@@ -40,6 +40,7 @@ from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.transfers import TlsConnectionManager
 
 _log = logging.getLogger(__name__)
+_AnswerT = TypeVar("_AnswerT")
 
 GREETING_PROTOCOL_ID = f"{PREFIX}/validator-greeting"
 """The libp2p protocol whose request is a validator's public key as text, and whose response is a JSON greeting."""
@@ -121,6 +122,7 @@ class MemberValidator:
         self._routes = routes
         self._members = frozenset(seats.occupied)
         self._deadlines: dict[Address, float] = {}
+        self._is_revoked = False
 
     def _find_departing(self, ctx: Context, members: frozenset[Address]) -> frozenset[Address]:
         now = trio.current_time()
@@ -151,9 +153,20 @@ class MemberValidator:
                 await ctx.wait_for_change()
             await trio.sleep(POLL_INTERVAL)
 
+    async def watch_inquiry(self, ask_founder: Callable[[], Awaitable[_AnswerT]]) -> _AnswerT:
+        """Call `ask_founder`, and remember a revocation, which ends the peer before the chain can show it."""
+        try:
+            return await ask_founder()
+        except NotAMember:
+            self._is_revoked = True
+            raise
+
     async def retire_if_removed(self, contract: Address) -> None:
-        """If this member has left or was expelled, keep its node running until the chain no longer counts on it."""
-        if self.node.status and await has_membership_ended(self.node.url, contract, self._home.key):
+        """If this member has left or was removed, keep its node running until the chain no longer counts on it."""
+        if (status := self.node.status) is None:
+            return
+        is_revoked_validator = self._is_revoked and (self.node.account in status.validators or status.changing)
+        if is_revoked_validator or await has_membership_ended(self.node.url, contract, self._home.key):
             self._routes.departing |= {self._home.key.address}
             if not await wait_for_handover(self._home.path):
                 _log.warning("The other validators have not confirmed that this member has given up its seat.")

@@ -8,8 +8,9 @@ import pytest
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.roster_facts import Revocation
 from swarmp2p.control.validator.program import Genesis
-from swarmp2p.core.errors import ConfigError, MessageRefused
+from swarmp2p.core.errors import ConfigError, MessageRefused, NotAMember
 from swarmp2p.core.types import Status
+from swarmp2p.peer.hosting import member_validator
 from swarmp2p.peer.hosting.seats import MAX_SEATS, SeatList, Seats
 from swarmp2p.peer.hosting.ticket_planning import plan_ticket
 from swarmp2p.peer.roster_file import RosterFile
@@ -53,6 +54,25 @@ async def test_a_seat_needs_a_membership_and_lists_only_its_holders_addresses(tm
     revoked.sign([Revocation("south", SOUTH.address, "")], FOUNDER)
     await Seats(tmp_path, GENESIS, revoked).refresh(contract_with(recorded, term=1), view_of(members))
     assert Seats(tmp_path, GENESIS).occupied == {}
+
+
+@pytest.mark.parametrize(("validators", "waits"), [(["founder", "south"], True), (["founder"], False)])
+async def test_a_validator_stays_for_its_handover_if_only_the_founder_has_reported_its_revocation(
+    tmp_path, monkeypatch, validators, waits
+):
+    monkeypatch.setattr(member_validator, "has_membership_ended", AsyncMock(return_value=False))
+    monkeypatch.setattr(member_validator, "wait_for_handover", handover := AsyncMock(return_value=True))
+    status = SimpleNamespace(validators=validators, changing=False)
+    node = SimpleNamespace(status=status, account="south", url="", directory=tmp_path)
+    home, routes = SimpleNamespace(path=tmp_path, key=SOUTH), SimpleNamespace(departing=frozenset())
+    validator = member_validator.MemberValidator(home, node, routes, Seats(tmp_path, GENESIS))
+    await validator.retire_if_removed(bytes(20))
+    assert not handover.called
+
+    with pytest.raises(NotAMember):
+        await validator.watch_inquiry(AsyncMock(side_effect=NotAMember("The key is revoked.")))
+    await validator.retire_if_removed(bytes(20))
+    assert (handover.called, SOUTH.address in routes.departing) == (waits, waits)
 
 
 def contract_with(addresses, term):
