@@ -4,6 +4,7 @@ The founder's node is an observer: it does not train, and no round waits for it.
 them the initial model, and connects them to the blockchain and to each other.
 """
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,20 +13,23 @@ from typing import Any
 import trio
 from multiformats import CID
 
+from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.files import read_toml
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import (
     BEST_MODEL_FILE,
     DRAFT_MANIFEST_FILE,
+    INITIAL_MODEL_FILE,
     MANIFEST_FILE,
     ProjectDir,
 )
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import MIN_VALIDATORS
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.hosting.creating import load_own_swarm
@@ -35,9 +39,12 @@ from swarmp2p.peer.hosting.node_settings import (
     NodeSettings,
     open_or_create_home,
 )
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from swarmp2p.project.founding.open import EMBEDDED_CHAIN_WARNING
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +84,11 @@ def plan_fleet(
         )
     with open_or_create_home(home) as opened:
         is_first = not has_experiment(home, folder / MANIFEST_FILE, None)
+        current = None
         if is_first or (folder / MANIFEST_FILE).exists():
-            load_own_swarm(folder / MANIFEST_FILE, home, opened.key.address)
+            current = load_own_swarm(folder / MANIFEST_FILE, home, opened.key.address)
+        if current is not None and options.experiment in (None, current_experiment(home)):
+            _warn_of_unused_draft(folder / DRAFT_MANIFEST_FILE, current, home / INITIAL_MODEL_FILE)
         is_new = not has_experiment(home, folder / MANIFEST_FILE, options.experiment)
     stored = NodeSettings.load(home)
     has_validators = options.validators or (bool(stored.genesis) and not is_first)
@@ -99,6 +109,35 @@ def plan_fleet(
         devices = sum(not issued.is_revoked for issued in planned.values())
         arguments["members"] = _count_initial_devices(folder / DRAFT_MANIFEST_FILE, devices)
     return arguments, FleetNodeServices(folder, tickets, planned, report)
+
+
+def _warn_of_unused_draft(path: Path, stored: Manifest, model: Path) -> None:
+    """Warn if the draft or its model has changed since the swarm was founded. A fleet also resumes without them."""
+    if not path.exists():
+        return
+    try:
+        draft = SwarmDraft({"draft": path})
+        if draft.initial_model is not None and not draft.initial_model.exists():
+            return
+        differences = [*draft.differences_from(stored, model)]
+    except (SwarmError, OSError) as error:
+        _log.warning("The fleet resumes without %s, which cannot be compared with its swarm: %s", path, error)
+        return
+    if differences:
+        _log.warning(
+            "The fleet resumes its swarm, to which the changes in %s do not apply: %s. To train with them, pass a new "
+            "name as --experiment",
+            path,
+            "; ".join(differences),
+        )
+    if rounds := draft.raised_rounds(stored):
+        _log.warning(
+            "`rounds.max_rounds` in %s is %d, but the swarm was founded with %d. To add rounds once it has stopped, run "
+            "`swarmp2p fleet --continue ROUNDS`",
+            path,
+            rounds,
+            stored.max_rounds,
+        )
 
 
 def add_tickets_to_running_fleet(

@@ -61,11 +61,10 @@ class FleetTickets:
         """
         tickets, defaults = self._store.all(), NodeSettings()
         for name in request.renew:
-            if name not in tickets or tickets[name].used:
+            if name not in tickets:
                 raise ConfigError(
-                    f"Cannot renew the ticket of {name}: "
-                    f"{'that device has already joined' if name in tickets else 'no device has that name'}.",
-                    "To add a device, pass its name without --renew. To replace a lost one, use --replace.",
+                    f"Cannot renew the ticket of {name}: no device has that name.",
+                    "To add a device, pass its name without --renew.",
                 )
         names = {*tickets, *request.names}
         if len({name.casefold() for name in (defaults.name, *names)}) <= len(names):

@@ -1,5 +1,6 @@
 """Tickets for a fleet of devices. interop/acceptance/embedding/accept_fleet.py runs whole fleets."""
 
+import re
 import shutil
 import stat
 import subprocess
@@ -19,6 +20,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.peer.hosting.ticket_store import TicketStore
+from swarmp2p.project.fleet import FleetNodeOptions, plan_fleet
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from tests.cli.in_process import swarmp2p
 from tests.project.inviter import TICKET, redeem_ticket_file
@@ -82,7 +84,7 @@ def test_a_ticket_admits_one_key_once_and_devices_can_be_added(folder, tmp_path,
             with pytest.raises(ConfigError, match="The ticket is not for the swarm in"):
                 redeem(tmp_path / "foreign", tmp_path / "two")
             for arguments, message in [
-                (["--renew", "device-1"], "that device has already joined"),
+                (["--renew", "device-1"], "that member has already joined"),
                 (["lathe", "--announce", "a.example:1"], "--announce cannot be applied"),
                 (["press", "--days", "3"], "--days applies only to new tickets"),
                 ([], "is in use by another process"),
@@ -145,6 +147,35 @@ def test_revoked_devices_do_not_count_toward_the_limit(tmp_path):
         tickets.plan(others)
     records.revoke(["lathe"])
     assert len(tickets.plan(others)) == 256
+    with pytest.raises(ConfigError, match=r"lathe: it has been revoked\..*--replace lathe"):
+        tickets.plan(TicketRequest(renew=["lathe"]))
+
+
+@pytest.mark.integration
+def test_a_resumed_fleet_warns_of_changes_that_need_a_new_experiment(folder, chain_url, caplog):
+    def warnings(experiment=None):
+        caplog.clear()
+        plan_fleet(folder, folder / "home", request, FleetNodeOptions(experiment=experiment), print)
+        return "\n".join(caplog.messages)
+
+    request, draft, model = TicketRequest(["a", "b", "c"]), folder / "draft.toml", folder / "genesis.safetensors"
+    draft.write_text('model.file = "genesis.safetensors"\nrounds.max_rounds = 5\n')
+    node = FleetNodeOptions(listen=["127.0.0.1:0"], rpc=[chain_url])
+    arguments, _ = plan_fleet(folder, folder / "home", request, node, print)
+    BlockingSwarmPeer.create(learner=None, **arguments).start().close()
+    assert warnings() == ""
+
+    save_file({name: tensor + 1 for name, tensor in initial_model().items()}, model)
+    assert re.search(r"`model\.file`.*--experiment", warnings())
+    assert warnings("default") == warnings()
+    assert warnings("wider") == ""
+
+    save_file(initial_model(), model)
+    draft.write_text(draft.read_text().replace("5", "9") + "rounds.sync_interval = 7\n")
+    assert re.search(r"`rounds\.sync_interval` in the draft is 7.*\n.*is 9.*--continue", warnings())
+    for file in (model, draft):
+        file.unlink()
+        assert warnings() == ""
 
 
 def test_a_ticket_of_the_wrong_kind_is_refused_before_it_is_used(tmp_path, capsys):

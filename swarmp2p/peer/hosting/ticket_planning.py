@@ -32,8 +32,9 @@ def plan_ticket(
     defaults = NodeSettings()
     old = existing.get(require_valid_member_name(name))
     if old is not None and old.used:
+        reason = "it has been revoked" if old.is_revoked else "that member has already joined"
         raise ConfigError(
-            f"Cannot renew the ticket of {name}: that member has already joined, or has been revoked.",
+            f"Cannot renew the ticket of {name}: {reason}.",
             f"To give its place to another key, call replace({name!r}) or run `swarmp2p fleet --replace {name}`.",
         )
     if old is None and name.casefold() in map(str.casefold, (defaults.name, *existing)):
