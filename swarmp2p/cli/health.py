@@ -6,7 +6,7 @@ import click
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
-from swarmp2p.common.liveness import running_since
+from swarmp2p.common.liveness import RUNNING_LOCK_FILE, running_since
 from swarmp2p.common.study_run import STUDIES_DIR
 
 
@@ -43,10 +43,12 @@ def _check_process(manifest: Path, home: Path) -> int:
     from swarmp2p.peer.status_file import wait_for_fresh_status
 
     status = wait_for_fresh_status(home, load_manifest(options.require_manifest(manifest)).contract)
-    if status is not None and status["running"]:
+    started = running_since(home)
+    # A killed peer leaves a recent status. On release 0.3.0, a peer inside an app has no lock that would reveal this.
+    has_exited = started is None and (home / RUNNING_LOCK_FILE).exists()
+    if status is not None and status["running"] and not has_exited:
         echo(f"The peer is running, in round {status['round']}.")
         return 0
-    started = running_since(home)
     if started is not None and (status is None or status["ended"] or status["time"] < started):
         echo("The node is running, but its peer is not active yet.")
         return 0

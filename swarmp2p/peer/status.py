@@ -10,6 +10,7 @@ from typing import Any
 import trio
 from multiformats import CID
 
+from swarmp2p.common.liveness import mark_running
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim
 from swarmp2p.core.pacing import ready_members, training_start_time
@@ -139,7 +140,12 @@ def status_to_json(status: Status, contract: Address, me: Address, round_: Round
 
 
 async def maintain_status_file(context: Context, status: Callable[[], Status]) -> None:
-    """Keep the status file up to date while it has readers, until cancelled."""
+    """Keep the status file up to date while it has readers, and mark the home as running, until cancelled."""
+    with mark_running(context.home.path):
+        await _write_status_on_request(context, status)
+
+
+async def _write_status_on_request(context: Context, status: Callable[[], Status]) -> None:
     home, contract, me = context.home.path, context.contract.address, context.store.me
     versions = MemberVersions(context.host)
 

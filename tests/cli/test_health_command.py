@@ -51,6 +51,13 @@ def test_a_peer_that_stops_responding_is_unhealthy(health, tmp_path):
         assert (health(status_age=0), health(status_age=3600)) == (0, 1)
 
 
+def test_a_killed_peer_is_unhealthy_at_once(health, tmp_path):
+    assert health(status_age=0) == 0  # An app on release 0.3.0 takes no lock.
+    with mark_running(tmp_path):
+        assert health(status_age=0) == 0
+    assert health(status_age=0) == 1
+
+
 def test_a_service_is_healthy_while_it_runs(health, tmp_path):
     (tmp_path / "studies").mkdir()
     with mark_running(tmp_path / "studies"):

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import trio
 
+from swarmp2p.common.liveness import running_since
 from swarmp2p.peer import status, status_file
 from swarmp2p.peer.status_file import STATUS_FILE, read_status
 from swarmp2p.testing.fake_control_plane import MEMORY_CONTRACT_ADDRESS
@@ -31,6 +32,7 @@ async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, mo
                         while (now := read_status(home, MEMORY_CONTRACT_ADDRESS)) is None or not now["metrics"]:
                             await trio.sleep(0.01)
                         said.append(now)
+                        assert running_since(home) is not None
 
         with trio.fail_after(30):
             async with trio.open_nursery() as nursery:
@@ -43,6 +45,7 @@ async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, mo
     assert said[-1]["connected"] == [bob]
     after = read_status(home, MEMORY_CONTRACT_ADDRESS)
     assert after is not None
+    assert running_since(home) is None
     assert (after["running"], after["merged_rounds"]) == (False, 3)
     assert list(after["merged"]) == ["0"], "one slice"
     assert set(after["merged"]["0"]) <= {alice, bob}
