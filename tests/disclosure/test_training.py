@@ -3,6 +3,7 @@
 import re
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pandas as pd
@@ -16,6 +17,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.boosting import linear
 from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.disclosure.sums import UncheckedArrayError
+from swarmp2p.project.reviews import training_data
 from swarmp2p.project.reviews.training_data import describe_small_training_groups, small_training_groups_section
 from swarmp2p.sandbox import site_minimum
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
@@ -153,12 +155,20 @@ def test_only_the_site_can_consent_in_a_project(tmp_path, monkeypatch):
     (folder / "data/own.toml").write_text("min_count = 20")
     assert make_learner(x, y, send_small_groups=True).min_count == 20
 
+    check = Mock(wraps=training_data.check_training_rows)
+    monkeypatch.setattr(training_data, "check_training_rows", check)
     omission, hint = describe_small_training_groups(folder, program, terms)
     assert re.search("fewer than 20 patients.*'ward'", omission)
     (section,) = small_training_groups_section(folder, program, terms).values()
     assert all(text in "\n".join(section) for text in (omission, hint, "has not consented"))
+    assert check.call_count == 1
     (folder / "data/own.toml").write_text("min_count = 20\n" + hint.partition("own.toml: ")[2])
     assert make_learner(x, y).min_count == 1
     assert "has consented" in describe_small_training_groups(folder, program, terms)[0]
     context.terms = replace(terms, purpose="Another purpose.")
     assert make_learner(x, y).min_count == 20
+
+    assert describe_small_training_groups(folder, program, context.terms)
+    x.loc[:59, "ward"] = "c"
+    x.assign(died=y).to_csv(folder.own_data[0], index=False)
+    assert describe_small_training_groups(folder, program, context.terms) == []

@@ -1,11 +1,16 @@
 """What the default model leaves out of a site's table, for the site's operator to read before the site signs."""
 
+import hashlib
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, ProjectDir
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.disclosure.training_rows import CheckedRows, check_training_rows
+from swarmp2p.ml.disclosure.training_rows import check_training_rows
 from swarmp2p.ml.tabular.data_dictionary import SiteSettings, parse_data_dictionary_text, read_site_settings
 from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
 from swarmp2p.project.reviews.markdown import code_span, join_paragraphs
@@ -17,6 +22,13 @@ _CONSENTED = (
     "This site has consented to small groups for this script, so it sends their sums, which can reveal those patients' "
     "values. To withdraw that, remove the code from `send_small_groups` in own.toml."
 )
+
+
+class _Findings(NamedTuple):
+    """The messages of `CheckedRows`. They are cached, so they come without its rows."""
+
+    omissions: tuple[str, ...]
+    warning: str
 
 
 def describe_small_training_groups(folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> list[str]:
@@ -60,32 +72,49 @@ def small_training_groups_section(
 
 def _judge_table(
     folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest
-) -> tuple[CheckedRows, SiteMinimum] | None:
+) -> tuple[_Findings, SiteMinimum] | None:
     if not uses_default_model(program) or DATA_DICTIONARY_FILE not in program.files:
         return None
     try:
         minimum = read_site_minimum(folder, program, terms)
         return _check_table(folder, program.files[DATA_DICTIONARY_FILE].decode("utf-8-sig"), minimum.count), minimum
-    except (ConfigError, ValueError):
+    except (ConfigError, OSError, ValueError):
         return None
 
 
-def _check_table(folder: ProjectDir, dictionary_text: str, minimum: int) -> CheckedRows:
+def _check_table(folder: ProjectDir, dictionary_text: str, minimum: int) -> _Findings:
+    """Check the site's table, unless its files are unchanged. One approval needs the result up to three times."""
     require_package_extra_installed("tables", "pandas")
+    from swarmp2p.ml.tabular.reader import find_site_settings
+
+    path = find_project_table(folder)
+    settings = find_site_settings(path)
+    digests = tuple(_hash_file(file) for file in (path, settings) if file is not None)
+    return _check_files(path, settings, dictionary_text, minimum, digests)
+
+
+def _hash_file(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
+@lru_cache(maxsize=1)
+def _check_files(
+    path: Path, settings: Path | None, dictionary_text: str, minimum: int, _digests: tuple[bytes, ...]
+) -> _Findings:
     from swarmp2p.adapters.table_encoding import encode_training_table
     from swarmp2p.ml.tabular.patient_split import split_patients
     from swarmp2p.ml.tabular.patient_table import read_patient_table
-    from swarmp2p.ml.tabular.reader import find_site_settings, silence_table_read_warnings
+    from swarmp2p.ml.tabular.reader import silence_table_read_warnings
 
     dictionary = parse_data_dictionary_text(dictionary_text)
     if not dictionary.label:
         raise ConfigError("data.toml has no label.")
-    path = find_project_table(folder)
-    settings = find_site_settings(path)
     with silence_table_read_warnings():
         rows = read_patient_table(
             path, dictionary, read_site_settings(settings, dictionary) if settings else SiteSettings()
         )
     x = rows.iloc[split_patients(rows.index).train]
     _, table = encode_training_table(x.drop(columns=dictionary.label), x[dictionary.label], None, x.index)
-    return check_training_rows(table, minimum)
+    checked = check_training_rows(table, minimum)
+    return _Findings(tuple(checked.omissions), checked.warning)
