@@ -107,15 +107,18 @@ async def test_publishing_is_retried_while_the_ipfs_node_is_unreachable(
 ) -> None:
     store, change = Publisher(), trio.Event()
     model = store.put(b"a model").digest
+    files = {model, bytes(32)}
     store.away = True
     with caplog.at_level(logging.WARNING):
-        async with keep_publishing_files_to_ipfs(store, lambda: {model, bytes(32)}, lambda: change):
+        async with keep_publishing_files_to_ipfs(store, lambda: files, lambda: change):
             await until(lambda: "The node is away" in caplog.text)
             store.away = False
             await until(lambda: bool(store.told))
             assert store.told == [{model}]
-            store.away, later = True, store.put(b"a later one").digest
-        assert later
+            store.away = True
+            files.add(store.put(b"a later one").digest)
+    assert "Could not publish the latest models" in caplog.text
+    assert store.told == [{model}]
     store.close()
 
 
