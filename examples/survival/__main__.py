@@ -20,7 +20,7 @@ HOSPITALS = {"north": (140, 60, 1.0), "south": (90, 68, 1.3), "east": (70, 55, 0
 """The number of patients, the mean age and the relative hazard of each hospital."""
 MONTHS = range(1, 61)
 COLUMNS = ["treated", "age", "stage"]
-RULE = "weighted_mean;wire=masked;top=1"
+RULE = "weighted_mean;codec=masked;top=1"
 
 
 def make_patients(seed: int = 0) -> Any:
