@@ -217,7 +217,8 @@ class DifferentialPrivacyHooks:
         data: The original loader of the training data.
         due: A function that returns how many more steps are to be trained now, or 0 for none.
         round_: A function that returns the swarm's current round, which is recorded in the ledger.
-        steps: The planned total number of steps, unless the budget sets it.
+        steps: The planned total number of steps, unless the budget sets it. With None, call `account.plan_steps`
+            before the first step.
 
     Raises:
         ConfigError: If the model, optimizer or data is not supported, or the ledger cannot be used.
@@ -232,7 +233,7 @@ class DifferentialPrivacyHooks:
         *,
         due: Callable[[], int],
         round_: Callable[[], int] = lambda: 0,
-        steps: int = 1,
+        steps: int | None = None,
     ) -> None:
         require_dp_compatible(model)
         _require_optimizer_matches_model(model, optimizer)
@@ -277,6 +278,7 @@ class DifferentialPrivacyHooks:
             )
         if self._charge_step():
             self._dp_optimizer.expected_batch_size = self._sampler.rate * self._sampler.examples
+            self._dp_optimizer.noise_multiplier = self.account.noise
             self._warn_if_delta_is_outgrown()
             self._dp_optimizer.pre_step()
             return

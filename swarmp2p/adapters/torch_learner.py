@@ -20,6 +20,7 @@ from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, parse_training_method
 from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none
 from swarmp2p.peer.learner import PartialTrainingResult, extract_per_case_results
+from swarmp2p.peer.learner_capabilities import TrainingPlan
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks
@@ -40,9 +41,8 @@ class TorchLearner(TorchModel):
             gradients, and may take the model as its argument. With `None`, no metrics are reported.
         weight: This member's weight in the merge. Defaults to the current length of the `DataLoader`'s dataset.
         share: The tensors to share with the swarm, by default all.
-        privacy: A differential privacy budget with `epsilon`, and with `noise_multiplier` or `steps` (rounds times
-            batches per round). It requires `batches` to be a `DataLoader`. The learner is finished once the budget is
-            spent.
+        privacy: A differential privacy budget with `epsilon`. It requires `batches` to be a `DataLoader`. The learner
+            is finished once the budget is spent, which by default is in the swarm's last round.
         optimizer: The optimizer that `step` uses. It is required for `privacy` and for methods that change gradients.
         method: The local training method, such as `"fedprox;mu=0.1"`, `"scaffold"`, `"ditto;lambda=0.1"` or `"fedbn"`
             (see docs/guides/training/non-iid-data.md).
@@ -144,11 +144,6 @@ class TorchLearner(TorchModel):
                 "TorchLearner needs `optimizer` to train with a privacy budget.",
                 "Pass the optimizer that your `step` function uses: optimizer=….",
             )
-        if budget.noise_multiplier is None and budget.steps is None:
-            raise ConfigError(
-                "The privacy budget does not specify how many training steps it must cover.",
-                "Pass PrivacyBudget(…, steps=N), where N is the number of rounds times the number of batches per round.",
-            )
         require_package_extra_installed("privacy", "opacus", "dp_accounting")
         from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks
 
@@ -156,6 +151,18 @@ class TorchLearner(TorchModel):
             budget, self.model, optimizer, batches, due=lambda: self._remaining_batches
         )
         return self._private_training.data
+
+    def use_training_plan(self, plan: TrainingPlan) -> None:
+        """Spread a budget without `steps` or `noise_multiplier` over the planned batches. Peers and simulations call this.
+
+        Args:
+            plan: The swarm's plan for this member. Only the first one counts.
+
+        Raises:
+            ConfigError: If the budget would have to last for unlimited rounds.
+        """
+        if self._private_training is not None:
+            self._private_training.account.plan_steps(plan.batches)
 
     @property
     def finished(self) -> bool:

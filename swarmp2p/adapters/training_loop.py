@@ -29,6 +29,7 @@ from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.sandbox.prediction import PredictFunction
 from swarmp2p.sandbox.script_api import ScriptSidePeerProxy, TrainingScriptContext, get_script_context
@@ -234,6 +235,11 @@ class TrainingThreadProxyLearner:
         if self._closed:
             self.close()
         return future.result()
+
+    def use_training_plan(self, plan: TrainingPlan) -> None:
+        """Pass the plan on to a model that takes one, in the training thread."""
+        if (use_plan := LearnerCapabilities(self._model).use_training_plan) is not None:
+            self._call_in_training_thread(lambda: use_plan(plan))
 
     def train(self, interval: int) -> PartialTrainingResult | None:
         """Block until the user's loop has trained `interval` batches or has ended."""

@@ -26,6 +26,7 @@ from swarmp2p.adapters.tensor_selection import require_callable, require_matchin
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
+from swarmp2p.peer.learner_capabilities import TrainingPlan
 
 MAX_MEMBER_UPDATES_PER_ROUND = 16
 SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN = math.lcm(*range(1, MAX_MEMBER_UPDATES_PER_ROUND + 1))
@@ -39,8 +40,8 @@ MAX_ROW_COUNT_LOG2, ROW_COUNT_QUANTIZATION_LEVELS, MIN_ROW_COUNT_QUANTIZATION_LE
 Very small trees have space for fewer than `MIN_ROW_COUNT_QUANTIZATION_LEVELS` levels, and then sizes are not used.
 """
 TREE_MERGE_REQUIREMENTS_HINT = (
-    f"Make sure that each member has a unique `place` index and an aggregation weight of 1, and that a round has at most "
-    f"{MAX_MEMBER_UPDATES_PER_ROUND} updates."
+    f"Omit `place` at all members, or give each a unique `place` index. Make sure that each has an aggregation weight of "
+    f"1, and that a round has at most {MAX_MEMBER_UPDATES_PER_ROUND} updates."
 )
 ROLL_BACK_TO_PREVIOUS_ROUND_HINT = (
     f"Roll back to the previous round with `swarmp2p vote rollback`. {TREE_MERGE_REQUIREMENTS_HINT}"
@@ -55,7 +56,7 @@ def swarm_train(
     data: xgboost.DMatrix,
     num_boost_round: int = 100,
     *,
-    place: int,
+    place: int | None = None,
     members: int,
     evaluate: Callable[[xgboost.Booster], Any] | None = None,
     **options: Unpack[LoopKeywords],
@@ -67,8 +68,8 @@ def swarm_train(
         params: The booster parameters, which must be the same for all members (see `TreeLearner`).
         data: This member's training data.
         num_boost_round: The number of boosting steps that each member can add.
-        place: This member's unique index, from 0 to `members - 1`.
-        members: The number of member indices.
+        place: This member's unique index, from 0 to `members - 1`. By default, the swarm assigns it.
+        members: The number of training members for which the model has space.
         evaluate: A function that takes a booster and returns the manifest's metric on local validation data.
         **options: Arguments of `TrainingLoop` and `SwarmPeer.open`, such as `on_round`, `home` and `invitation`.
 
@@ -81,7 +82,7 @@ def swarm_train(
     Example:
         ```python
         params = {"objective": "binary:logistic", "max_depth": 4}
-        booster = swarm_train("swarm.toml", params, xgboost.DMatrix(x, y), place=0, members=3, home="alice")
+        booster = swarm_train("swarm.toml", params, xgboost.DMatrix(x, y), members=3, home="alice")
         ```
     """
     learner = TreeLearner(params, data, place=place, members=members, trees=num_boost_round, evaluate=evaluate)
@@ -107,8 +108,9 @@ class TreeLearner(LoopModel):
         params: The parameters for `xgboost.train`, or an `XGBClassifier` that holds them. They must be the same for all
             members and limit `max_depth`.
         data: This member's training data.
-        place: This member's unique index, from 0 to `members - 1`.
-        members: The number of member indices.
+        place: This member's unique index, from 0 to `members - 1`. By default, the swarm or the simulation assigns it.
+            Pass it at all members or at none.
+        members: The number of training members for which the model has space.
         trees: The number of boosting steps that each member can add, after which its training is over. With more than
             two classes, a step adds one tree per class.
         evaluate: A function that takes a booster and returns the manifest's metric on local validation data. With
@@ -120,7 +122,7 @@ class TreeLearner(LoopModel):
     Example:
         ```python
         params = {"objective": "binary:logistic", "max_depth": 4}
-        learner = TreeLearner(params, xgboost.DMatrix(x, y), place=0, members=3)
+        learner = TreeLearner(params, xgboost.DMatrix(x, y), members=3)
         ```
     """
 
@@ -132,7 +134,7 @@ class TreeLearner(LoopModel):
         params: Any,
         data: xgboost.DMatrix,
         *,
-        place: int,
+        place: int | None = None,
         members: int,
         trees: int = 100,
         evaluate: Callable[[xgboost.Booster], Any] | None = None,
@@ -142,10 +144,10 @@ class TreeLearner(LoopModel):
                 f"Expected `data` to be an xgboost.DMatrix, but got {type(data).__name__}.",
                 "Pass xgboost.DMatrix(x, y).",
             )
-        if place not in range(members):
+        if place is not None and place not in range(members):
             raise ConfigError(
                 f"Invalid value for `place`: {place!r}.",
-                f"Pass this member's index among the swarm's members, a unique integer from 0 to {members - 1}.",
+                f"Omit it, or pass this member's index, a unique integer from 0 to {members - 1}.",
             )
         if members > MAX_MEMBER_UPDATES_PER_ROUND:
             _log.warning(
@@ -161,7 +163,10 @@ class TreeLearner(LoopModel):
         }
         self._params["seed"] = self._params.pop("random_state", self._params.get("seed", 0))
         _require_supported_params(self._params, data)
-        self._data, self._member_index, self._evaluate = data, place, require_callable("evaluate", evaluate)
+        self._data = data
+        self._member_index = place
+        self._has_fixed_place = place is not None
+        self._evaluate = require_callable("evaluate", evaluate)
         self._model_template = json.loads(xgboost.train(self._params, data, 1).save_raw("json"))
         model = self._model_template["learner"]["gradient_booster"]["model"]
         self._trees_per_step = len(model["trees"])
@@ -254,8 +259,33 @@ class TreeLearner(LoopModel):
             "tree_param": {name: str(size) for name, size in sizes.items()},
         }
 
+    def use_training_plan(self, plan: TrainingPlan) -> None:
+        """Take the place that the swarm assigns, unless `place` was passed. Peers and simulations call this.
+
+        Args:
+            plan: The swarm's plan for this member.
+
+        Raises:
+            ConfigError: If the model has no space for this member's trees.
+        """
+        if self._has_fixed_place:
+            return
+        members = len(self._occupied)
+        if plan.place >= members:
+            raise ConfigError(
+                f"The XGBoost model has space for the trees of {members} members, but this is training member number "
+                f"{plan.place + 1}.",
+                "Create a swarm with a larger `members`, or pass the `place` of a member that has left for good.",
+            )
+        self._member_index = plan.place
+
     def train(self, interval: int) -> None:
         """Run `interval` boosting steps on local data, or fewer if this member reaches its limit on the number of trees."""
+        if self._member_index is None:
+            raise ConfigError(
+                "This TreeLearner has no `place`, because no swarm has assigned one.",
+                "To call `train` yourself, pass a `place` that is unique among the members, as in place=0.",
+            )
         for slot in np.flatnonzero(~self._occupied[self._member_index])[:: self._trees_per_step][:interval]:
             # Each call of XGBoost restarts its random generator, so the same seed would sample the same rows and
             # columns.

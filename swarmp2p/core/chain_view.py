@@ -52,6 +52,11 @@ class Member:
         return self.status.enrolled and self.max_weight == 0
 
 
+def place_among_trainers(members: Sequence[Member], index: int) -> int:
+    """Return a member's index without counting observers. Unlike a rank, it stays the same when another trainer leaves."""
+    return index - sum(member.is_observer for member in members if member.index < index)
+
+
 def find_member_by_index(members: Sequence[Member], index: int) -> Member | None:
     """Return the member with the given index from a sequence that is sorted by index, or None."""
     position = bisect_left(members, index, key=attrgetter("index"))

@@ -23,7 +23,7 @@ from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.privacy.budget import PrivacyBudget, resolve_privacy_budget
 from swarmp2p.peer.abandoned_calls import run_abandonable
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.learner_capabilities import StreamingLearner as StreamingLearner
 from swarmp2p.peer.training_state import TrainingState
 
@@ -265,6 +265,8 @@ class LearnerThread:
         """The per-case results for the model that was last loaded, if the learner provides them."""
         self.warn = make_deduplicating_warner()
         """A function that logs each distinct warning about the learner's metrics once."""
+        self.plan_training: Callable[[], TrainingPlan] | None = None
+        """A function that returns the current plan, once the peer knows its swarm."""
         self._current_training: tuple[int, float] | None = None
         """The batch count and start time of the running call of `train`, or None."""
 
@@ -293,8 +295,12 @@ class LearnerThread:
         Raises:
             LearnerFailed: If the learner raises an exception.
         """
+        use_plan = self.capabilities.use_training_plan
+        plan = self.plan_training() if use_plan and self.plan_training else None
 
         def train(learner: Learner) -> int:
+            if use_plan is not None and plan is not None:
+                use_plan(plan)
             if has_finished_training(learner):
                 return 0
             started_at = time.monotonic()

@@ -5,7 +5,18 @@ A learner need not inherit from a protocol. Except for `StreamingLearner`, it ma
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
-from typing import IO, TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, runtime_checkable
+from typing import (
+    IO,
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    runtime_checkable,
+)
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.privacy.budget import PrivacyBudget
@@ -17,6 +28,22 @@ _Parameters = ParamSpec("_Parameters")
 _ResultT = TypeVar("_ResultT")
 
 LEARNER_PRIVACY_METHOD_NAMES = ("belongs_to", "note_update", "privacy_spent")
+
+
+class TrainingPlan(NamedTuple):
+    """The facts about a member's training that only its swarm knows."""
+
+    place: int
+    """A number from 0 that no other training member has."""
+    batches: int
+    """The number of batches that the member is expected to train from now until the end of the last round."""
+
+
+class PlanningLearner(Protocol):
+    """A learner that takes some of its defaults from the swarm."""
+
+    def use_training_plan(self, plan: TrainingPlan, /) -> None:
+        """Receive the plan before the first batch, and possibly an updated one before each later call of `train`."""
 
 
 class PrivateLearner(Protocol):
@@ -116,6 +143,7 @@ class LearnerCapabilities:
     Nothing is cached, because a learner may gain attributes while it trains, and a proxy changes with its script.
     """
 
+    use_training_plan = _OptionalMethod(PlanningLearner.use_training_plan)
     privacy_spent = _OptionalMethod(PrivateLearner.privacy_spent)
     belongs_to = _OptionalMethod(PrivateLearner.belongs_to)
     note_update = _OptionalMethod(PrivateLearner.note_update)

@@ -31,7 +31,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import require_table_read_with_agreed_schema
 from swarmp2p.control.terms.summary import describe_timeouts_too_short_for_rtt
-from swarmp2p.core.chain_view import View
+from swarmp2p.core.chain_view import View, place_among_trainers
 from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.errors import (
     ChainUnreachable,
@@ -70,7 +70,7 @@ from swarmp2p.peer.chain_watcher import (
 from swarmp2p.peer.context import ChainCorrectedClock, Context
 from swarmp2p.peer.ipfs import are_models_public, keep_publishing_files_to_ipfs, kubo_store_factory, run_bitswap_service
 from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, PeerOptions
 from swarmp2p.peer.reach import Reach
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
@@ -297,6 +297,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             max_storage_mb=options.max_storage_mb,
             roster=layers.roster,
         )
+        context.learner.plan_training = partial(_plan_training, context)
         await restore_local_state(context)
         await sync_learner_privacy_ledger(context)
         update_network_allowlist(context)
@@ -482,6 +483,13 @@ async def restore_local_state(context: Context) -> None:
             shared_model_marker.unlink()
 
     await trio.to_thread.run_sync(read)
+
+
+def _plan_training(context: Context) -> TrainingPlan:
+    view = context.view
+    me = view.member(context.store.me)
+    place = 0 if me is None else place_among_trainers(view.members, me.index)
+    return TrainingPlan(place, max(1, view.max_rounds - view.merged_rounds) * context.interval)
 
 
 async def sync_learner_privacy_ledger(context: Context) -> None:

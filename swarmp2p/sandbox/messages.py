@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 from swarmp2p.ml.privacy.ledger import LedgerEntry
 from swarmp2p.peer.events import Result
+from swarmp2p.peer.learner_capabilities import TrainingPlan
 from swarmp2p.sandbox.ipc import JsonIpcMessage
 
 
@@ -88,6 +89,8 @@ class TrainBatches(NamedTuple):
     """A request to train. The reply is `BatchesTrained`."""
 
     batches: int
+    plan: TrainingPlan | None = None
+    """None if the script runs without a swarm."""
 
 
 class BatchesTrained(NamedTuple):

@@ -23,7 +23,7 @@ from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import ScriptDevices, parse_device_report
 from swarmp2p.sandbox.host_channel import (
@@ -139,6 +139,7 @@ class TrainingScriptProxyLearner:
         """Counters of script starts, of batches trained since the last merged model, and of trained updates."""
         self._pending_change: tuple[ScriptStarter, Callable[[], None]] | None = None
         self._ledger_owner: messages.SetLedgerOwner | None = None
+        self._plan: TrainingPlan | None = None
         self._privacy_spent: Mapping[str, Any] | None = None
         self._packages: Mapping[str, str] = {}
         self._unsent_rounds: deque[JsonIpcMessage] = deque(maxlen=1000)
@@ -155,6 +156,10 @@ class TrainingScriptProxyLearner:
             raise
 
     # The Learner interface
+
+    def use_training_plan(self, plan: TrainingPlan) -> None:
+        """Keep the plan for the next requests to train, so that a restarted script receives it too."""
+        self._plan = plan
 
     def train(self, interval: int) -> PartialTrainingResult:
         """Ask the script to train `interval` batches, and return how many it trained."""
@@ -469,7 +474,7 @@ class TrainingScriptProxyLearner:
         )
 
     def _request_training(self, channel: TrainingScriptIpcChannel, batches: int) -> int:
-        answer = self._send_request(channel, messages.TrainBatches(batches), messages.BatchesTrained)
+        answer = self._send_request(channel, messages.TrainBatches(batches, self._plan), messages.BatchesTrained)
         return _require_int_in_range(answer.batches, 0, batches)
 
     def _fetch_weights(self, channel: TrainingScriptIpcChannel) -> None:

@@ -48,7 +48,7 @@ from swarmp2p.peer.learner import (
     validate_learner,
 )
 from swarmp2p.peer.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import find_visible_devices
@@ -345,8 +345,10 @@ class ScriptSidePeerProxy:
     def _handle_request(self, request: messages.NodeRequest) -> messages.ScriptReply:
         learner, connection = self._learner, self._context.connection
         match request:
-            case messages.TrainBatches(batches):
+            case messages.TrainBatches(batches, plan):
                 self._context.state_keeper.before_training()
+                if use_plan := self._capabilities.use_training_plan:
+                    use_plan(plan or TrainingPlan(0, self._progress.max_rounds * self._progress.interval))
                 if isinstance(trained := learner.train(batches), PartialTrainingResult):
                     batches = int(trained.batches)
                 return messages.BatchesTrained(batches)

@@ -33,7 +33,7 @@ from swarmp2p.peer.learner import (
     make_deduplicating_warner,
     validate_learner,
 )
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.train import write_validated_weights
 from swarmp2p.simulation.data import (
@@ -289,6 +289,8 @@ class MemberFactory:
     """The training method to impose on all learners, or None to leave them as they were created."""
     warn: Callable[[str], object] = field(default_factory=make_deduplicating_warner)
     """A function that logs each warning once for all members."""
+    batches: int = 1
+    """The number of batches that each member trains in the whole simulation."""
     is_remote: ClassVar[bool] = False
     """Whether the learners live in worker processes."""
 
@@ -329,7 +331,12 @@ class MemberFactory:
 
     def create_member(self, number: int | None, rows: RowIndices | None, **options: Any) -> SimulatedMember:
         """Create a member whose learner is made by `create_learner`. `options` are arguments of `SimulatedMember`."""
-        return SimulatedMember(make=partial(self.create_learner, number, rows), warn=self.warn, **options)
+        make = partial(self.create_learner, number, rows, self.plan_training(number))
+        return SimulatedMember(make=make, warn=self.warn, **options)
+
+    def plan_training(self, number: int | None) -> TrainingPlan:
+        """Return the plan of a member, or for None of the centralized baseline, which trains all members' batches."""
+        return TrainingPlan(0, self.batches * len(self.rows)) if number is None else TrainingPlan(number, self.batches)
 
     def central(self) -> SimulatedMember | None:
         """Create the member with all of the data for the centralized baseline, or return None if there is no shared
@@ -342,9 +349,11 @@ class MemberFactory:
             None, None, name="central", samples=samples, seed=seed, keep=True, folder=self.folder / "central"
         )
 
-    def create_learner(self, number: int | None, rows: RowIndices | None) -> Any:
+    def create_learner(self, number: int | None, rows: RowIndices | None, plan: TrainingPlan) -> Any:
         """Create the learner of member `number` with some `rows` of the data, or with all of them for None."""
         learner = self._call_make_learner(number, rows)
+        if not isinstance(learner, type) and (use_plan := LearnerCapabilities(learner).use_training_plan):
+            use_plan(plan)
         if self.method is None or self.method == training_method_of(learner):
             return learner
         validate_learner(learner, "The value returned by `make_learner`")

@@ -156,6 +156,7 @@ class RemoteMemberFactory(MemberFactory):
         """Create a member whose learner lives in a worker."""
 
         def describe() -> Sequence[Any]:
-            return number, self.data if rows is None else select_rows(self.data, rows), options["seed"], self.method
+            data = self.data if rows is None else select_rows(self.data, rows)
+            return number, data, options["seed"], self.method, self.plan_training(number)
 
         return _RemoteMember(self.workers[(number or 0) % len(self.workers)], describe, warn=self.warn, **options)

@@ -676,8 +676,16 @@ def simulate(
             data, members, partition, seed, max_simulated_member_count(swarm_size, inner_rounds, inner_rule)
         )
         selector = BestModelSelector(len(rows), metric, maximize, patience, report, colluders)
+        batches = rounds * sync_interval * parse_integer_option("inner_rounds", inner_rounds)
         factory = MemberFactory(
-            make_learner, data, rows, seed, folder, keep_learners, _parse_optional_training_method(method)
+            make_learner,
+            data,
+            rows,
+            seed,
+            folder,
+            keep_learners,
+            _parse_optional_training_method(method),
+            batches=batches,
         )
         processes = parse_integer_option("processes", processes)
         evaluator = None if evaluate is None else _isolate_evaluator_side_effects(evaluate, seed)

@@ -21,6 +21,7 @@ from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.learner import Learner, validate_learner
+from swarmp2p.peer.learner_capabilities import TrainingPlan
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, training_method_of
 from swarmp2p.simulation.rng import IsolatedRng
 
@@ -61,10 +62,12 @@ class Worker:
         """Store the user's functions, which all members of this worker share."""
         self._make_learner, self._evaluator = make_learner, evaluator
 
-    def add_member(self, key: int, number: int | None, data: Any, seed: int, method: TrainingMethod | None) -> None:
+    def add_member(
+        self, key: int, number: int | None, data: Any, seed: int, method: TrainingMethod | None, plan: TrainingPlan
+    ) -> None:
         """Register a member with its part of the data. Its learner is created by `open_learner`."""
         factory = MemberFactory(self._make_learner, data, {}, seed, Path(self._files.name), True, method)
-        self._members[key] = _Member(lambda: factory.create_learner(number, None), seed, IsolatedRng(seed))
+        self._members[key] = _Member(lambda: factory.create_learner(number, None, plan), seed, IsolatedRng(seed))
 
     def remove_members(self, keys: list[int]) -> None:
         """Free the learners and the data of members that the simulation no longer uses."""

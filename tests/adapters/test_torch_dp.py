@@ -23,8 +23,10 @@ from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.adapters.training_loop import TrainingThreadProxyLearner
 from swarmp2p.cli import cli
 from swarmp2p.ml.privacy.secure_rng import SecureRng
-from swarmp2p.peer.learner import enforce_privacy_budget
+from swarmp2p.peer.learner import PartialTrainingResult, enforce_privacy_budget
+from swarmp2p.peer.learner_capabilities import TrainingPlan
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -376,6 +378,37 @@ def test_step_with_a_non_private_optimizer_is_rejected() -> None:
         one.train(1)
 
 
+def test_a_learner_draws_the_noise_that_its_first_plan_calls_for() -> None:
+    x = torch.ones(64, 2)
+    planned, stated = (learner(privacy=PrivacyBudget(None, 3.0, steps=steps))(x) for steps in (None, 10))
+    for batches in (10, 1):
+        planned.use_training_plan(TrainingPlan(0, batches))
+        stated.use_training_plan(TrainingPlan(0, 1))
+    with patch.object(torch_dp._SecureNoiseOptimizer, "add_noise", autospec=True) as add_noise:
+        for each in (planned, stated):
+            assert each.train(11) == PartialTrainingResult(10)
+    (noise,) = {call.args[0].noise_multiplier for call in add_noise.call_args_list}
+    assert noise != 1
+
+
+async def test_a_budget_without_steps_lasts_until_the_last_round(tmp_path: Path) -> None:
+    made = []
+
+    def make(x: torch.Tensor) -> TorchLearner:
+        made.append(learner(privacy=PrivacyBudget(None, 3.0))(x))
+        return made[-1]
+
+    x = torch.ones(64, 2)
+    simulate(make, (torch.cat([x, x]),), members=2, rounds=5, sync_interval=2)
+    peers = {name: make(x) for name in ("alice", "bob")}
+    async with open_memory_swarm(made[0].get_weights(), [*peers], rounds=5, sync_interval=2, folder=tmp_path) as swarm:
+        await run_all(swarm, peers)
+    assert len(made) == 4
+    for each in made:
+        assert not each.finished
+        assert 2.9 < each.privacy_spent()["epsilon"] <= 3.0
+
+
 def test_a_learner_has_finished_when_its_budget_is_spent() -> None:
     x = torch.randn(64, 2, generator=torch.Generator().manual_seed(0))
     one = learner(privacy=PrivacyBudget(None, 3.0, steps=10))(x)
@@ -391,7 +424,7 @@ def test_a_learner_has_finished_when_its_budget_is_spent() -> None:
     history = simulate(learner(privacy=PrivacyBudget(None, 3.0, steps=4)), (x,), members=2, rounds=3, sync_interval=2)
     assert len({str(each.merged) for each in history.rounds}) == 2, "nobody trained in the last round"
     with pytest.raises(ConfigError, match="does not specify how many training steps it must cover"):
-        learner(privacy=PrivacyBudget(None, 3.0))(x)
+        learner(privacy=PrivacyBudget(None, 3.0))(x).train(1)
     with pytest.raises(ConfigError, match="The privacy budget has no epsilon"):
         learner(privacy=PrivacyBudget(None, steps=4))(x)
     with pytest.raises(ConfigError, match="needs `optimizer` to train with a privacy budget"):

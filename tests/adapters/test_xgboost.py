@@ -18,6 +18,7 @@ from swarmp2p.adapters.xgboost import (
 )
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import COLUMN_NAMES_METADATA_KEY, compare_model_metadata
+from swarmp2p.peer.learner_capabilities import TrainingPlan
 from swarmp2p.simulation import simulate
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import run_all
@@ -28,6 +29,10 @@ PARAMS = {"max_depth": 3, "objective": "binary:logistic", "nthread": 1}
 X = np.random.default_rng(0).normal(size=(180, 4)).astype(np.float32)
 X[::9, 1] = np.nan
 Y = np.nansum(X[:, :2], axis=1) > 0.3
+
+
+def unplaced_learner(site: int, members: int = MEMBERS) -> TreeLearner:
+    return TreeLearner(PARAMS, xgboost.DMatrix(X[site::MEMBERS], Y[site::MEMBERS]), members=members, trees=4)
 
 
 def learner(place: int, trees: int = 4, **params: Any) -> TreeLearner:
@@ -78,7 +83,7 @@ def test_members_have_the_same_model_after_one_misses_a_round() -> None:
 
 
 async def test_a_swarm_collects_trees(tmp_path: Path) -> None:
-    learners = {name: learner(place) for place, name in enumerate(("alice", "bob", "carol"))}
+    learners = {name: unplaced_learner(site) for site, name in enumerate(("alice", "bob", "carol"))}
     async with open_quick_swarm(
         learner(0).get_weights(), list(learners), rounds=4, folder=tmp_path, min_updates=MEMBERS
     ) as swarm:
@@ -87,6 +92,18 @@ async def test_a_swarm_collects_trees(tmp_path: Path) -> None:
     np.testing.assert_array_equal(said[0], said[1])
     assert learners["bob"].booster.num_boosted_rounds() == 4 * MEMBERS
     assert accuracy(learners["carol"].booster) > 0.85
+
+
+def test_an_assigned_place_must_fit_and_does_not_replace_a_chosen_one() -> None:
+    unplaced, placed = unplaced_learner(0), learner(2)
+    with pytest.raises(ConfigError, match="no `place`"):
+        unplaced.train(1)
+    with pytest.raises(ConfigError, match="larger `members`"):
+        unplaced.use_training_plan(TrainingPlan(MEMBERS, 4))
+    for each in (unplaced, placed):
+        each.use_training_plan(TrainingPlan(1, 4))
+        each.train(1)
+    assert [np.flatnonzero(each.get_weights()["taken"][:, 0]).tolist() for each in (unplaced, placed)] == [[1], [2]]
 
 
 def test_duplicate_place_index_is_detected() -> None:
@@ -194,7 +211,7 @@ def test_swarm_train_matches_xgboost_train_and_rejects_a_second_run(tmp_path: Pa
     data = xgboost.DMatrix(X, Y)
     first = TreeLearner(PARAMS, data, place=0, members=1, trees=4).get_weights()
     with local_swarm(first, ["alice"], rounds=2, sync_interval=1, folder=tmp_path, rpc=chain_url) as swarm:
-        train = partial(swarm_train, swarm.manifest, PARAMS, data, 4, place=0, members=1, **swarm.options("alice"))
+        train = partial(swarm_train, swarm.manifest, PARAMS, data, 4, members=1, **swarm.options("alice"))
         with pytest.raises(ConfigError, match=r"Unknown callback argument `evals`\. Did you mean `evaluate`"):
             train(evals=[(data, "train")])
         model = train()
@@ -240,7 +257,7 @@ def test_members_are_weighted_by_row_count(depth: int) -> None:
 
     def site(member: int) -> TreeLearner:
         data = xgboost.DMatrix(tables[member], labels[member])
-        return TreeLearner(PARAMS | {"max_depth": depth}, data, place=member, members=3, trees=20)
+        return TreeLearner(PARAMS | {"max_depth": depth}, data, members=3, trees=20)
 
     def expected_cases(learner: TreeLearner) -> float:
         return float(learner.booster.predict(xgboost.DMatrix(np.concatenate(tables))).sum())

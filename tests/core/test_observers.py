@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from swarmp2p.core.actions import TRAINING_ACTIONS, Apply, FetchFile, Keep, Merge, SendAdvance, SendReport, Sign
-from swarmp2p.core.chain_view import View
+from swarmp2p.core.chain_view import View, place_among_trainers
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.messages import Invite
 from swarmp2p.core.types import NO_DIGEST, Phase, Status, ValidationReportFlag
@@ -35,6 +35,13 @@ def observed(view: View) -> View:
         view, members=members, active=view.active & others, voters=view.voters & others, wait_for=view.wait_for & others,
         submitted=view.submitted & others, roster=view.roster & others,
     )  # fmt: skip
+
+
+def test_observers_take_no_place_and_a_leaving_trainer_moves_none() -> None:
+    members = [member(index, max_weight=0 if index in (0, 2) else 10) for index in range(5)]
+    assert [place_among_trainers(members, index) for index in (1, 3, 4)] == [0, 1, 2]
+    del members[1]
+    assert [place_among_trainers(members, index) for index in (3, 4)] == [1, 2]
 
 
 @pytest.mark.parametrize("phase", list(Phase))

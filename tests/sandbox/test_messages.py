@@ -8,6 +8,7 @@ from multiformats import CID
 from swarmp2p.core.types import Phase
 from swarmp2p.ml.privacy.ledger import LedgerEntry
 from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.learner_capabilities import TrainingPlan
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.message_codec import decode_message, decode_node_request, decode_script_request, encode_message
 
@@ -42,6 +43,8 @@ def test_a_message_keeps_its_values_and_types(message):
     ("decode", "message"),
     [
         (decode_node_request, messages.LoadModel()),
+        (decode_node_request, messages.TrainBatches(5)),
+        (decode_node_request, messages.TrainBatches(5, TrainingPlan(2, 100))),
         (decode_node_request, messages.NoteUpdate((3,))),
         (decode_node_request, messages.SetLedgerOwner(("0x01", "0x02", 0))),
         (decode_node_request, messages.SwarmStopped(Result("vote", MODEL, MODEL, 2))),

@@ -19,6 +19,10 @@ class Learner:
         with open("results/calls", "a") as file:
             print(json.dumps([*values, info.rule, info.rule_parameters["momentum"], info.apply]), file=file)
 
+    def use_training_plan(self, plan):
+        with open("results/plan", "w") as file:
+            json.dump(plan._asdict(), file)
+
     def train(self, interval):
         self.log(f"train({interval})")
 
@@ -43,6 +47,7 @@ def test_a_simulated_member_knows_its_round_its_index_and_the_rule(tmp_path):
     calls = [json.loads(line) for line in (tmp_path / "project/simulated/1/calls").read_text().splitlines()]
     assert [call[:2] for call in calls] == [["train(1)", 1], ["evaluate", 2], ["train(1)", 2], ["evaluate", 3]]
     assert {tuple(call[2:]) for call in calls} == {(2, 1, 2, True, None, "fedavgm", 0.5, "replace")}
+    assert json.loads((tmp_path / "project/simulated/1/plan").read_text()) == {"place": 1, "batches": 2}
 
 
 def test_there_is_no_round_outside_a_training_script():

@@ -16,6 +16,9 @@ from swarmp2p.ml.privacy.ledger import LedgerEntry
 
 _log = logging.getLogger(__name__)
 
+_UNUSED_NOISE = 1.0
+"""The noise multiplier while no step can be granted. The ledger's entries for updates without steps need one."""
+
 
 class BudgetReport(TypedDict):
     """A member's report on its privacy budget: the dataset, the epsilon spent, the epsilon allowed, and delta."""
@@ -34,7 +37,7 @@ class PrivacyAccountant:
         budget: The privacy budget, which must have an epsilon.
         examples: The number of examples in the dataset.
         rate: The probability that an example is sampled for a step.
-        steps: The planned number of steps. `budget.steps` takes precedence.
+        steps: The planned number of steps. `budget.steps` takes precedence. With None, `plan_steps` supplies it later.
         hashes: Hashes of some examples, used to detect the same data under another name.
 
     Raises:
@@ -42,7 +45,13 @@ class PrivacyAccountant:
     """
 
     def __init__(
-        self, budget: PrivacyBudget, *, examples: int, rate: float, steps: int, hashes: frozenset[str] = frozenset()
+        self,
+        budget: PrivacyBudget,
+        *,
+        examples: int,
+        rate: float,
+        steps: int | None,
+        hashes: frozenset[str] = frozenset(),
     ) -> None:
         if budget.epsilon is None:
             raise ConfigError(
@@ -87,12 +96,23 @@ class PrivacyAccountant:
             share = self._request_share()
             self._steps_left_in_share = None if share is None else share[1]
             """In a run of a study, the number of steps that the node will still grant."""
-            self.noise = (
-                share[0]
-                if share
-                else budget.noise_multiplier or self._calibrate_noise(math.ceil(budget.steps or steps))
-            )
-            """The noise multiplier: the standard deviation of the noise, in units of the clipping norm."""
+        noise = share[0] if share else budget.noise_multiplier
+        self._has_chosen_noise = noise is not None
+        self.noise = noise or _UNUSED_NOISE
+        """The noise multiplier: the standard deviation of the noise, in units of the clipping norm."""
+        if (planned := budget.steps or steps) is not None:
+            self.plan_steps(math.ceil(planned))
+
+    def plan_steps(self, steps: int) -> None:
+        """Choose the noise with which the budget lasts for `steps` steps, unless it has already been chosen.
+
+        Raises:
+            ConfigError: The steps are those of a swarm with unlimited rounds, or the ledger cannot be used.
+        """
+        if not self._has_chosen_noise:
+            with self._open_ledger():
+                self.noise = self._calibrate_noise(steps)
+            self._has_chosen_noise = True
 
     def _request_share(self) -> tuple[float, int] | None:
         budget = self._budget
@@ -119,7 +139,7 @@ class PrivacyAccountant:
         noise = None if nothing_left else calibrate_noise(self._step_history(), self._rate, steps, budget, delta)
         if noise is None:
             self._mark_spent()
-            return 1.0
+            return _UNUSED_NOISE
         self._affordable_steps = steps
         return noise
 
@@ -151,6 +171,11 @@ class PrivacyAccountant:
         The granted steps count from now on, even if they are never trained. Errors of `Ledger.open` and `Ledger.write`
         propagate.
         """
+        if not self._has_chosen_noise:
+            raise ConfigError(
+                "The privacy budget does not specify how many training steps it must cover, and no swarm has planned them.",
+                "To call `train` yourself, pass PrivacyBudget(…, steps=N), where N is the total number of batches.",
+            )
         if self.is_spent:
             return 0
         if self._steps_left_in_share is not None:
