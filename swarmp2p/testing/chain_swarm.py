@@ -39,8 +39,9 @@ _log = logging.getLogger(__name__)
 
 DEFAULT_CHAIN_TIMEOUT = 900.0
 """The seconds within which the peers must finish both rounds. They wait for about twenty blocks."""
-FOUNDER_GAS = 16_000_000
+FOUNDER_GAS = 20_000_000
 MEMBER_GAS = 4_000_000
+"""The gas for which the members are funded. They use about half as much, which leaves room for rising fees."""
 _REFUND_TIMEOUT = 120.0
 
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -34,8 +33,8 @@ def check_learner(
     returns, unless the learner has `shares_statistics` or `manages_rounds`.
 
     Args:
-        make: A function that returns a new learner for a member's number, which starts at 0. It is called again for
-            the restart.
+        make: A function that returns a new learner for a member's number, which starts at 0. It is called several
+            times for each.
         timeout: The seconds within which both rounds must finish.
         **options: Your app's arguments of `SwarmPeer.create`, such as `metric` and `rule`. `members` defaults to 3. The
             check always merges two rounds of all members' updates, and ignores `every`, `weight`, `content` and `ipfs`.
@@ -61,30 +60,35 @@ def check_learner(
                 swarm = await stack.enter_async_context(open_memory_swarm(make(0), names, **arguments))
             learner, *_ = await check_rounds(swarm.peer, names, make, timeout)
             if not LearnerCapabilities(learner).shares_statistics:
-                await _check_models_are_loaded(swarm, names[0], learner)
+                await _check_final_model(swarm, names[0], learner, make(0))
 
     with simplify_user_facing_errors():
         run_blocking(check)
 
 
-async def _check_models_are_loaded(swarm: MemorySwarm, founder: str, learner: Learner) -> None:
-    """Load the initial and the final model in turn. A tensor that keeps the learner's own values differs from one."""
-    first = swarm.folder / founder / INITIAL_MODEL_FILE
+async def _check_final_model(swarm: MemorySwarm, founder: str, trained: Learner, new: Learner) -> None:
+    """Load the final model into both learners. They are compared with each other, because a learner may re-encode it."""
     final = swarm.stores[founder].path(swarm.chain.model.state().head)
     schema = rule_from_id(swarm.manifest.rule).weights_schema(read_schema(final))
-    returned = swarm.folder / "returned.safetensors"
 
-    def load_and_save(own: Learner, model: Path) -> None:
-        scratch = swarm.folder / "copy.safetensors"
-        own.set_weights(load_model_as_arrays_or_file(own.get_weights(), model, schema, lambda: scratch))
-        save_learner_weights(own, returned, schema)
+    async def load_and_save(learner: Learner, name: str) -> Path:
+        path = swarm.folder / f"{name}.safetensors"
 
-    for model in (first, final):
-        with failing_as_assertion("The learner cannot load a model"):
-            await LearnerThread(learner).call(partial(load_and_save, model=model))
-        differing = _differing_tensors(model, returned, schema)
-        assert not differing, f"After set_weights(), get_weights() returns other values for {', '.join(differing[:5])}"
-    assert _differing_tensors(first, final, schema) or LearnerCapabilities(learner).has_finished(), (
+        def call(own: Learner) -> None:
+            scratch = path.with_suffix(".copy")
+            own.set_weights(load_model_as_arrays_or_file(own.get_weights(), final, schema, lambda: scratch))
+            save_learner_weights(own, path, schema)
+
+        with failing_as_assertion("The learner cannot load a merged model"):
+            await LearnerThread(learner).call(call)
+        return path
+
+    differing = _differing_tensors(await load_and_save(trained, "trained"), await load_and_save(new, "new"), schema)
+    assert not differing, (
+        f"After set_weights() with the same model, a trained and a new learner return different {', '.join(differing[:5])}"
+    )
+    first = swarm.folder / founder / INITIAL_MODEL_FILE
+    assert _differing_tensors(first, final, schema) or LearnerCapabilities(trained).has_finished(), (
         "The merged model equals the initial one, so train() does not change what get_weights() returns"
     )
 

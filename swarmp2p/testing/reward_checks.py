@@ -36,7 +36,7 @@ MAX_UPDATE_WEIGHT = 2**32 - 1
 MAX_ROUND_NUMBER = 2**32 - 1
 SAMPLE_ROUND_REWARDS = (0, 1, 2, 3, 7, 1000, 10**18, MAX_ROUND_REWARD)
 _CHECK_ROUND_REWARD = 1_000_003
-_GAS_BY_MEMBER = (2 * FOUNDER_GAS, 2 * MEMBER_GAS)
+_GAS_BY_MEMBER = (FOUNDER_GAS + 12_000_000, MEMBER_GAS)
 """The gas for which each member is funded. The founder also deploys a token and a treasury, and settles the rounds."""
 
 

@@ -260,7 +260,7 @@ def test_a_learner_that_exchanges_files_passes(tmp_path):
 
 @pytest.mark.parametrize(
     ("learner", "named"),
-    [(IgnoresOneTensor, "other values for bias$"), (NeverTrains, r"train\(\) does not change"), (OtherMetric, "loss")],
+    [(IgnoresOneTensor, "return different bias$"), (NeverTrains, r"train\(\) does not change"), (OtherMetric, "loss")],
 )
 def test_a_broken_learner_is_refused(learner, named):
     with pytest.raises(AssertionError, match=named):
