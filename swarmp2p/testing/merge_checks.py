@@ -63,6 +63,25 @@ def check_merge_rule(rule: Rule, *, timeout: float = DEFAULT_TIMEOUT) -> None:
         check_merge_rule(rule_from_draft("my_rule"))
         ```
     """
+    _check_determinism(_without_masks(rule))
+    try:
+        require_rule_suits_update_codec(rule)
+    except ConfigError:
+        return
+    with simplify_user_facing_errors(), _registered(rule) as rule_id:
+        run_blocking(partial(_check_in_swarm, rule_id, rule.min_updates, timeout))
+
+
+def _without_masks(rule: Rule) -> Rule:
+    """Return the rule for plain updates if it uses secure aggregation, because test noise has no masks that cancel."""
+    if not rule.wire.masked:
+        return rule
+    _, version, parameters = parse_rule_id(rule.id)
+    own = {name: value for name, value in parameters.items() if name not in ("wire", "group", "package")}
+    return rule.from_parameters(version, own)
+
+
+def _check_determinism(rule: Rule) -> None:
     tensors = [(dtype, dtype, (TEST_TENSOR_ELEMENT_COUNT + 13,)) for dtype in MEAN_KERNELS_BY_DTYPE]
     matrices = [(f"{dtype}.table", dtype, (3, TEST_TENSOR_ELEMENT_COUNT // 3)) for dtype in FLOATS]
     model = rule.model_schema(canonical_model_file_schema([*tensors, *matrices]))
@@ -80,12 +99,6 @@ def check_merge_rule(rule: Rule, *, timeout: float = DEFAULT_TIMEOUT) -> None:
     check_inputs_untouched(rule, model, files, heads)
     check_numpy_error_settings(rule, model, files, heads, reference)
     check_signed_zeros(rule)
-    try:
-        require_rule_suits_update_codec(rule)
-    except ConfigError:
-        return
-    with simplify_user_facing_errors(), _registered(rule) as rule_id:
-        run_blocking(partial(_check_in_swarm, rule_id, rule.min_updates, timeout))
 
 
 @contextmanager
@@ -110,9 +123,11 @@ def _registered(rule: Rule) -> Iterator[str]:
 
 
 async def _check_in_swarm(rule_id: str, min_updates: int, timeout: float) -> None:
-    members = max(len(MEMBERS), min_updates, secure_aggregation_group_size(rule_id))
+    group = secure_aggregation_group_size(rule_id)
+    members = max(len(MEMBERS), min_updates, group)
+    colluders = 0 if group == 2 else 1  # A pair cannot hide an update from a colluder.
     names = tuple(str(number) for number in range(members))
-    arguments = {**step_arguments(members), "rule": rule_id, "colluders": 1}
+    arguments = {**step_arguments(members), "rule": rule_id, "colluders": colluders}
     async with AsyncExitStack() as stack:
         with failing_as_assertion("No swarm can be created from the rule's ID"):
             swarm = await stack.enter_async_context(open_memory_swarm(StepLearner(), names, **arguments))

@@ -42,7 +42,7 @@ class StepLearner:
     def __init__(self, number: int = 0) -> None:
         self.weight = 1 + 2 * number
         self.step = np.float32(1 + number)
-        self.values = np.arange(_MODEL_ELEMENTS, dtype=np.float32) % 251
+        self.values = np.arange(_MODEL_ELEMENTS, dtype=np.float32) % 251 / 256
 
     def train(self, interval: int) -> None:
         self.values = self.values + interval * self.step

@@ -15,6 +15,7 @@ from tests.long_runs import long_cases
 EACH = [
     *(f"{name};wire=plain" for name in sorted(BUILTIN_RULES)),
     *(f"weighted_mean;wire={wire}" for wire in sorted({*UPDATE_CODECS_BY_NAME} - {"plain"})),
+    "coordinate_median;group=3;wire=masked",
 ]
 TOGETHER = [f"{name};wire={wire}" for name in sorted(BUILTIN_RULES) for wire in sorted(UPDATE_CODECS_BY_NAME)]
 
