@@ -41,7 +41,7 @@ class StepLearner:
 
     def __init__(self, number: int = 0) -> None:
         self.weight = 1 + 2 * number
-        self.step = np.float32(1 + number)
+        self.step = np.float32((1 + number) / 64)  # Secure aggregation would clip larger steps.
         self.values = np.arange(_MODEL_ELEMENTS, dtype=np.float32) % 251 / 256
 
     def train(self, interval: int) -> None:
@@ -68,7 +68,7 @@ async def check_weighted_mean_rounds(open_peer: OpenPeer, names: tuple[str, ...]
     step = np.average([each.step for each in learners], weights=[each.weight for each in learners])
     expected = StepLearner().values + ROUNDS * step
     for name, learner in zip(names, learners, strict=True):
-        assert np.allclose(learner.values, expected, rtol=0, atol=1e-3), (
+        assert np.allclose(learner.values, expected, rtol=0, atol=1e-4), (
             f"After a restart and another round, the member {name} has a model that is not the weighted mean"
         )
 
