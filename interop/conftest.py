@@ -16,6 +16,7 @@ DEPENDENT_OPTIONS = {
     "--kubo-api": ("--kubo-address",),
     "--chain-rpc": ("--chain-key",),
     "--relay": ("--relay-swarm", "--relay-key"),
+    "--peer-command": ("--peer-role", "--peer-timeout"),
 }
 """The options that name a tester's own service, each with the options that have no effect without it."""
 
@@ -30,6 +31,9 @@ def pytest_addoption(parser):
     add("--relay", metavar="MULTIADDR", help="Test the running relay at this address.")
     add("--relay-swarm", metavar="FILE", type=Path, help="The swarm.toml of the swarm that the relay serves.")
     add("--relay-key", metavar="FILE", type=Path, action="append", help="A member's key. Pass this option twice.")
+    add("--peer-command", metavar="COMMAND", help="Test the peer that this shell command starts.")
+    add("--peer-role", choices=("merge", "train"), help="Whether that peer merges (the default) or only trains.")
+    add("--peer-timeout", metavar="SECONDS", type=float, help="The time that the peer has for one scenario (60).")
 
 
 def pytest_configure(config):
@@ -43,6 +47,8 @@ def pytest_configure(config):
         for option in dependents:
             if config.getoption(option) is not None and config.getoption(service) is None:
                 raise pytest.UsageError(f"{option} has no effect without {service}.")
+    if (timeout := config.getoption("--peer-timeout")) is not None and not timeout > 0:
+        raise pytest.UsageError(f"--peer-timeout={timeout:g} is not a positive number of seconds.")
     if config.getoption("--relay") is not None and (
         config.getoption("--relay-swarm") is None or len(set(config.getoption("--relay-key") or ())) != 2
     ):

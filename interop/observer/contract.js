@@ -10,7 +10,7 @@ const MAX_BLOCKS_PER_REQUEST = 1000
 const MEMBER_VIEW = `(uint8 index, address account, uint8 status, uint32 weight, uint32 maxWeight, uint40 expires,
   uint32 lastRound, uint32 seq, uint24 term, bytes32 digest, address owner, bytes32 maskKey)`
 
-const ABI = [
+export const ABI = [
   'function version() view returns (uint256)',
   'function salt() view returns (bytes32)',
   `function config() view returns ((bytes32 genesis, uint64 size, bytes32 schema, uint64 updateSize,

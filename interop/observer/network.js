@@ -66,7 +66,7 @@ export async function get (connection, path, headers, maxBytes) {
 }
 
 /** Make a libp2p stream usable as a socket of Node's HTTP client. */
-function wrapStream (stream) {
+export function wrapStream (stream) {
   const socket = new Duplex({
     read () {},
     write (data, encoding, done) {

@@ -1,0 +1,1 @@
+"""The swarms in which `--peer-command` tests a peer. See docs/reference/protocol/peer-tests.md."""

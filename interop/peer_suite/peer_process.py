@@ -1,0 +1,75 @@
+"""The program under test, as a process group that can be killed and started again."""
+
+import os
+import signal
+import subprocess
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from interop.peer_suite.task import Share
+from swarmp2p.common.terminal import escape_to_single_line
+
+SHOWN_OUTPUT_LINES = 20
+SHOWN_OUTPUT_BYTES = 4000
+
+
+class PeerProcess:
+    """A tester's peer. `on_exit` is called in `nursery` when it has exited."""
+
+    def __init__(
+        self, command: str, folder: Path, share: Share, nursery: trio.Nursery, on_exit: Callable[[], None]
+    ) -> None:
+        self.home = folder / "peer"
+        self.share = share
+        self._command = command
+        self._log = folder / "peer.log"
+        self._nursery = nursery
+        self._on_exit = on_exit
+        self._process: trio.Process | None = None
+        self.home.mkdir(mode=0o700)
+        self._log.touch()
+
+    @property
+    def exit_code(self) -> int | None:
+        """The code with which the peer has exited by itself, or None."""
+        return None if self._process is None else self._process.returncode
+
+    async def start(self, ticket: str) -> None:
+        environment = os.environ | {
+            "INTEROP_TICKET": ticket,
+            "INTEROP_HOME": str(self.home),
+            "INTEROP_TARGET": str(self.share.target),
+            "INTEROP_WEIGHT": str(self.share.weight),
+        }
+        with self._log.open("ab") as log:
+            self._process = await trio.lowlevel.open_process(
+                self._command, shell=True, env=environment, start_new_session=True,
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+            )  # fmt: skip
+        self._nursery.start_soon(self._report_exit, self._process)
+
+    async def _report_exit(self, process: trio.Process) -> None:
+        await process.wait()
+        self._on_exit()
+
+    async def kill(self) -> None:
+        """Send SIGKILL to the peer and its children, and wait for the peer's end."""
+        process = self._process
+        if process is None:
+            return
+        self._process = None
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        with trio.CancelScope(shield=True):
+            await process.wait()
+
+    def describe_output(self) -> str:
+        with self._log.open("rb") as log:
+            log.seek(max(0, self._log.stat().st_size - SHOWN_OUTPUT_BYTES))
+            lines = log.read().decode(errors="replace").splitlines()[-SHOWN_OUTPUT_LINES:]
+        if not lines:
+            return "The peer printed nothing."
+        return "\n  ".join([f"The end of the peer's output in {self._log}:", *map(escape_to_single_line, lines)])
