@@ -25,6 +25,7 @@ FRAMEWORK_TESTS := tests/adapters tests/sandbox
 QUICK_TESTS := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
 VENV := .venv/installed
 DEMO := .venv/installed-demo
+INTEROP := .venv/installed-interop
 PACKAGE := pyproject.toml constraints.txt swarmp2p/dataplane/content/_leaves.c swarmp2p/dataplane/content/_receiving.c swarmp2p/ml/merge/_steps.c
 NODE := contracts/node_modules/installed
 FORGE_OUTPUT := contracts/cache/restored
@@ -54,10 +55,14 @@ help: ## List the targets
 
 $(VENV): $(PACKAGE)
 	@tools/environment "$(PYTHON)" dev
-	@touch $@ $(DEMO)
+	@touch $@ $(DEMO) $(INTEROP)
 
 $(DEMO): $(PACKAGE)
 	@tools/environment "$(PYTHON)" demo
+	@touch $@
+
+$(INTEROP): $(PACKAGE)
+	@tools/environment "$(PYTHON)" interop
 	@touch $@
 
 $(NODE): contracts/package.json contracts/package-lock.json
@@ -92,7 +97,7 @@ $(KUBO): tools/kubo interop/kubo/go.mod interop/kubo/go.sum
 	@tools/kubo
 	@touch $@
 
-$(JAVASCRIPT): tools/javascript interop/package.json interop/package-lock.json $(VENV)
+$(JAVASCRIPT): tools/javascript interop/package.json interop/package-lock.json | $(INTEROP)
 	@tools/javascript $(BIN)/python
 	@touch $@
 
@@ -184,7 +189,7 @@ validator-test: $(VALIDATOR) ## Run gofmt, go vet and the validator's Go tests
 kubo: $(KUBO) ## Install the Kubo IPFS node with micromamba, or else build it
 
 # The options in ARGS decide what `make interop` installs and runs. See interop/README.md.
-OWN_SERVICES := $(filter --kubo-api% --chain-rpc% --relay%,$(ARGS))
+OWN_SERVICES := $(filter --kubo-api% --chain-rpc% --relay% --peer-command%,$(ARGS))
 SELECTION := $(filter-out --skip-missing --kubo-binary=%,$(ARGS))
 
 interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVASCRIPT) $(VALIDATOR)
@@ -192,10 +197,12 @@ interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVA
 	@tools/system-packages chromium
 	@tools/system-packages network
 
-interop: $(VENV) $(if $(OWN_SERVICES)$(filter --skip-missing,$(ARGS)),,interop-programs) ## Test against anvil, Kubo, Helia, js-libp2p and Chromium, or against your own services
+interop: ## Test against anvil, Kubo, Helia, js-libp2p and Chromium, or test your own peer and services
 ifdef OWN_SERVICES
-	$(BIN)/python -m pytest interop/external -v $(ARGS)
+interop: $(INTEROP) $(if $(findstring interop/member/run,$(ARGS)),$(JAVASCRIPT))
+	$(BIN)/python -m pytest interop/external -v --junitxml=interop/results.xml $(ARGS)
 else
+interop: $(VENV) $(if $(filter --skip-missing,$(ARGS)),,interop-programs)
 	@tools/system-packages bubblewrap
 	$(if $(SELECTION),,$(BIN)/python -m pytest interop -m "serial and not long" $(ARGS))
 	$(BIN)/python -m pytest interop -n $(WORKERS) --dist loadfile $(if $(SELECTION),,-m "not serial and not long") $(ARGS)

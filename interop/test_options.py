@@ -1,9 +1,6 @@
 """The options for testers, each used in a pytest run of its own against services that these tests start."""
 
 import json
-import os
-import subprocess
-import sys
 
 import pytest
 import trio
@@ -13,7 +10,8 @@ from interop.support.kubo_node import kubo_node, needs_kubo
 from interop.support.mean_learner import genesis
 from interop.support.node_proxy import forward, proxy
 from interop.support.organisations import swarmp2p
-from interop.support.programs import KUBO_BINARY_VARIABLE, ROOT, find_kubo
+from interop.support.programs import KUBO_BINARY_VARIABLE, find_kubo
+from interop.support.pytest_runs import run_pytest
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI, fund
@@ -23,16 +21,6 @@ from swarmp2p.peer.relay_node import open_relay
 from swarmp2p.testing.local_swarm import local_swarm
 
 KUBO_TEST = "interop/dataplane/test_kubo.py::test_published_content_is_pinned_and_readable_with_ipfs"
-
-
-def run_pytest(*arguments, **environment):
-    """Return the exit code and the output of a pytest run."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-rs", *map(str, arguments)],
-        cwd=ROOT, env=inherited | environment, capture_output=True, text=True, timeout=600, check=False,
-    )  # fmt: skip
-    return done.returncode, done.stdout + done.stderr
 
 
 def assert_passes(count, *arguments, **environment):
@@ -58,6 +46,7 @@ def test_a_missing_program_fails_unless_skipping_is_requested(tmp_path, options,
     [
         ("--kubo-binary=README.md", "not an executable file"),
         ("--chain-key=key", "no effect without --chain-rpc"),
+        ("--peer-role=train", "no effect without --peer-command"),
         ("--relay=unused", "needs --relay-swarm"),
         ("--chain-rpc=unused", "No selected test uses --chain-rpc"),
     ],

@@ -114,8 +114,9 @@ accept-release-apps: $(VENV) ## Release set: the README's example from a wheel, 
 accept-release-devices: $(VENV) ## Release set: a fleet of example nodes with reboots, a late device and a copied ticket
 	$(JOURNEYS) interop/acceptance/embedding/accept_fleet.py::test_a_fleet_survives_reboots_and_takes_late_and_new_devices
 
-accept-release-interop: $(VENV) $(KUBO) ## Release set: the interop suites against a tester's own Kubo node, blockchain and relay
+accept-release-interop: $(VENV) $(KUBO) $(JAVASCRIPT) ## Release set: the interop suites against a tester's own peer, Kubo node, blockchain and relay
 	$(JOURNEYS) \
+		"interop/acceptance/accept_peers.py::test_a_correct_member_passes_every_scenario[merge-javascript]" \
 		interop/test_options.py::test_a_running_kubo_keeps_its_own_content \
 		interop/test_options.py::test_a_chain_without_a_faucet_costs_its_tester_little \
 		interop/test_options.py::test_a_running_relay_carries_the_transfer_and_the_chain_is_unchanged
@@ -255,6 +256,9 @@ accept-migration: $(VENV) $(MIGRATION) ## Compare Flower apps and NVIDIA FLARE j
 
 accept-embedding: $(VENV) $(VALIDATOR) ## Test apps that create and join swarms, the FastAPI example, and fleets
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
+
+accept-peers: $(VENV) $(JAVASCRIPT) ## Run the scenarios of --peer-command with correct and broken members, and from the light set-up
+	$(BIN)/python -m pytest -v interop/acceptance/accept_peers.py $(ARGS)
 
 accept-nat: $(VENV) $(VALIDATOR) ## Run apps, projects, studies, validators and fleets behind NATs, through relays; needs root
 	@tools/system-packages bubblewrap

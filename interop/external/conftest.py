@@ -1,6 +1,6 @@
 """The fixture and the table of results of `--peer-command`."""
 
-from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
@@ -12,8 +12,8 @@ HAS_FAILED_TO_JOIN = pytest.StashKey[bool]()
 
 
 @pytest.fixture
-def open_swarm(request, tmp_path, record_property):
-    """Return a function that opens the scenario's swarm, and turns a violation into the test's failure."""
+def open_swarm(request, tmp_path):
+    """Return a function that opens the scenario's swarm."""
     config = request.config
     if config.stash.get(HAS_FAILED_TO_JOIN, False):
         pytest.skip("The peer failed to join, which every other scenario needs.")
@@ -22,18 +22,21 @@ def open_swarm(request, tmp_path, record_property):
         merges=config.getoption("--peer-role") != "train",
         timeout=config.getoption("--peer-timeout") or DEFAULT_PEER_TIMEOUT,
     )
+    return partial(open_staged_swarm, subject, tmp_path)
 
-    @asynccontextmanager
-    async def open_(**options):
-        try:
-            async with open_staged_swarm(subject, tmp_path, **options) as swarm:
-                yield swarm
-        except Violation as violation:
-            config.stash[HAS_FAILED_TO_JOIN] = request.node.name == "test_joining"
-            record_property("section", str(violation.section))
-            raise pytest.fail.Exception("\n".join([str(violation), *violation.__notes__]), pytrace=False) from None
 
-    return open_
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+    """Report a violation by its message alone, because its traceback says nothing about the peer."""
+    try:
+        return (yield)
+    except ExceptionGroup as group:  # pytest-trio runs each test in a nursery.
+        violation, *others = group.exceptions
+        if others or not isinstance(violation, Violation):
+            raise
+    item.config.stash[HAS_FAILED_TO_JOIN] = item.name == "test_joining"
+    item.user_properties.append(("section", str(violation.section)))
+    pytest.fail("\n".join([str(violation), *violation.__notes__]), pytrace=False)
 
 
 def pytest_terminal_summary(terminalreporter):

@@ -2,14 +2,15 @@
 // The check that the contract follows from the terms ("Check the contract" in docs/reference/protocol/joining.md).
 
 import { readFileSync } from 'node:fs'
-import { Interface, ZeroAddress, concat, dataSlice, hexlify } from 'ethers'
+import { Interface, ZeroAddress, concat, hexlify } from 'ethers'
 import { CID } from 'multiformats/cid'
 import { sha256 } from '../observer/files.js'
 import { Refusal } from './founder.js'
 import { readMaxRounds } from './terms.js'
 
 const RELEASED_CONTRACT = new URL('../../swarmp2p/control/chain/abi/3/Swarm.json', import.meta.url)
-const RANDOM_POSITION = 32
+const { abi, bytecode } = JSON.parse(readFileSync(RELEASED_CONTRACT, 'utf8'))
+const WORD_DIGITS = 64
 
 /** @param {string} text */
 function digestOfCid (text) {
@@ -62,6 +63,16 @@ function deriveConfig (terms, manifest) {
 }
 
 /**
+ * Return the input of the transaction that creates the swarm's contract.
+ * @param {import('./terms.js').Terms} terms
+ * @param {string} manifest
+ * @param {string} random The 32 bytes that the founder may choose.
+ */
+export function encodeDeployment (terms, manifest, random) {
+  return concat([bytecode, new Interface(abi).encodeDeploy([deriveConfig(terms, manifest), random])])
+}
+
+/**
  * Check that the swarm's contract was created from the released code and the terms.
  * @param {Pick<import('ethers').JsonRpcApiProvider, 'send'>} provider
  * @param {import('./terms.js').Terms} terms
@@ -74,11 +85,9 @@ export async function verifyDeployment (provider, terms, manifest) {
   if (receipt?.status !== '0x1' || receipt.contractAddress?.toLowerCase() !== contract.toLowerCase()) {
     throw new Refusal("The transaction in the terms did not create the swarm's contract.")
   }
-  const { abi, bytecode } = JSON.parse(readFileSync(RELEASED_CONTRACT, 'utf8'))
   const { input } = await provider.send('eth_getTransactionByHash', [transaction])
-  const encodedArguments = `0x${input.slice(bytecode.length)}`.padEnd(2 + 2 * (RANDOM_POSITION + 32), '0')
-  const random = dataSlice(encodedArguments, RANDOM_POSITION, RANDOM_POSITION + 32)
-  if (input !== concat([bytecode, new Interface(abi).encodeDeploy([deriveConfig(terms, manifest), random])])) {
+  const random = input.slice(bytecode.length + WORD_DIGITS, bytecode.length + 2 * WORD_DIGITS) // The second argument.
+  if (input !== encodeDeployment(terms, manifest, `0x${random.padEnd(WORD_DIGITS, '0')}`)) {
     throw new Refusal('The contract has other code than the released one, or other settings than the terms.')
   }
 }

@@ -15,11 +15,11 @@ const RULE = 'weighted_mean/1'
  */
 
 /**
- * Return the JSON whose hash is the contract's `manifest`. Terms with rewards are not supported.
+ * Return the JSON whose hash is the contract's `manifest`. Rewards, codecs and privacy budgets are not supported.
  * @param {Terms} terms
  */
 export function encodeManifest (terms) {
-  const { chain, model, members, rounds, timing, metric, merge, program, privacy } = terms
+  const { chain, model, members, rounds, timing, metric, merge, program } = terms
   const values = {
     version: MANIFEST_VERSION,
     name: terms.name,
@@ -57,7 +57,6 @@ export function encodeManifest (terms) {
     rule: merge.rule,
     apply: merge.apply,
     max_abs: formatFloat(merge.max_abs),
-    epsilon: privacy?.epsilon === undefined ? undefined : formatFloat(privacy.epsilon),
     rewards: null
   }
   return JSON.stringify(values, Object.keys(values).sort())

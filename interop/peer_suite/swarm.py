@@ -256,7 +256,7 @@ class StagedSwarm:
 
         def only_trains(member: StagedMember) -> bool:
             announcement = member.context.store.capacities.get(self.peer.address)
-            capacity = announcement and announcement.capacity_in(self.view.round)
+            capacity = None if announcement is None else announcement.capacity_in(self.view.round)
             return capacity is not None and not capacity.merges
 
         if not self.subject.merges:

@@ -1,0 +1,79 @@
+"""Members with one deliberate fault each. Run as a program, this is the Python member with the fault in its argument."""
+
+import shlex
+import shutil
+import sys
+
+import trio
+
+from interop.member import python_member
+from interop.support.programs import NODE, ROOT
+from swarmp2p.core import actions as act
+from swarmp2p.core import next_peer_actions
+from swarmp2p.core.messages import Claim
+from swarmp2p.peer.message_delivery import MessageDelivery
+
+JAVASCRIPT_FAULTS = {
+    "trusts any server": ("founder.js", "owner !== this.#ticket.founder", "false"),
+    "rounds too late": ("merge.js", "Math.fround(share * values[index])", "share * values[index]"),
+    "misplaces slices": ("store.js", "Math.floor(slice *", "Math.ceil(slice *"),
+    "forgets its files": ("store.js", "new Set(readdirSync(directory))", "new Set()"),
+    "overlooks NaN": ("merge.js", "!(Math.abs(value) <= maxAbs)", "Math.abs(value) > maxAbs"),
+    "never objects": ("round.js", "> FETCH_TIMEOUT_MS", "> Infinity"),
+    "exits without a word": ("main.js", "await member.linger()", ""),
+    "hides that it only trains": ("member.js", "if (!this.#task.merges) await", "if (false) await"),
+}
+"""Each fault's file in interop/member, and the text that is replaced in it."""
+
+
+def build_command(fault, folder):
+    """Return the command that starts a member with a fault. A JavaScript member's source is copied into `folder`."""
+    if fault not in JAVASCRIPT_FAULTS:
+        return shlex.join([sys.executable, "-m", __name__, fault])
+    member = folder / "interop/member"
+    shutil.copytree(ROOT / "interop/member", member)
+    for path in ("swarmp2p", "interop/node_modules", "interop/observer", "interop/package.json"):
+        (folder / path).symlink_to(ROOT / path)
+    name, correct, wrong = JAVASCRIPT_FAULTS[fault]
+    source = (member / name).read_text()
+    assert source.count(correct) == 1
+    (member / name).write_text(source.replace(correct, wrong))
+    return shlex.join([str(NODE), str(member / "main.js")])
+
+
+def never_gossip(peer):
+    async def drop(*_):
+        pass
+
+    MessageDelivery.gossip = drop
+
+
+def never_take_over(peer):
+    next_peer_actions.aggregator_count_per_slice = lambda quorum, *_: quorum
+    next_peer_actions._skipped_members = lambda *_: 0
+
+
+def copy_claims(peer):
+    """Sign whatever another member claims first."""
+    context, handlers = peer.context, peer._driver._handlers
+
+    async def copy(action):
+        while not (digests := context.store.round.claims(action.excluded, action.slice)):
+            await context.wait_for_change()
+        claim = Claim(action.round, action.inputs, action.excluded, action.slice, next(iter(digests)))
+        await handlers[act.Sign](act.Sign(claim))
+
+    handlers[act.Merge] = copy
+
+
+PYTHON_FAULTS = {"never gossips": never_gossip, "never takes over": never_take_over, "copies claims": copy_claims}
+
+
+async def main(fault):
+    async with python_member.join() as peer:
+        PYTHON_FAULTS[fault](peer)
+        await peer.run()
+
+
+if __name__ == "__main__":
+    trio.run(main, sys.argv[1])
