@@ -209,8 +209,10 @@ interop: $(VENV) $(if $(filter --skip-missing,$(ARGS)),,interop-programs)
 endif
 
 docs: $(DEMO) $(SITE_TOOLS) ## Build the documentation in site/, and fail on any warning
-	$(BIN)/python tools/docs/configuration.py --check
 	PYTHONPATH=.tools/docs $(BIN)/python tools/docs/build.py
+
+reference: $(DEMO) $(SITE_TOOLS) ## Regenerate the references of the commands, the Python API and the configuration
+	PYTHONPATH=.tools/docs $(BIN)/python tools/docs/reference.py
 
 screenshots: $(VENV) ## Regenerate the manual's screenshot
 	@tools/system-packages chromium

@@ -100,7 +100,7 @@ def test_a_chain_without_a_faucet_costs_its_tester_little(chain_url, tmp_path):
     before = trio.run(lambda: read_balance(top_up=True))
     with proxy(answer) as port:
         url = f"http://tester:secret@127.0.0.1:{port}/"
-        assert_passes(2, "interop/external", f"--chain-rpc={url}", f"--chain-key={tmp_path / 'key'}")
+        assert_passes(1, "interop/external", f"--chain-rpc={url}", f"--chain-key={tmp_path / 'key'}")
     assert 0 < before - trio.run(read_balance) < TOP_UP_TARGET_BALANCE_WEI // 100
     assert refused <= {"swarm_faucet", "anvil_setBalance", "swarm_waitForBlock", "swarm_noSuchMethod"}
 

@@ -34,7 +34,7 @@ from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import Host, OpenHost
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, StepHook
-from swarmp2p.peer.hosting.creating import _prepare_initial_model
+from swarmp2p.peer.hosting.creating import prepare_initial_model
 from swarmp2p.peer.hosting.hosted_member import MemberSetup
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
@@ -326,7 +326,7 @@ async def _write_first_model(
 ) -> Path:
     if weights is None or hasattr(weights, "get_weights"):
         setup = MemberSetup.of(PeerOptions(learner=cast(Learner | None, weights), home=home.path, **options), None)
-        await _prepare_initial_model(home, setup, draft, stated.initial_model)
+        await prepare_initial_model(home, setup, draft, stated.initial_model)
         return home.path / INITIAL_MODEL_FILE
     if stated.initial_model is not None:
         return stated.initial_model

@@ -166,7 +166,7 @@ class Manifest:
     """The seconds without a merge after which anybody may stop the swarm."""
     rewards: Rewards | None = None
     agreement: tuple[bytes, ...] = ()
-    """The founders' signatures of the manifest, in any order (see `swarmp2p.control.terms.founder_agreement`)."""
+    """The founders' signatures of the manifest, in any order."""
     bootstrap: tuple[str, ...] = ()
     settings: PeerSettings = field(default_factory=PeerSettings)
     genesis_file: str | None = None
@@ -197,7 +197,7 @@ class Manifest:
     program_folder: str | None = None
     """The directory of the training script that all members run. Only a draft has it."""
     program: CID | None = None
-    """The CID of the list of files that all members train with, or None (see `swarmp2p.control.terms.program_bundle`)."""
+    """The CID of the list of files that all members train with, or None."""
     every: int | None = None
     """The shortest time in seconds from a merge to the next round's training, or None for rounds without a pause."""
     offline_grace: int | None = None

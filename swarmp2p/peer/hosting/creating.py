@@ -85,7 +85,7 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
             setup = replace(setup, rounds=stated.raised_rounds(stored))
             await _require_same_swarm(home, setup, stored, stated, draft, arguments.get("validators"))
         else:
-            await _prepare_initial_model(home, setup, draft, stated.initial_model)
+            await prepare_initial_model(home, setup, draft, stated.initial_model)
             validators = arguments.get("validators")
             if earlier is None:
                 settings = await trio.to_thread.run_sync(_choose_chain, home, settings, draft, validators)
@@ -172,7 +172,7 @@ async def _require_same_swarm(
         )
 
 
-async def _prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest, source: Path | None) -> None:
+async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest, source: Path | None) -> None:
     """Store the initial model, and refuse whatever would leave the founder with a swarm in which it cannot take part."""
     learner = setup.options.learner
     model = home.path / INITIAL_MODEL_FILE
