@@ -48,6 +48,7 @@ UNTRIED = {
     "docs/guides/results/statistics.md": "`make accept-statistics` analyzes the colon trial",
     "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
     "docs/guides/advanced/simulate-at-scale.md": "`make accept-deploy` runs the commands in network namespaces",
+    "docs/reference/protocol/peer-tests.md": "it needs the reader's peer: `make accept-peers` tests our own",
     "docs/install.md": "`make accept-packaging` adds the package to an app, and "
     "`make accept-deploy` runs the other commands in a minimal Debian",
     "docs/guides/operations/run-a-node.md": "no suite adds users and services to its machine: "

@@ -19,6 +19,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from interop.support import embedded_app
 from interop.support.cli_runner import LIMIT, Site, complete_draft, edit, run_in_process, tickets_of, use_code
 from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES, assert_same_audited_model
@@ -329,14 +330,16 @@ def test_releases_run_each_others_studies(tmp_path, find_code):
 
 
 @pytest.fixture(scope="module")
-def python_of_f080f565(find_code, tmp_path_factory):
-    """The interpreter of an environment with that release's package and validator, and the current dependencies."""
-    code, folder = find_code("f080f565"), tmp_path_factory.mktemp("f080f565")
+def earlier_python(request, find_code, tmp_path_factory):
+    """The interpreter of an environment with an earlier release's package and validator, and the current dependencies."""
+    release = request.param
+    code = find_code(release)
+    folder = tmp_path_factory.mktemp(release)
     venv.create(folder, symlinks=True)
     (packages,) = folder.glob("lib/*/site-packages")
     (packages / "release.pth").write_text(f"{code}\n{sysconfig.get_path('purelib')}\n")
     build = "env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-buildvcs=false", "-o", "{out}"
-    build_once("validator-f080f565", folder / "bin", [code / "validator"], build, go=True, cwd=code / "validator")
+    build_once(f"validator-{release}", folder / "bin", [code / "validator"], build, go=True, cwd=code / "validator")
     python = folder / "bin/python"
     paths = "import swarmp2p.control.validator.program as module; print(module.__file__, module.find_program())"
     module, program = subprocess.check_output([python, "-c", paths], cwd=folder, text=True).split()
@@ -348,17 +351,18 @@ def python_of_f080f565(find_code, tmp_path_factory):
 @pytest.mark.long
 @pytest.mark.needs("validator", "sandbox")
 @pytest.mark.parametrize("earlier", [("north", "east"), ("south", "west")], ids="+".join)
-def test_f080f565_trains_with_the_current_release_on_validators(tmp_path, python_of_f080f565, earlier):
+@pytest.mark.parametrize("earlier_python", ["f080f565", "a5528a94"], indirect=True)
+def test_projects_of_two_releases_train_on_validators(tmp_path, earlier_python, earlier):
     """A block needs three of the four validators, and so both releases. North founds, and east and west have no open port."""
 
     def install_releases(founder):
         for site in consortium.sites:
-            site.python = python_of_f080f565 if site.name in earlier else sys.executable
+            site.python = earlier_python if site.name in earlier else sys.executable
         edit(founder.folder / "program/train.py", "    while not callback.stopped:\n", WAIT_WHILE_HELD)
         edit(founder.folder / "draft.toml", "sync_interval = 20,", "sync_interval = 20, min_updates = 4,")
 
     with ExitStack() as stack:
-        consortium = Consortium(stack, tmp_path, NAMES, NAMES[:2], namespaces=True, python=python_of_f080f565)
+        consortium = Consortium(stack, tmp_path, NAMES, NAMES[:2], namespaces=True, python=earlier_python)
         north, *partners = consortium.sites
         north.service = consortium.found(rounds=ROUNDS, prepare=install_releases, options=["--validators"])
         for site in partners:
@@ -372,3 +376,31 @@ def test_f080f565_trains_with_the_current_release_on_validators(tmp_path, python
         rounds = json.loads(north("audit", "--json"))["rounds"]
         assert [sum(update["included"] for update in round_["inputs"]) for round_ in rounds] == [4] * ROUNDS
         assert "Traceback" not in "".join(site.service.said for site in consortium.sites)
+
+
+@pytest.mark.long
+@pytest.mark.needs("validator")
+@pytest.mark.parametrize("earlier", [("north", "east"), ("south", "west")], ids="+".join)
+@pytest.mark.parametrize("earlier_python", ["a5528a94"], indirect=True)
+def test_apps_of_two_releases_train_on_validators_and_outlive_their_founder(tmp_path, earlier_python, earlier):
+    """After north has gone, a block needs all three other validators, and so both releases."""
+    with ExitStack() as stack:
+
+        def start(name, *ticket, **options):
+            (tmp_path / name).mkdir()
+            (tmp_path / name / "hold").touch()
+            site = Site(stack, tmp_path / name)
+            site.python = earlier_python if name in earlier else sys.executable
+            return site.start("python", embedded_app.__file__, json.dumps(options), *ticket)
+
+        others = NAMES[1:]
+        founder = start("north", members=4, rounds=ROUNDS, validators=True, grace=5, tickets=dict.fromkeys(others))
+        members = [start(name, founder.until(rf"ticket {name} (\S+)\n")[1]) for name in others]
+        for member in members:
+            member.until("model 1")
+        founder.until(ALL_VALIDATE)
+        founder.kill()
+        for name in others:
+            (tmp_path / name / "hold").unlink()
+        results = {re.search(rf"result {ROUNDS} (\S+)", member.ends())[1] for member in members}
+    assert len(results) == 1
