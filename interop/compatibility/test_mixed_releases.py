@@ -398,7 +398,7 @@ def test_apps_of_two_releases_train_on_validators_and_outlive_their_founder(tmp_
         members = [start(name, founder.until(rf"ticket {name} (\S+)\n")[1]) for name in others]
         for member in members:
             member.until("model 1")
-        founder.until(ALL_VALIDATE)
+        founder.until("continues without any 1")
         founder.kill()
         for name in others:
             (tmp_path / name / "hold").unlink()
