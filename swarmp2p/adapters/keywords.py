@@ -41,6 +41,7 @@ class LoopKeywords(OpenKeywords, _HpeKeywords, total=False):
     ticket: str | Path | None
     create: NewSwarm | None
     approve: Callable[[Terms], bool] | None
+    experiment: str | None
     predict: PredictFunction | None
     timeout: float | None
     on_train_end: PostTrainingParticipationMode | None

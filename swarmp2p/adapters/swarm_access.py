@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.tensor_selection import require_callable
+from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment
 from swarmp2p.common.files import anchor_path, expand_user, write_atomically
 from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.control.terms.manifest import Manifest
@@ -39,6 +40,7 @@ class SwarmAccess:
         manifest, options = anchor_path(manifest), anchor_path_arguments(options)
         self._ticket = options.get("ticket")
         self._approve = options.get("approve")
+        self._experiment = options.get("experiment")
         self.uses_tickets = has_ticket_or_create(options)
         """Whether the member creates or joins its swarm, so that the manifest exists only once the peer has started."""
         self.manifest = manifest
@@ -47,6 +49,10 @@ class SwarmAccess:
         if not self.uses_tickets:
             if self._approve is not None:
                 raise ConfigError("`approve` applies only to a ticket.", "Pass `ticket` as well, or omit `approve`.")
+            if self._experiment is not None:
+                raise ConfigError(
+                    "`experiment` applies only to `ticket` and `create`.", "Pass one of them, or omit `experiment`."
+                )
             return
         has_manual_setup = any(value is not None for value in (manifest, *map(options.get, ("invitation", "network"))))
         if has_manual_setup or get_script_context() is not None:
@@ -57,6 +63,7 @@ class SwarmAccess:
         if (create := options.get("create")) is not None:
             _require_valid_new_swarm(create)
             self._create = dict(create) if self._ticket is None else {}
+        self._experiment = self._create.get("experiment", self._experiment)
         self._home = expand_user(self._create.get("home") or options.get("home") or DEFAULT_PEER_DATA_DIR)
         self.manifest = self._create.get("manifest") or self._home / MANIFEST_FILE
 
@@ -64,19 +71,27 @@ class SwarmAccess:
         """Read the swarm's manifest."""
         return load_swarm_manifest_for_script(self.manifest)
 
+    def current_experiment(self) -> str:
+        """Return the name of the experiment that the manifest belongs to, once the peer has started."""
+        return current_experiment(self._home) if self.uses_tickets else DEFAULT_EXPERIMENT
+
     def create_with_defaults(self, **defaults: Any) -> dict[str, Any] | None:
         """Return a founder's `create` argument with `defaults`, unless a draft or the stored swarm has its own."""
         if not self._create:
             return None
-        has_settings = "draft" in self._create or expand_user(str(self.manifest)).exists()
-        return ({} if has_settings else defaults) | self._create
+        from swarmp2p.peer.hosting.experiments import has_experiment  # A sandboxed script cannot import this.
+
+        is_stored = has_experiment(self._home, expand_user(str(self.manifest)), self._experiment)
+        has_settings = is_stored or "draft" in self._create
+        return ({} if has_settings else defaults) | {"experiment": self._experiment} | self._create
 
     def make_peer(self, **options: Any) -> "BlockingSwarmPeer":
         """Return a peer that has not been started, given the keyword arguments of `BlockingSwarmPeer.open`."""
         from swarmp2p.peer import BlockingSwarmPeer  # This imports libp2p, which a sandboxed script cannot do.
 
         if self._ticket is not None:
-            return BlockingSwarmPeer.join(self._ticket, **options | {"approve": self._approve})
+            joining = {"approve": self._approve, "experiment": self._experiment}
+            return BlockingSwarmPeer.join(self._ticket, **options | joining)
         if settings := self.create_with_defaults(members=1 + len(self._create.get("invite", ()))):
             del settings["invite"]
             settings.pop("on_ticket", None)

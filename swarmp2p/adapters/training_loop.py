@@ -348,8 +348,8 @@ _EARLY_FINISH_WARNING_BY_MODE = {
 }
 _active_training_loop_thread_local = threading.local()
 """Thread-local state whose `open` attribute holds the unfinished loop that `on_train_begin` started."""
-_completed_swarm_runs: set[tuple[Path, str]] = set()
-"""The manifest path and home of each loop in this process that trained in a swarm until it stopped."""
+_completed_swarm_runs: set[tuple[Path, str, str]] = set()
+"""The manifest path, home and experiment of each loop in this process that trained in a swarm until it stopped."""
 
 
 class TrainingLoop:
@@ -368,6 +368,8 @@ class TrainingLoop:
         create: The swarm to create or resume if there is no `ticket`, as a `NewSwarm` dict. Its tickets are handed out
             when the loop starts.
         approve: A function that accepts or refuses the terms of `ticket`, as in `SwarmPeer.join`.
+        experiment: With `ticket` or `create`, the name of the swarm to take part in. A new name starts another swarm
+            with the same homes and tickets. Defaults to the experiment that the home ran last.
         evaluate: A function that returns the manifest's metric on local validation data, or several metrics by name.
             With `None`, no metrics are reported.
         predict: In a project's training script, a function that applies the model to a table of unlabeled rows for
@@ -413,6 +415,8 @@ class TrainingLoop:
     """
     _owner: int | None = None
     """The ID of the process in which the peer is open, or None while it is not."""
+    _swarm_key: tuple[Path, str, str]
+    """This loop's entry in `_completed_swarm_runs`. It is set when the peer has started and selected its experiment."""
 
     @simplify_user_facing_errors()
     @accepts_hpe_arguments
@@ -425,6 +429,7 @@ class TrainingLoop:
         ticket: str | Path | None = None,
         create: NewSwarm | None = None,
         approve: Callable[[Terms], bool] | None = None,
+        experiment: str | None = None,
         evaluate: EvaluateFunction | None = None,
         predict: PredictFunction | None = None,
         sync_interval: Any = None,
@@ -462,7 +467,8 @@ class TrainingLoop:
         names = {"columns": columns, "classes": classes, "vocabulary": vocabulary}
         self._learner = TrainingThreadProxyLearner(model, require_callable("evaluate", evaluate), names)
         loop_weight = AggregationWeightProvider(weight, lambda: self._learner.has_no_contribution(self._may_end_early))
-        self._access = SwarmAccess(manifest, options | {"ticket": ticket, "create": create, "approve": approve})
+        selection = {"ticket": ticket, "create": create, "approve": approve, "experiment": experiment}
+        self._access = SwarmAccess(manifest, options | selection)
         self._peer = self._create_peer(
             self._access, self._learner, loop_weight, timeout, predict, sync_interval=sync_interval, **options
         )
@@ -502,7 +508,8 @@ class TrainingLoop:
             self._learner.pop_new_weights_flag()
             status = self._peer.status()
             self._round_counts = status.merged_rounds, status.max_rounds
-            if self.stopped and self._run_key in _completed_swarm_runs and self._after_end != "load":
+            self._swarm_key = *self._run_key, self._access.current_experiment()
+            if self.stopped and self._swarm_key in _completed_swarm_runs and self._after_end != "load":
                 raise ConfigError(
                     "This process has already completed a training run in this swarm. A second run would start "
                     "from the first run's final model, which has already seen the training data.",
@@ -797,7 +804,7 @@ class TrainingLoop:
         try:
             self.result = self._peer.run(self.history.append)
             if self._has_trained:
-                _completed_swarm_runs.add(self._run_key)
+                _completed_swarm_runs.add(self._swarm_key)
             self._learner.notify_peer_ended(None)
         except BaseException as error:
             self._learner.notify_peer_ended(error)

@@ -2,14 +2,18 @@
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from queue import SimpleQueue
 
 import numpy as np
 import pytest
 
+from swarmp2p import load_weights
 from swarmp2p.adapters.hpe_swarm_learning_arguments import accepted_callback_keyword_names
 from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.numpy import SwarmCallback
+from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SchemaMismatch
 
@@ -103,6 +107,42 @@ def test_refusals_leave_the_swarm_and_its_tickets_usable(tmp_path, chain_url):
     assert tickets.keys() == {"south", "east", "west"}
 
 
+@pytest.mark.integration
+def test_the_same_homes_and_ticket_train_the_next_experiment(tmp_path, chain_url):
+    def train(name, size, step, **options):
+        weights = {"w": np.zeros(size)}
+        home = tmp_path / name
+        with SwarmCallback(weights=weights, weight=1, home=home, listen="127.0.0.1:0", timeout=60, **options) as swarm:
+            while not swarm.stopped:
+                weights["w"] += step
+                swarm.on_batch_end()
+        return weights["w"].tolist()
+
+    def train_both(size, **options):
+        tickets = SimpleQueue()
+        create = {"invite": ["south"], "rounds": 1, "sync_interval": 1, "rpc": chain_url}
+        options["create"] = create | {"on_ticket": lambda name, ticket: tickets.put(ticket)}
+        with ThreadPoolExecutor() as pool:
+            north = pool.submit(train, "north", size, 1, **options)
+            used.append(tickets.get(timeout=60))
+            return train("south", size, 3, ticket=used[0], **options), north.result()
+
+    used = []
+    assert train_both(1) == ([2], [2])
+    assert train_both(2, experiment="wider") == ([2, 2], [2, 2])
+    assert load_weights(tmp_path / "south", experiment="default")["w"].tolist() == [2]
+
+
+@pytest.mark.parametrize("inside_create", [False, True])
+@pytest.mark.parametrize(("experiment", "is_new"), [(None, False), ("default", False), ("wider", True)])
+def test_only_a_new_experiment_gets_the_callbacks_defaults(tmp_path, experiment, is_new, inside_create):
+    (tmp_path / "swarm.toml").touch()
+    options = {"home": tmp_path, "create": {"invite": []}}
+    (options["create"] if inside_create else options)["experiment"] = experiment
+    create = SwarmAccess(None, options).create_with_defaults(metric="loss")
+    assert (create["experiment"], "metric" in create) == (experiment, is_new)
+
+
 @pytest.mark.parametrize(
     ("options", "named"),
     [
@@ -116,6 +156,8 @@ def test_refusals_leave_the_swarm_and_its_tickets_usable(tmp_path, chain_url):
         ({"ticket": None}, "`ticket`"),
         ({"manifest": "swarm.toml", "ticket": "text"}, "manifest"),
         ({"manifest": "swarm.toml", "approve": print}, "`approve`"),
+        ({"manifest": "swarm.toml", "experiment": "wider"}, "`experiment`"),
+        ({"create": {"invite": []}, "experiment": "../wider"}, "experiment"),
     ],
 )
 def test_invalid_arguments_create_nothing(tmp_path, options, named):
