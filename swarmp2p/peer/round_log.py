@@ -103,7 +103,8 @@ MEMBERSHIP_EXPIRY_NOTICE_PERIOD = 14 * SECONDS_PER_DAY
 LOG_MESSAGE_POLL_INTERVAL = 10.0
 """The maximum number of seconds between checks for messages to log."""
 _MEMBERSHIP_RENEWAL_HINT = (
-    "Ask for a new invitation and pass it to `swarmp2p join`. The peer can keep running meanwhile"
+    "Ask for a new invitation and pass it to `swarmp2p join`. In a swarm from `create` or `swarmp2p fleet`, the founder "
+    "instead calls extend_memberships() or runs `swarmp2p fleet --extend DAYS`. The peer can keep running meanwhile"
 )
 
 

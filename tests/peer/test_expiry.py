@@ -25,7 +25,7 @@ def test_expiry_reminder_repeats_daily_from_the_start_of_the_notice_period() -> 
         f"{NAME} expires",
         f"{NAME} expired",
     }
-    assert all("Ask for a new invitation" in text for text in said.values())
+    assert all("`swarmp2p join`" in text and "extend_memberships()" in text for text in said.values())
 
 
 def test_reminders_stop_after_renewing_or_leaving() -> None:

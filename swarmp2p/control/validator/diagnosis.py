@@ -90,7 +90,8 @@ def find_route_problems(node: ValidatorNode, routes: TunnelRoutes, names: Mappin
     relay, first, second = (names.get(site, site) for site in found)
     return {
         "routes": f"Training would not survive the loss of {relay}, because {first} and {second} reach each other only "
-        f"through that site. Open the port of a second site in its firewall, or pass --announce there."
+        f"through that site. Open the port of a second site in its firewall, and pass `announce` (--announce) there if it "
+        f"is behind NAT. If no other site can open a port, use a relay (see docs/guides/operations/firewalls-and-relays.md)."
     }
 
 
