@@ -7,6 +7,7 @@ from typing import Any, Unpack
 
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
@@ -41,7 +42,7 @@ def check_learner(
 
     Raises:
         AssertionError: At the first check that fails. An error of a peer or a learner is its cause.
-        ConfigError: If `create` would refuse one of the swarm's settings.
+        ConfigError: If `make` is not a function, or `create` would refuse one of the swarm's settings.
 
     Example:
         ```python
@@ -49,6 +50,11 @@ def check_learner(
         ```
     """
     require_known_keywords("check_learner", options, CreateKeywords)
+    if not callable(make):
+        raise ConfigError(
+            f"`make` must be a function that returns a new learner, not {type(make).__name__}.",
+            "Pass one that takes the member's number, as in check_learner(lambda number: MyLearner(…)).",
+        )
     arguments: dict[str, Any] = {name: value for name, value in options.items() if name not in _NOT_PASSED_ON}
     count = SwarmDraft({"members": len(MEMBERS), **options}).build(bytes(20)).initial_members
     names = tuple(str(number) for number in range(count))

@@ -4,6 +4,7 @@ All code above those layers is the production code, which includes the meaning o
 messages, partition the network or close a peer at any chosen moment, and a round takes milliseconds.
 """
 
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
@@ -291,7 +292,9 @@ async def open_memory_swarm(
         folder = expand_user(folder).absolute()
         stores: dict[str, ContentStore] = {}
         for name, key in keys.items():
-            if not (folder / name / KEY_FILE).exists():
+            if (folder / name / KEY_FILE).exists():
+                _forget_signatures(folder / name, key)
+            else:
                 save_key(key, folder / name / KEY_FILE)
             has_own_store = name == founder and any(options.get(each) is not None for each in ("content", "ipfs"))
             if not (real_layers or has_own_store):
@@ -310,6 +313,17 @@ async def open_memory_swarm(
             yield MemorySwarm(
                 network, manifest, keys, stores, folder, real_layers, observers=observers, options={founder: own}
             )
+
+
+def _forget_signatures(path: Path, key: Key) -> None:
+    """Remove an earlier in-memory swarm's signatures from a home, unless the home has another key than the test's.
+
+    All these swarms have the same contract address. After the same updates, the members would finalize a round with their
+    old attestations, and never compute its model.
+    """
+    with Home.open(path) as home:
+        if home.key.address == key.address:
+            home.journal.forget_before(sys.maxsize)
 
 
 def _close_stores(stores: Mapping[str, ContentStore]) -> None:
@@ -396,10 +410,13 @@ def run_memory_swarm(
         ```
     """
     require_known_keywords("run_memory_swarm", options, CreateKeywords)
+    hint = 'Pass them by name, as in {"north": learner, "south": other}.'
+    if not isinstance(learners, Mapping):
+        raise ConfigError(f"`learners` must be a dict, not {type(learners).__name__}.", hint)
     observers = [name for name, learner in learners.items() if learner is None]
     trainers = len(learners) - len(observers)
     if not trainers:
-        raise ConfigError("`learners` has no learner.", 'Pass them by name, as in {"north": learner, "south": other}.')
+        raise ConfigError("`learners` has no learner.", hint)
     options.setdefault("members", trainers)
     awaited = SwarmDraft(options).build(bytes(20)).initial_members
     if awaited > trainers:
@@ -413,6 +430,7 @@ def run_memory_swarm(
     arguments: dict[str, Any] = {**options}
     arguments["initial_members"] = arguments.pop("members")
     peers: dict[str, SwarmPeer] = {}
+    events = {}
 
     async def run() -> Result:
         async with (
@@ -421,11 +439,12 @@ def run_memory_swarm(
         ):
             for name, learner in learners.items():
                 peers[name] = await stack.enter_async_context(swarm.peer(name, learner))
+                events[name] = peers[name].events()
             with trio.move_on_after(timeout):
                 results = [await peer.run() for peer in peers.values()]
                 return results[0]
             raise SwarmWaiting(
-                f"The in-memory swarm has not stopped after {timeout:g} s. {describe_peers(peers)}",
+                f"The in-memory swarm has not stopped after {timeout:g} s. {describe_peers(peers, events)}",
                 "Pass fewer `rounds`, or a larger `timeout`.",
             )
 

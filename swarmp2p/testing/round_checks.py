@@ -103,17 +103,19 @@ async def _run_peers(
 ) -> None:
     stage = "the round after the restart" if is_restart else "the first round"
     peers: dict[str, SwarmPeer] = {}
+    events = {}
     progress = "Not all peers could start or close."
     with failing_as_assertion(f"A peer failed in {stage}"), trio.move_on_at(deadline) as whole:
         async with AsyncExitStack() as stack:
             for name, learner in zip(names, learners, strict=True):
                 weight = None if is_restart else _sit_out_after_first_merge(learner, peers, name)
                 peers[name] = await stack.enter_async_context(open_peer(name, learner, weight=weight))
+                events[name] = peers[name].events()
             try:
                 for peer in peers.values():
                     await (peer.run() if is_restart else anext(peer.rounds(), None))
             except trio.Cancelled:
-                progress = describe_peers(peers)
+                progress = describe_peers(peers, events)
                 raise
             heads = {name: str(peer.head) for name, peer in peers.items()}
     assert not whole.cancelled_caught, f"The peers did not finish {stage} within `timeout`. {progress}"

@@ -2,10 +2,12 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import TypeVar
 
 import trio
 
+from swarmp2p.peer.events import Event
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 ResultT = TypeVar("ResultT")
@@ -19,11 +21,27 @@ def run_blocking(function: Callable[[], Awaitable[ResultT]]) -> ResultT:
         return pool.submit(trio.run, function).result()
 
 
-def describe_peers(peers: Mapping[str, SwarmPeer]) -> str:
-    """Return a sentence for each running peer that says how far it is, and what holds it up."""
+def describe_peers(peers: Mapping[str, SwarmPeer], events: Mapping[str, trio.MemoryReceiveChannel[Event]]) -> str:
+    """Return a sentence for each running peer that says how far it is, and what holds it up.
+
+    Args:
+        peers: The peers by name.
+        events: Each peer's unread events. They tell of errors that its status no longer shows, such as a NaN in its weights.
+    """
     sentences = []
     for name, peer in peers.items():
         status = peer.status()
-        details = [f"round {status.round}", status.phase, *status.actions, status.wait_reason, status.last_error]
+        error = status.last_error or _read_last_error(events[name], status.round)
+        details = [f"round {status.round}", status.phase, *status.actions, status.wait_reason, error]
         sentences.append(f"{name}: {', '.join(filter(None, details)).rstrip('.')}.")
     return " ".join(sentences)
+
+
+def _read_last_error(events: trio.MemoryReceiveChannel[Event], round_: int) -> str | None:
+    error = None
+    with suppress(trio.WouldBlock, trio.EndOfChannel):
+        while True:
+            event = events.receive_nowait()
+            if event.kind == "trouble" and event.round == round_:
+                error = str(event.data["error"])
+    return error

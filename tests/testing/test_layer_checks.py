@@ -280,6 +280,8 @@ def test_a_learner_that_works_in_one_thread_only_is_refused():
 def test_an_invalid_setting_is_not_blamed_on_the_learner():
     with pytest.raises(ConfigError, match="`codec`"):
         check_learner(Weighted, codec="zip")
+    with pytest.raises(ConfigError, match="`make`"):
+        check_learner(Weighted(1))
 
 
 @pytest.mark.integration

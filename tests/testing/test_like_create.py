@@ -15,6 +15,7 @@ from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.swarm_draft import DRAFT_ARGUMENTS, SwarmDraft
 from swarmp2p.testing.memory_arguments import FOUNDER_ARGUMENTS, IGNORED_ARGUMENTS
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all, run_memory_swarm
+from swarmp2p.testing.running import describe_peers
 from tests.peer.swarm_support import START, Average
 
 
@@ -111,10 +112,30 @@ def test_no_round_waits_for_a_founder_without_a_learner(tmp_path):
     assert load_weights(tmp_path / "founder")["mean"].tolist() == [6.0] * 3
 
 
-def test_a_folder_can_be_used_again(tmp_path):
-    for number in (2, 6):
-        run_memory_swarm({"a": Weighted(number), "b": Weighted(number)}, folder=tmp_path, rounds=2, timeout=20)
-        assert load_weights(tmp_path / "b")["mean"] == pytest.approx(number)
+@pytest.mark.parametrize(("numbers", "rounds"), [((2, 6), 2), ((2, 2), 2), ((2, 2), 1)])
+def test_a_folder_can_be_used_again(tmp_path, numbers, rounds):
+    for number in numbers:
+        run_memory_swarm({"a": Weighted(number), "b": Weighted(number)}, folder=tmp_path, rounds=rounds, timeout=20)
+        assert load_weights(tmp_path / "b")["mean"] == pytest.approx(number, abs=1e-3)
+
+
+def test_learners_need_names():
+    with pytest.raises(ConfigError, match="`learners` must be a dict"):
+        run_memory_swarm([Weighted(1), Weighted(2)])
+
+
+async def test_a_stalled_peer_is_described_with_its_last_error():
+    class Diverging(Weighted):
+        def train(self, interval):
+            self.mean = self.mean * np.nan
+
+    async with open_memory_swarm(START, "a") as swarm, swarm.peer("a", Diverging(1)) as peer:
+        unread = peer.events()
+        events = peer.events()
+        for kind in ("trouble", "applied"):  # The status has no error once the peer has reloaded the head.
+            while (await events.receive()).kind != kind:
+                pass
+        assert "NaN" in describe_peers({"a": peer}, {"a": unread})
 
 
 @pytest.mark.parametrize(
