@@ -97,8 +97,7 @@ async def test_restart(open_swarm):
         await swarm.play_round()
         await swarm.expect_update(fetch=False)
         await swarm.process.kill()
-        for member in swarm.members:
-            await member.context.host.wait_disconnected(swarm.peer.address)
+        await swarm.expect(lambda: not swarm.connected_members, "end with its process group", Section.TASK)
         await swarm.start_peer()
         await swarm.expect_connections(Section.CRASH_SAFETY)
         await swarm.expect_update(Section.CRASH_SAFETY)

@@ -110,6 +110,11 @@ class StagedSwarm:
         """The contract's record of the peer under test, once it has enrolled."""
         return self._find_peers()[0]
 
+    @property
+    def connected_members(self) -> list[StagedMember]:
+        """The Python members to which the peer is connected."""
+        return [member for member in self.members if self.peer.address in member.context.host.connected()]
+
     def _find_peers(self) -> list[Member]:
         own = {member.address for member in self.members}
         return [member for member in self.view.members if member.address not in own]
@@ -226,10 +231,7 @@ class StagedSwarm:
         await self.expect_connections(Section.CONNECTIONS)
 
     async def expect_connections(self, section: Section) -> None:
-        def is_connected() -> bool:
-            return all(self.peer.address in member.context.host.connected() for member in self.members)
-
-        await self.expect(is_connected, "connect to every member", section)
+        await self.expect(lambda: self.connected_members == self.members, "connect to every member", section)
 
     async def expect_update(self, section: Section | None = None, *, fetch: bool = True) -> None:
         """Wait for the peer's update in the current round, check it, and with `fetch`, download it at the founder."""
