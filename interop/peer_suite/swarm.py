@@ -244,7 +244,8 @@ class StagedSwarm:
         if (self.peer.digest, self.peer.weight) != (digest, PEER_SHARE.weight):
             raise Violation(
                 f"The peer submitted {cid_text(self.peer.digest, size)} with the weight {self.peer.weight} in round "
-                f"{round_}, but training the head gives {cid_text(digest, size)} with the weight {PEER_SHARE.weight}.",
+                f"{round_}, but training the head gives {cid_text(digest, size)} with the weight {PEER_SHARE.weight}. "
+                "Each value x must become (x + INTEROP_TARGET) / 2, once per round, and the header must stay as it is.",
                 section or Section.TASK,
             )
         if fetch:
