@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from swarmp2p.common.home import key_of
-from swarmp2p.common.identity import Key
+from swarmp2p.common.identity import KEY_FILE, Key
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP
@@ -47,6 +47,11 @@ class FleetOrders:
     """The fleet whose founder has the manifest `path` and the directory `home`. Raises `ConfigError` if there is none."""
 
     def __init__(self, path: Path, home: Path, report: Callable[[str], None]) -> None:
+        if not (home / KEY_FILE).exists():
+            raise ConfigError(
+                f"The home directory {home} has no key, so it is not that of a fleet's founder.",
+                "Pass the --home with which you started `swarmp2p fleet`.",
+            )
         key = key_of(home)
         if (manifest := load_own_swarm(path, home, key.address)) is None:
             raise ConfigError(f"There is no {path} here.", "Run the command in the fleet's directory.")

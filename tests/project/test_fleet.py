@@ -197,6 +197,14 @@ def test_a_ticket_of_the_wrong_kind_is_refused_before_it_is_used(tmp_path, capsy
     assert [path.name for path in tmp_path.iterdir()] == ["partner.ticket"]
 
 
+def test_an_order_with_the_wrong_home_asks_for_the_founders(tmp_path, capsys):
+    assert swarmp2p(tmp_path, "fleet", "--stop", "--home", "elsewhere") == 1
+    error = capsys.readouterr().err
+    assert "elsewhere" in error
+    assert "--home with which you started" in error
+    assert "key new" not in error
+
+
 def test_a_released_device_resumes_without_its_founder(tmp_path):
     device = shutil.copytree(RELEASED_DEVICE, tmp_path / "device")
     ticket = InvitationTicket.read((device / "device.ticket").read_text())
