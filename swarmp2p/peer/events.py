@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 from multiformats import CID
@@ -13,6 +13,8 @@ from multiformats import CID
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.cid_serialization import SerializableCID
+
+_RecordT = TypeVar("_RecordT")
 
 
 class _JsonMixin:
@@ -34,10 +36,18 @@ class _CidReprMixin:
         return f"{type(self).__name__}({', '.join(parts)})"
 
 
-def _restore_with_defaults(record: Any, state: list[Any]) -> None:
-    """Unpickle a record, which may come from a release that lacked its last fields."""
-    for index, data_field in enumerate(fields(record)):
-        object.__setattr__(record, data_field.name, state[index] if index < len(state) else data_field.default)
+def _accepts_older_pickles(cls: type[_RecordT]) -> type[_RecordT]:
+    """Let a record be unpickled from a release that lacked its last fields.
+
+    This is applied after `dataclass`, which replaces a class's own `__setstate__` in early releases of Python 3.11.
+    """
+
+    def restore(record: Any, state: list[Any]) -> None:
+        for index, data_field in enumerate(fields(record)):
+            object.__setattr__(record, data_field.name, state[index] if index < len(state) else data_field.default)
+
+    cls.__setstate__ = restore  # type: ignore[attr-defined]
+    return cls
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -103,6 +113,7 @@ class MergedModel(_CidReprMixin):
         return f"MergedModel(cid={self.cid}, round={self.round})"
 
 
+@_accepts_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class Result(_CidReprMixin, _JsonMixin):
     """The outcome of a stopped swarm: why it stopped, its final and best models, and its number of rounds."""
@@ -121,9 +132,8 @@ class Result(_CidReprMixin, _JsonMixin):
     They can fetch it while this peer, or another one that has it, runs and the chain is up.
     """
 
-    __setstate__ = _restore_with_defaults
 
-
+@_accepts_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class Status(_CidReprMixin, _JsonMixin):
     """A snapshot of what a peer is doing and which members it is waiting for.
@@ -175,8 +185,6 @@ class Status(_CidReprMixin, _JsonMixin):
     """Whom or what the round waits for, such as "1 more update, because too few members are active", or None."""
     pending_orders: tuple[str, ...] = ()
     """A sentence for each of the founder's orders that has not taken effect, which says what it waits for."""
-
-    __setstate__ = _restore_with_defaults
 
     @property
     def actions(self) -> tuple[str, ...]:
