@@ -142,7 +142,7 @@ class Part(Protocol):
         before.
 
         Raises:
-            ContentUnavailable: A chunk is missing.
+            ContentUnavailable: A chunk is missing, or this incomplete file has been garbage-collected or discarded.
             ContentCorrupt: The chunks produce a different digest.
         """
 

@@ -472,6 +472,7 @@ class OnDiskPartialFile:
         with self._lock:
             if self.final_digest == digest:
                 return
+            self._data.require_open()  # A garbage collection may have come after the last chunk.
             leaf_list = self.leaf_list(0, self.chunks)
             if leaf_list is None:
                 raise ContentUnavailable(

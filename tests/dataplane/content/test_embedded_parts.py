@@ -15,6 +15,23 @@ from swarmp2p.dataplane.content.unixfs import slice_digest
 from tests.dataplane.content.stored_file import DATA, FILE, chunk, everything, nothing_without_a_name
 
 
+@pytest.mark.parametrize("has_copy", [False, True])
+@pytest.mark.parametrize("kind", ["download", "assembly"])
+def test_a_file_that_is_collected_after_its_last_chunk_is_unavailable(
+    tmp_path: Path, kind: str, has_copy: bool
+) -> None:
+    store = EmbeddedStore(tmp_path)
+    part = store.begin(FILE.digest, len(DATA), FILE.leaf_list) if kind == "download" else store.assemble("a", len(DATA))
+    part.write_chunks(0, DATA)
+    store.collect(())
+    if has_copy:
+        store.put(DATA)
+    with pytest.raises(ContentUnavailable):
+        part.finish(FILE.digest)
+    assert store.used() == (len(DATA) if has_copy else 0)
+    assert nothing_without_a_name(tmp_path)
+
+
 def test_two_assemblies_of_one_file_are_deduplicated(tmp_path: Path) -> None:
     store = EmbeddedStore(tmp_path)
     parts = [store.assemble(name, len(DATA)) for name in ("a", "b")]
