@@ -28,7 +28,7 @@ from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.testing.memory_arguments import MemoryArguments
 from swarmp2p.testing.memory_network import open_memory_network
 from swarmp2p.testing.round_checks import (
-    MEMBERS,
+    MEMBER_NAMES,
     StepLearner,
     check_weighted_mean_rounds,
     failing_as_assertion,
@@ -98,7 +98,7 @@ async def check_rounds_on_chain(
 
     The manifest never becomes a file, so `SWARMP2P_RPC` cannot lead the peers to another chain. They open no port.
     """
-    names = MEMBERS[: len(keys)]
+    names = MEMBER_NAMES[: len(keys)]
     timing = dict.fromkeys(("collect_timeout", "grace", "merge_timeout"), math.ceil(max(timeout, 60)))
     arguments = {"members": len(names), **step_arguments(len(names)), **timing, "offline_grace": None}
     _, draft = MemoryArguments(arguments).build([keys[0].address])

@@ -22,7 +22,7 @@ from swarmp2p.dataplane.content.unixfs import HASH_SIZE, Hashed, hash_bytes, lea
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from swarmp2p.testing.round_checks import (
     DEFAULT_TIMEOUT,
-    MEMBERS,
+    MEMBER_NAMES,
     StepLearner,
     check_weighted_mean_rounds,
     failing_as_assertion,
@@ -75,7 +75,8 @@ def check_content_store(
             _check_reopening(partial(open_store, next(folders)))
         with simplify_user_facing_errors(), ExitStack() as stack:
             contents = [
-                open_store if can_reopen else stack.enter_context(closing(open_store(next(folders)))) for _ in MEMBERS
+                open_store if can_reopen else stack.enter_context(closing(open_store(next(folders))))
+                for _ in MEMBER_NAMES
             ]
             run_blocking(partial(_check_in_swarm, contents, timeout))
 
@@ -93,12 +94,12 @@ def _requires_argument(function: Callable[..., object]) -> bool:
 async def _check_in_swarm(contents: Sequence[ContentStore | OpenStore], timeout: float) -> None:
     async with AsyncExitStack() as stack:
         with failing_as_assertion("The founder cannot store the initial model"):
-            arguments = step_arguments(len(MEMBERS))
+            arguments = step_arguments(len(MEMBER_NAMES))
             swarm = await stack.enter_async_context(
-                open_memory_swarm(StepLearner(), MEMBERS, content=contents[0], **arguments)
+                open_memory_swarm(StepLearner(), MEMBER_NAMES, content=contents[0], **arguments)
             )
-        swarm.options = {name: {"content": content} for name, content in zip(MEMBERS, contents, strict=True)}
-        await check_weighted_mean_rounds(swarm.peer, MEMBERS, timeout)
+        swarm.options = {name: {"content": content} for name, content in zip(MEMBER_NAMES, contents, strict=True)}
+        await check_weighted_mean_rounds(swarm.peer, MEMBER_NAMES, timeout)
 
 
 def _check_methods(maker: Callable[[], ContentStore]) -> None:

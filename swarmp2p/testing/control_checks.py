@@ -23,7 +23,7 @@ from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
 from swarmp2p.testing.round_checks import (
     DEFAULT_TIMEOUT,
-    MEMBERS,
+    MEMBER_NAMES,
     ROUNDS,
     StepLearner,
     check_weighted_mean_rounds,
@@ -36,7 +36,7 @@ OpenControl: TypeAlias = Callable[[Key], AbstractAsyncContextManager[Control]]
 DeployControl: TypeAlias = Callable[[Config], AbstractAsyncContextManager[OpenControl]]
 """A function that creates the ledger of a new swarm."""
 
-_NAMES = MEMBERS[:2]
+_NAMES = MEMBER_NAMES[:2]
 _MAX_WEIGHT = 100
 _ADDRESSES = ("/ip4/127.0.0.1/tcp/1",)
 _NO_REPORT = ValidationReportFlag(0)

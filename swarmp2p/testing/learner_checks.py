@@ -18,7 +18,7 @@ from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.model_files import save_learner_weights
 from swarmp2p.peer.options import require_known_keywords
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
-from swarmp2p.testing.round_checks import DEFAULT_TIMEOUT, MEMBERS, ROUNDS, check_rounds, failing_as_assertion
+from swarmp2p.testing.round_checks import DEFAULT_TIMEOUT, MEMBER_NAMES, ROUNDS, check_rounds, failing_as_assertion
 from swarmp2p.testing.running import run_blocking
 
 _NOT_PASSED_ON = ("members", "every", "weight", "content", "ipfs")
@@ -56,7 +56,7 @@ def check_learner(
             "Pass one that takes the member's number, as in check_learner(lambda number: MyLearner(…)).",
         )
     arguments: dict[str, Any] = {name: value for name, value in options.items() if name not in _NOT_PASSED_ON}
-    count = SwarmDraft({"members": len(MEMBERS), **options}).build(bytes(20)).initial_members
+    count = SwarmDraft({"members": len(MEMBER_NAMES), **options}).build(bytes(20)).initial_members
     names = tuple(str(number) for number in range(count))
     arguments |= {"rounds": ROUNDS, "min_updates": count}
 

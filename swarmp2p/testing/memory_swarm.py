@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from numbers import Real
 from pathlib import Path
+from types import EllipsisType
 from typing import Any, Unpack, cast
 
 import trio
@@ -233,6 +234,7 @@ async def open_memory_swarm(
     weights: Learner | Mapping[str, Any] | None,
     members: Sequence[str],
     *,
+    rounds: int | EllipsisType | None = ...,
     folder: str | Path | None = None,
     observers: Sequence[str] = (),
     seed: int = 0,
@@ -249,6 +251,8 @@ async def open_memory_swarm(
         weights: The founder's learner, whose weights become the initial model, or only those weights. With None, pass
             `initial_model`.
         members: The names of the members for which the first round waits. The first is a founder.
+        rounds: The number of merged rounds after which the swarm stops, or None for no limit. The default is that of
+            `create`.
         folder: The directory for the members' homes, which have the members' names. It may contain those of an earlier
             swarm with the same seed. By default, a temporary directory.
         observers: The names of the members that only follow the swarm, and for which no round waits. They may include
@@ -259,7 +263,7 @@ async def open_memory_swarm(
             would on separate machines. Only the chain is then simulated.
         founders: The number of members, from the start of `members`, that are founders (they sign the swarm's
             configuration and first invitations).
-        **overrides: The arguments of `SwarmPeer.create`, such as `rounds`, `metric` and `codec`, with the same
+        **overrides: The arguments of `SwarmPeer.create`, such as `metric` and `codec`, with the same
             defaults. As there, a peer's options such as `weight` apply to the founder. Nothing connects to `rpc`, and
             `home`, `manifest`, `experiment`, `listen`, `announce`, `mdns`, `relay`, `validators` and `on_message` have
             no effect. Other fields of `Manifest` are accepted too, and are not validated.
@@ -281,6 +285,8 @@ async def open_memory_swarm(
         raise ConfigError(
             f"Invalid value for `members`: {members!r:.60}.", 'Pass their names, such as ["north", "south"].'
         )
+    if rounds is not ...:
+        overrides["rounds"] = rounds
     keys = {name: Key.from_seed(f"memory swarm {seed} {name}") for name in (*members, *observers)}
     arguments = MemoryArguments({"members": len(keys.keys() - {*observers}), "settings": settings, **overrides})
     stated, draft = arguments.build([keys[name].address for name in members[:founders]])

@@ -27,7 +27,7 @@ from swarmp2p.ml.merge.self_test import generate_random_test_elements
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from swarmp2p.testing.round_checks import (
     DEFAULT_TIMEOUT,
-    MEMBERS,
+    MEMBER_NAMES,
     StepLearner,
     check_rounds,
     failing_as_assertion,
@@ -124,7 +124,7 @@ def _registered(rule: Rule) -> Iterator[str]:
 
 async def _check_in_swarm(rule_id: str, min_updates: int, timeout: float) -> None:
     group = secure_aggregation_group_size(rule_id)
-    members = max(len(MEMBERS), min_updates, group)
+    members = max(len(MEMBER_NAMES), min_updates, group)
     colluders = 0 if group == 2 else 1  # A pair cannot hide an update from a colluder.
     names = tuple(str(number) for number in range(members))
     arguments = {**step_arguments(members), "rule": rule_id, "colluders": colluders}

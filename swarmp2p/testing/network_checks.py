@@ -16,7 +16,7 @@ from swarmp2p.dataplane.network.interface import MAX_MESSAGE, Host, OpenHost, St
 from swarmp2p.testing.memory_swarm import open_memory_swarm
 from swarmp2p.testing.round_checks import (
     DEFAULT_TIMEOUT,
-    MEMBERS,
+    MEMBER_NAMES,
     StepLearner,
     check_weighted_mean_rounds,
     step_arguments,
@@ -65,8 +65,8 @@ async def check_host(make: OpenHost, *, timeout: float = DEFAULT_TIMEOUT) -> Non
     with trio.fail_after(CHECK_TIMEOUT):
         await _check_restart(make)
     with simplify_user_facing_errors():
-        async with open_memory_swarm(StepLearner(), MEMBERS, **step_arguments(len(MEMBERS))) as swarm:
-            await check_weighted_mean_rounds(partial(swarm.peer, network=make), MEMBERS, timeout)
+        async with open_memory_swarm(StepLearner(), MEMBER_NAMES, **step_arguments(len(MEMBER_NAMES))) as swarm:
+            await check_weighted_mean_rounds(partial(swarm.peer, network=make), MEMBER_NAMES, timeout)
 
 
 def _test_private_key(name: str) -> bytes:

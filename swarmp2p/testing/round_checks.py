@@ -22,7 +22,7 @@ LearnerT = TypeVar("LearnerT", bound=Learner)
 ROUNDS = 2
 DEFAULT_TIMEOUT = 120.0
 """The seconds within which the peers must finish both rounds."""
-MEMBERS = ("first", "second", "third")
+MEMBER_NAMES = ("first", "second", "third")
 """The smallest swarm in which a member downloads a slice that the others have merged."""
 _MODEL_ELEMENTS = 3 * CHUNK_SIZE // 4 - 100
 """The size of a float32 model of three chunks, so that each member leads a slice."""
