@@ -290,6 +290,8 @@ def end_inbound_tasks_on_close(network: Any) -> None:
     """
     handle = network._handle_inbound_connection
 
+    # py-libp2p runs this below a system task, where a KeyboardInterrupt would crash trio. It goes to the main task instead.
+    @trio.lowlevel.enable_ki_protection
     async def handle_and_end(stream: Any, multiaddr: Any) -> None:
         closed = trio.Event()
         close = stream.close
