@@ -44,7 +44,7 @@ SERIALIZED_CLASSES["9d4248ac"] = (  # 0.2.0
 SERIALIZED_CLASSES["35df93b1"] = (  # 0.3.0
     SERIALIZED_CLASSES["9d4248ac"] + " ChainHealth.spare Round.leaders BestModel.cid Result.reason Event.kind"
 )
-SERIALIZED_CLASSES["e35990ac"] = (  # 0.4.0
+SERIALIZED_CLASSES["632d3d0e"] = (  # 0.4.0
     SERIALIZED_CLASSES["35df93b1"]
     + " ExportedModel.has_stopped _Checkpoint.block RoundTimes.transferring StandingResponse.standing"
 )
