@@ -25,10 +25,16 @@ QUICK_FAILOVER = replace(PATIENT_SETTINGS, leader_timeout=1)
 
 
 async def join_and_submit(swarm):
-    await swarm.start_peer()
-    await swarm.expect_enrollment()
+    await swarm.admit_peer()
     await swarm.expect_update()
     await swarm.expect_role()
+
+
+async def join_and_merge_twice(swarm):
+    await swarm.admit_peer()
+    await swarm.play_round()
+    await swarm.play_round()
+    await swarm.expect_update()
 
 
 async def test_joining(open_swarm):
@@ -46,34 +52,24 @@ async def test_impostor(open_swarm):
         first, last = [await swarm.nursery.start(serve_as_impostor, swarm.folder, on_request) for _ in range(2)]
         ticket = InvitationTicket.read(swarm.ticket)
         endpoints = (("127.0.0.1", first), *ticket.endpoints, ("127.0.0.1", last))
-        await swarm.start_peer(str(replace(ticket, endpoints=endpoints)))
-        await swarm.expect_enrollment()
+        await swarm.admit_peer(str(replace(ticket, endpoints=endpoints)))
 
 
 async def test_star_merge(open_swarm):
     """The quorum includes every merger, so the peer is on duty whoever is elected."""
     async with open_swarm(leaders=1, colluders=MERGER_COUNT - 1) as swarm:
-        await swarm.start_peer()
-        await swarm.expect_enrollment()
-        await swarm.play_round()
-        await swarm.play_round()
-        await swarm.expect_update()
+        await join_and_merge_twice(swarm)
 
 
 async def test_k_way_merge(open_swarm):
     async with open_swarm() as swarm:
-        await swarm.start_peer()
-        await swarm.expect_enrollment()
-        await swarm.play_round()
-        await swarm.play_round()
-        await swarm.expect_update()
+        await join_and_merge_twice(swarm)
 
 
 async def test_gossip(open_swarm):
     settings = replace(PATIENT_SETTINGS, gossip=True)
     async with open_swarm(settings=settings, prepare=StagedMember.drop_direct_messages) as swarm:
-        await swarm.start_peer()
-        await swarm.expect_enrollment()
+        await swarm.admit_peer()
         if swarm.subject.merges:
             context = swarm.founder.context
             topic = topic_name(context.manifest.chain_id, context.manifest.contract, "round")
@@ -92,8 +88,7 @@ async def test_gossip(open_swarm):
 async def test_restart(open_swarm):
     """The peer is killed while it holds the only copy of its submitted update."""
     async with open_swarm(prepare=StagedMember.disable_prefetching) as swarm:
-        await swarm.start_peer()
-        await swarm.expect_enrollment()
+        await swarm.admit_peer()
         await swarm.play_round()
         await swarm.expect_update(fetch=False)
         await swarm.process.kill()
@@ -165,8 +160,7 @@ async def test_wrong_merge(open_swarm):
 
 async def test_stop(open_swarm):
     async with open_swarm(rounds=1) as swarm:
-        await swarm.start_peer()
-        await swarm.expect_enrollment()
+        await swarm.admit_peer()
         await swarm.play_round()
 
         def has_confirmed():

@@ -226,7 +226,9 @@ class StagedSwarm:
 
     # The steps of a round
 
-    async def expect_enrollment(self) -> None:
+    async def admit_peer(self, ticket: str | None = None) -> None:
+        """Start the peer, and wait until it has enrolled and connected to every member."""
+        await self.start_peer(ticket)
         await self.expect(self._find_peers, "use its ticket and enroll", Section.ENROLLMENT)
         await self.expect_connections(Section.CONNECTIONS)
 
@@ -304,9 +306,8 @@ class StagedSwarm:
         )
         if self.view.head != hash_bytes(expected.model).digest:
             raise Violation(f"Round {expected.round} did not end with the weighted mean.", expected.section)
-        report = audit_on_chain_history(
-            await read_chain_data(self.founder.context.manifest), self.founder.context.manifest
-        )
+        manifest = self.founder.context.manifest
+        report = audit_on_chain_history(await read_chain_data(manifest), manifest)
         if not report.passed:
             raise Violation(f"The audit failed: {report.finding}.", Section.VERIFICATION)
         if self.subject.merges and self.peer.address not in report.rounds[-1].signers:
