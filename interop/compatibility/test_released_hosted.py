@@ -21,6 +21,7 @@ from interop.released.make_hosted import (
     start_fleet,
     start_founding_app,
     start_joining_app,
+    start_relay,
     start_site,
 )
 from interop.released.make_studies import extract_archive
@@ -56,18 +57,34 @@ def audit_finished_swarm(site, disks):
     return rounds
 
 
+@pytest.mark.long
 @each_archive("apps")
 def test_apps_resume_and_keep_their_best_model_until_a_better_one_comes(tmp_path: Path, path: Path) -> None:
+    extract_archive(path, tmp_path)
+    finish_apps(tmp_path)
+
+
+@each_archive("apps_with_experiments")
+def test_apps_finish_their_second_experiment_and_keep_the_first(tmp_path: Path, path: Path) -> None:
+    extract_archive(path, tmp_path)
+    homes = [tmp_path / name / app.HOME for name in APP_MEMBERS]
+    for home in homes:
+        assert load_weights(home, experiment="default")["rounds"] == pytest.approx(app.ROUNDS)
+    finish_apps(tmp_path, "--experiment", "second")
+    for home in homes:
+        assert load_weights(home, "best", experiment="default")["rounds"] == pytest.approx(7)
+
+
+def finish_apps(tmp_path: Path, *options: str) -> None:
     def saved_rounds(which: ModelKind) -> list[int]:
         return [round(load_weights(tmp_path / name / app.HOME, which)["rounds"].item()) for name in APP_MEMBERS]
 
-    extract_archive(path, tmp_path)
     assert saved_rounds("latest") == [app.ARCHIVED_ROUNDS] * 3
     assert saved_rounds("best") == [2] * 3
     with ExitStack() as stack:
         founder, *members = Consortium(stack, tmp_path, APP_MEMBERS, namespaces=True).sites
-        north = start_founding_app(founder)
-        apps = [north, *(start_joining_app(member, north) for member in members)]
+        north = start_founding_app(founder, *options)
+        apps = [north, *(start_joining_app(member, north, *options) for member in members)]
         for each in apps:
             each.until("best 2")
         (tmp_path / "continue").touch()
@@ -132,6 +149,12 @@ def test_a_fleet_resumes_and_admits_the_holder_of_its_unused_ticket(tmp_path, pa
     finish_fleet(tmp_path)
 
 
+@each_archive("relayed_fleets")
+def test_a_fleet_without_an_open_port_resumes_through_its_stored_relay(tmp_path, path):
+    extract_archive(path, tmp_path)
+    finish_fleet(tmp_path, relayed=True)
+
+
 @pytest.mark.long
 @pytest.mark.real_start
 def test_a_fleet_of_0_3_0_is_upgraded_one_machine_at_a_time_and_keeps_its_unused_ticket(tmp_path):
@@ -155,9 +178,12 @@ def test_a_fleet_of_0_3_0_is_upgraded_one_machine_at_a_time_and_keeps_its_unused
         assert "has revoked the key" in runs["lathe"].ends(1)
 
 
-def finish_fleet(tmp_path, *options):
+def finish_fleet(tmp_path, *options, relayed=False):
     with ExitStack() as stack:
-        founder, *devices = Consortium(stack, tmp_path, FLEET, namespaces=True).sites
+        consortium = Consortium(stack, tmp_path, FLEET, namespaces=True)
+        founder, *devices = consortium.sites
+        if relayed:
+            start_relay(consortium)
         node = start_fleet(founder, *options)
         runs = [start_device(devices[0], pause_in_interval=1)]  # A restored validator waits for the other seats.
         node.until("2 of 3 devices have joined")

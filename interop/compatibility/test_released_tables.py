@@ -21,6 +21,7 @@ from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.boosting.model import kept_trees
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
+from tests.long_runs import long_cases
 
 
 def unpack(file, folder):
@@ -82,10 +83,10 @@ def test_a_recorded_migration_is_not_repeated(disks):
 
 
 @pytest.mark.needs("sandbox")
-@pytest.mark.parametrize("file", sorted(UNFINISHED_ARCHIVES.iterdir()), ids=lambda file: file.name.partition(".")[0])
-def test_an_unfinished_project_adds_to_its_trees_and_predicts(file: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", ["028d8fb2", *long_cases(["a5528a94"])])
+def test_an_unfinished_project_adds_to_its_trees_and_predicts(commit: str, tmp_path: Path) -> None:
     require_tools()
-    unpack(file, tmp_path)
+    unpack(UNFINISHED_ARCHIVES / f"{commit}.tar.xz", tmp_path)
     then = json.loads((tmp_path / "mail/status.json").read_text())
     archived_trees = kept_trees(load_weights(tmp_path / "partner/heart/me"))
     with Namespace() as host, ExitStack() as stack:
@@ -99,11 +100,11 @@ def test_an_unfinished_project_adds_to_its_trees_and_predicts(file: Path, tmp_pa
         shared = founder("sites")
         assert (shared.count(", alone"), shared.count("last update")) == (2, 0)
 
-        # The script of that release now tests on rows that it has trained on.
+        # The script of 0.3.0 now tests on rows that it has trained on.
         rows = pd.read_csv(tmp_path / "partner/patients.csv")
         pd.concat([rows, rows[:10]]).to_csv(tmp_path / "partner/patients.csv", index=False)
         warnings = partner("run")
-        assert "may now be test rows" in warnings
+        assert ("may now be test rows" in warnings) == (commit == "a5528a94")
         assert "The shared results stay as they were" in warnings
         assert founder("sites") == shared
     assert audit["finding"] is None

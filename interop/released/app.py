@@ -1,6 +1,6 @@
 """The app whose homes are archived: `app.py --listen ADDRESS --invite NAME...`, or `app.py --ticket TICKET`.
 
-It uses only the documented API, so that every release since 0.3.0 runs it.
+It uses only the documented API, so that every release since 0.3.0 runs it. `--experiment` needs 0.4.0.
 """
 
 import argparse
@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -50,19 +51,21 @@ def main() -> None:
     parser.add_argument("--listen", default="127.0.0.1:0")
     parser.add_argument("--invite", nargs="+", default=[])
     parser.add_argument("--ticket")
+    parser.add_argument("--experiment")
     options = parser.parse_args()
+    common: dict[str, Any] = {"home": HOME, "learner": RoundCounter(), "listen": options.listen}
+    if options.experiment:
+        common["experiment"] = options.experiment
     if options.invite:
         opening = BlockingSwarmPeer.create(
-            home=HOME,
-            learner=RoundCounter(),
-            listen=options.listen,
+            **common,
             members=1 + len(options.invite),
             rounds=ROUNDS,
             metric="accuracy",
             draft={"timing": {"abandon_after": DAYS * 86_400}},
         )
     else:
-        opening = BlockingSwarmPeer.join(options.ticket, home=HOME, learner=RoundCounter(), listen=options.listen)
+        opening = BlockingSwarmPeer.join(options.ticket, **common)
     with opening as peer:
         for name in options.invite:
             print("ticket", name, peer.ticket(name, days=DAYS, ticket_days=DAYS), flush=True)

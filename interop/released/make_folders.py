@@ -60,7 +60,7 @@ def train(founder: Site, partner: Site, mail: Path) -> None:
 
 
 def remove_paths(disks: Path, paths: dict[str, str]) -> None:
-    """Delete caches, make links to data relative, and replace the machine's `paths` in files that only people read."""
+    """Delete caches, make links to data relative, and replace the machine's `paths` in reviews, notes and logs."""
     for folder in disks.glob("*/heart"):
         for name in CACHES:
             shutil.rmtree(folder / "me" / name, ignore_errors=True)
@@ -68,7 +68,7 @@ def remove_paths(disks: Path, paths: dict[str, str]) -> None:
             target = os.path.relpath(link.resolve(), link.parent)
             link.unlink()
             link.symlink_to(target)
-        for file in (*folder.glob("**/REVIEW.md"), *folder.glob("me/notices.json"), *folder.glob("me/reviews.json")):
+        for file in (*folder.glob("**/REVIEW.md"), *folder.glob("me/*.json"), *folder.glob("me/*.jsonl")):
             text = file.read_text()
             for path, neutral in paths.items():
                 text = text.replace(path, neutral)

@@ -1,6 +1,6 @@
 """Archive an app's homes, a fleet, or a consortium with validators, that the code of a commit stopped during training.
 
-python -m interop.released.make_hosted apps|fleets|paced_fleets|fleets_with_orders|consortia COMMIT
+python -m interop.released.make_hosted KIND COMMIT, where KIND is a directory that README.md lists.
 """
 
 import json
@@ -45,9 +45,16 @@ APP_MEMBERS = NAMES[:3]
 
 
 def start_fleet(founder: Hospital, *options: str) -> Command:
-    return founder.start(
-        "fleet", *FLEET[1:], "--listen", founder.address, "--days", DAYS, "--ticket-days", DAYS, *options
-    )
+    listen = ["--listen", founder.address] if founder.address else []
+    return founder.start("fleet", *FLEET[1:], *listen, "--days", DAYS, "--ticket-days", DAYS, *options)
+
+
+def start_relay(consortium: Consortium) -> str:
+    """Start a relay on a host of its own, and return its string. The founder then listens only behind its firewall."""
+    consortium.sites[0].address = ""
+    relay = consortium.add_site("relay", open_port=True)
+    relay.variables |= consortium.sites[0].variables
+    return relay.start("relay", "--home", "home", "--listen", relay.address).until(r"(?m)^(\S{40,})\n")[1]
 
 
 def start_device(device: Hospital, pause_in_interval: int = 0) -> Command:
@@ -67,13 +74,15 @@ def start_site(site: Hospital) -> Command:
     return site.start("serve" if site.name == "west" else "run", *(["--listen", site.address] if site.address else []))
 
 
-def start_founding_app(founder: Hospital) -> Command:
-    return founder.start("python", "-P", app.__file__, "--listen", founder.address, "--invite", *APP_MEMBERS[1:])
+def start_founding_app(founder: Hospital, *options: str) -> Command:
+    return founder.start(
+        "python", "-P", app.__file__, "--listen", founder.address, "--invite", *APP_MEMBERS[1:], *options
+    )
 
 
-def start_joining_app(member: Hospital, founding_app: Command) -> Command:
+def start_joining_app(member: Hospital, founding_app: Command, *options: str) -> Command:
     ticket = founding_app.until(rf"ticket {member.name} (\S+)\n")[1]
-    return member.start("python", "-P", app.__file__, "--ticket", ticket)
+    return member.start("python", "-P", app.__file__, "--ticket", ticket, *options)
 
 
 def save_status(site: Site, disks: Path, *arguments: str) -> None:
@@ -82,13 +91,22 @@ def save_status(site: Site, disks: Path, *arguments: str) -> None:
     (disks / "status.json").write_text(status)
 
 
-def train_apps(stack: ExitStack, disks: Path, code: Path) -> list[str]:
+def train_apps(stack: ExitStack, disks: Path, code: Path, *, experiment: str | None = None) -> list[str]:
+    """Stop three apps during training. With an `experiment`, they first train the default one to its end."""
     consortium = Consortium(stack, disks, APP_MEMBERS, namespaces=True)
     founder, *members = sites = consortium.sites
     for site in sites:
         use_code(site, code)
-    north = start_founding_app(founder)
-    south, east = (start_joining_app(member, north) for member in members)
+    options = []
+    if experiment:
+        options = ["--experiment", experiment]
+        (disks / "continue").touch()
+        north = start_founding_app(founder)
+        for command in [north, *(start_joining_app(member, north) for member in members)]:
+            command.ends()
+        (disks / "continue").unlink()
+    north = start_founding_app(founder, *options)
+    south, east = (start_joining_app(member, north, *options) for member in members)
     for command in (north, south, east):
         command.until("best 2")
     homes = [site.folder / app.HOME for site in sites]
@@ -100,11 +118,16 @@ def train_apps(stack: ExitStack, disks: Path, code: Path) -> list[str]:
     return [*APP_MEMBERS]
 
 
-def found_fleet(stack: ExitStack, disks: Path, code: Path, draft: str, *options: str) -> tuple[Command, list[Hospital]]:
+def found_fleet(
+    stack: ExitStack, disks: Path, code: Path, draft: str, *options: str, relayed: bool = False
+) -> tuple[Command, list[Hospital]]:
     """Start the founder's node, and give each device its learner and ticket. Return that node and all sites."""
-    founder, *devices = sites = Consortium(stack, disks, FLEET, namespaces=True).sites
+    consortium = Consortium(stack, disks, FLEET, namespaces=True)
+    founder, *devices = sites = [*consortium.sites]
     for site in sites:
         use_code(site, code)
+    if relayed:
+        options += ("--relay", start_relay(consortium))
     (founder.folder / "draft.toml").write_text(draft)
     save_file(mean_learner.genesis(), founder.folder / "genesis.safetensors")
     node = start_fleet(founder, *options)
@@ -115,8 +138,10 @@ def found_fleet(stack: ExitStack, disks: Path, code: Path, draft: str, *options:
     return node, sites
 
 
-def train_fleet(stack: ExitStack, disks: Path, code: Path, *, paced: bool = False) -> list[str]:
-    node, (founder, *devices) = found_fleet(stack, disks, code, FLEET_DRAFT + PACE * paced, *SEATS * paced)
+def train_fleet(stack: ExitStack, disks: Path, code: Path, *, paced: bool = False, relayed: bool = False) -> list[str]:
+    node, (founder, *devices) = found_fleet(
+        stack, disks, code, FLEET_DRAFT + PACE * paced, *SEATS * paced, relayed=relayed
+    )
     press = start_device(devices[0])
     lathe = start_device(devices[1], pause_in_interval=3)
     for command in (node, press, lathe):
@@ -127,7 +152,7 @@ def train_fleet(stack: ExitStack, disks: Path, code: Path, *, paced: bool = Fals
     lathe.kill()
     press.interrupt()
     node.interrupt()
-    return [*FLEET]
+    return [*FLEET, "relay"] if relayed else [*FLEET]
 
 
 def train_fleet_with_orders(stack: ExitStack, disks: Path, code: Path) -> list[str]:
@@ -169,7 +194,9 @@ def train_consortium(stack: ExitStack, disks: Path, code: Path) -> list[str]:
 def main(kind: str, commit: str) -> None:
     trainers: dict[str, Callable[[ExitStack, Path, Path], list[str]]] = {
         "apps": train_apps,
+        "apps_with_experiments": partial(train_apps, experiment="second"),
         "fleets": train_fleet,
+        "relayed_fleets": partial(train_fleet, relayed=True),
         "paced_fleets": partial(train_fleet, paced=True),
         "fleets_with_orders": train_fleet_with_orders,
         "consortia": train_consortium,
