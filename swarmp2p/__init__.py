@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from swarmp2p.ml.cases import ClassificationResults
     from swarmp2p.ml.privacy.budget import PrivacyBudget
     from swarmp2p.ml.tabular.patient_split import split_patients
-    from swarmp2p.peer import BlockingSwarmPeer, Event, Learner, Result, Round, Status, SwarmPeer
+    from swarmp2p.peer import BlockingSwarmPeer, Contribution, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.events import MergedModel
     from swarmp2p.peer.hosting.keywords import Terms
     from swarmp2p.peer.hosting.membership_report import MemberInfo, Order
@@ -92,6 +92,7 @@ __all__ = [
     "ClassificationResults",
     "ConfigError",
     "ContentUnavailable",
+    "Contribution",
     "Event",
     "HomeLocked",
     "InvitationRefused",
@@ -163,7 +164,8 @@ _MODULE_BY_EXPORTED_NAME = (
     | dict.fromkeys(("run_config", "partition_indices", "read_table"), "swarmp2p.sandbox.script_data")
     | dict.fromkeys(("SwarmCallback", "save_initial_model"), "swarmp2p.adapters.torch")
     | dict.fromkeys(
-        ("BlockingSwarmPeer", "Event", "Learner", "Result", "Round", "Status", "SwarmPeer"), "swarmp2p.peer"
+        ("BlockingSwarmPeer", "Contribution", "Event", "Learner", "Result", "Round", "Status", "SwarmPeer"),
+        "swarmp2p.peer",
     )
 )
 

@@ -188,6 +188,11 @@ class BoostingLearner(BoostedModel):
             for finding in describe_extreme_columns(columns):
                 _log.warning("The %s.", finding)
 
+    @property
+    def only_evaluates(self) -> bool:
+        """Whether this site has too few patients to train on any."""
+        return not self._group.size
+
     def _check_rows(self, table: TrainingTable) -> CheckedRows:
         """Return the rows to train on, and log what this site leaves out."""
         checked = check_training_rows(table, self.min_count)

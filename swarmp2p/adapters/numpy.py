@@ -1,7 +1,5 @@
 """Swarm learning with plain NumPy, for a model that is a dict of arrays."""
 
-import logging
-import zlib
 from collections.abc import Callable, Mapping, MutableMapping
 from pathlib import Path
 from typing import Any, Unpack
@@ -12,14 +10,9 @@ from numpy.typing import NDArray
 from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.tensor_selection import require_callable, require_callback_argument, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
+from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
-
-_log = logging.getLogger(__name__)
-
-
-def _array_checksum(array: Any) -> int:
-    return zlib.crc32(np.asarray(array).tobytes())
 
 
 class ArrayDictModel(LoopModel):
@@ -31,17 +24,14 @@ class ArrayDictModel(LoopModel):
 
     def __init__(self, weights: MutableMapping[str, Any]) -> None:
         self.weights = weights
-        self._merged_checksums: dict[str, int] = {}
-        """The checksums of the arrays after the last merge."""
-        self._has_trained = self._change_check_done = False
-        self._constants = {
-            name for name, value in weights.items() if isinstance(value, np.ndarray) and not value.flags.writeable
-        }
-        """The names of the read-only arrays, which training is not expected to change."""
+        self.trained_tensors = frozenset(
+            name for name, value in weights.items() if not isinstance(value, np.ndarray) or value.flags.writeable
+        )
+        """The names of the arrays that training should change, which are all but the read-only ones."""
 
     def trained(self) -> None:
-        """Record that a batch has been trained."""
-        self._has_trained = True
+        """Do nothing. This method is deprecated, because the peer notices by itself that a learner has trained."""
+        warn_deprecated("NumpyLearner.trained", "Remove the call.")
 
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the arrays, by name."""
@@ -49,29 +39,7 @@ class ArrayDictModel(LoopModel):
 
     def view_weights(self) -> dict[str, NDArray[Any]]:
         """Return the arrays by name, without copying them."""
-        self._warn_if_unchanged()
         return {name: np.asarray(value) for name, value in self.weights.items()}
-
-    def _warn_if_unchanged(self) -> None:
-        """Warn if training did not change an array, which suggests that the script trains a copy outside the dict.
-
-        The check runs only after the first batches, because a converged model does not change either.
-        """
-        if not self._has_trained or not self._merged_checksums:
-            return
-        unchanged = [
-            name
-            for name, checksum in self._merged_checksums.items()
-            if name not in self._constants and checksum == _array_checksum(self.weights[name])
-        ]
-        self._merged_checksums, self._change_check_done = {}, True
-        if unchanged:
-            _log.warning(
-                "Training has not changed the array %s in the weights dict since the last aggregation. Either "
-                "store each new array back in the dict, or update the existing array in place (`w -= …` instead "
-                "of `w = w - …`). If the array is a constant, mark it with `setflags(write=False)`.",
-                unchanged[0],
-            )
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights, in place where an array is writable.
@@ -94,10 +62,6 @@ class ArrayDictModel(LoopModel):
                 np.copyto(current, value)
             else:
                 self.weights[name] = value
-        self._merged_checksums = (
-            {} if self._change_check_done else {name: _array_checksum(self.weights[name]) for name in weights}
-        )
-        self._has_trained = False
 
 
 class SwarmCallback(TrainingLoop):
@@ -128,23 +92,8 @@ class SwarmCallback(TrainingLoop):
         weights: MutableMapping[str, Any] | None = None,
         **options: Unpack[CallbackKeywords],
     ) -> None:
-        self._arrays = ArrayDictModel(require_callback_argument(weights, "weights"))
-        super().__init__(manifest, self._arrays, **dict[str, Any](options))
-
-    def on_batch_end(self, timeout: float | None = None) -> bool:
-        """Count one training step, and merge the weights with the other members' after every `sync_interval` steps.
-
-        Args:
-            timeout: Seconds to wait for the merge. Defaults to the loop's timeout.
-
-        Returns:
-            Whether the arrays hold newly merged weights.
-
-        Raises:
-            SwarmWaiting: If the merge does not arrive in time.
-        """
-        self._arrays.trained()
-        return super().on_batch_end(timeout)
+        arrays = ArrayDictModel(require_callback_argument(weights, "weights"))
+        super().__init__(manifest, arrays, **dict[str, Any](options))
 
 
 class NumpyLearner(ArrayDictModel):
@@ -196,11 +145,8 @@ class NumpyLearner(ArrayDictModel):
         """
         for _ in range(interval):
             step_result = self._step(self.weights)
-            self.trained()
             if isinstance(step_result, Mapping):
-                self._change_check_done = (
-                    True  # The step returns its new arrays, so skip the checksums after each batch.
-                )
+                self.trained_tensors = frozenset()  # A step that returns its arrays cannot lose one by mistake.
                 self.set_weights(step_result)
             elif isinstance(step_result, list | tuple) or bool(getattr(step_result, "shape", ())):
                 raise ConfigError(

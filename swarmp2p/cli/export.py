@@ -1,6 +1,8 @@
 """The `swarmp2p export` command, which writes a home's best or latest model to a file."""
 
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -41,9 +43,15 @@ def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json:
 
     The output names the model's round and CID. A warning says if it is not the swarm's final model, because training
     has not ended or your home lacks a later model. With --json, the key `final` is false then.
+
+    It also lists each member's part in the model, and warns if a site is mostly missing from it. If too few members
+    validate, there is no best model, so the command writes the latest one and says so.
     """
+    from swarmp2p.common.member_names import names_file, read_names
     from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.core.contributions import describe_shortfall
     from swarmp2p.ml.merge.tensors import validate_model_output_path
+    from swarmp2p.peer.role_file import KnownRoles
     from swarmp2p.reporting.model_export import export_model
 
     sources = {name: click.get_current_context().get_parameter_source(name) for name in ("manifest", "home")}
@@ -58,6 +66,10 @@ def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json:
     _refuse_to_overwrite_swarm_files(out, home, manifest.parent)
     kind: ModelKind = "latest" if latest else "best"
     model = export_model(home, terms, kind, validate_model_output_path(out))
+    names = {}
+    with suppress(ConfigError, OSError):  # The model is already written, and the names are only for display.
+        names = read_names(names_file(manifest))
+    contributions = KnownRoles.read(home, terms.contract).list_contributions(model.tally, terms, names) if terms else ()
     body = {
         "file": str(out),
         "which": kind,
@@ -65,10 +77,21 @@ def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json:
         "cid": model.cid,
         "final": model.is_final,
         "missing": model.missing_cid and {"round": model.missing_round, "cid": model.missing_cid},
+        "is_best_judged": model.is_best_judged,
+        "contributions": [asdict(each) for each in contributions],
     }
-    subject = f"an earlier {kind} model" if model.missing_cid else f"the {kind} model"
-    print_result(as_json, body, f"Wrote {subject} to {out}: {_describe_model(model.round, model.cid)}.")
-    for warning in _explain_why_not_final(model, kind, home):
+    label = kind if model.is_best_judged else "latest"
+    subject = f"an earlier {label} model" if model.missing_cid else f"the {label} model"
+    if kind == "best" and model.is_best_judged is None:
+        subject = "an earlier model" if model.missing_cid else "the swarm's model"
+    print_result(
+        as_json,
+        body,
+        f"Wrote {subject} to {out}: {_describe_model(model.round, model.cid)}.",
+        *([model.best_note] if model.best_note and not latest else []),
+        *(f"  {each}" for each in contributions),
+    )
+    for warning in filter(None, [*_explain_why_not_final(model, kind, home), *map(describe_shortfall, contributions)]):
         echo(f"Warning: {warning}", err=True)
 
 

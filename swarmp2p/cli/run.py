@@ -516,7 +516,13 @@ async def open_peer_and_train_until_stopped(
                 await peer.context.wait_for_change()
                 continue
             result = peer.result
-            output.emit("stopped", reason=result.reason, head=str(result.head), best=str(result.best))
+            output.emit(
+                "stopped",
+                reason=result.reason,
+                head=str(result.head),
+                best=str(result.best),
+                is_best_judged=result.is_best_judged,
+            )
             if export is not None:
                 await peer.export(export)
                 output.emit("exported", path=str(export))

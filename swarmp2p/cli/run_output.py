@@ -376,6 +376,8 @@ class PlainTextRunOutput:
 
     def emit(self, kind: str, **data: Any) -> None:
         """Output a machine-readable event of the given kind with its fields."""
+        if not data.pop("is_best_judged", True):
+            del data["best"]
         replaced = {} if self.shows_hashes else _FIELDS_WITHOUT_HASHES
         fields = filter(
             None, (replaced.get(name, f"{name} {value}") for name, value in data.items() if value is not None)
@@ -464,6 +466,7 @@ class LiveTerminalOutput(PlainTextRunOutput):
         self._line = StatusLine(sys.stdout)
         self._manifest = manifest
         self._style = _TerminalFormatter(use_color, self._names)
+        self._best_label = "best"
         self._best_metric: float | None = None
         self._last_round_summary = ""
 
@@ -504,13 +507,17 @@ class LiveTerminalOutput(PlainTextRunOutput):
                 own_name = abbreviate_addresses(data["address"], self._names)
                 text = f"{name}: running as {own_name}. Press Ctrl-C to stop, and run the same command to resume."
             case "stopped":
-                text = SWARM_STOP_REASON_MESSAGES[data["reason"]] + f"\nbest model {data['best']}" * self.shows_hashes
+                self._best_label = "best" if data.get("is_best_judged", True) else "latest"
+                text = (
+                    SWARM_STOP_REASON_MESSAGES[data["reason"]]
+                    + f"\n{self._best_label} model {data['best']}" * self.shows_hashes
+                )
             case "best":  # The message for each round already mentions a new best model.
                 return
             case "dashboard":
                 text = f"Dashboard: {data['url']}"
             case "exported":
-                text = f"wrote the best model to {data['path']}"
+                text = f"wrote the {self._best_label} model to {data['path']}"
             case _:
                 text = " ".join([kind, *(f"{name} {value}" for name, value in data.items())])
         self._print(text)

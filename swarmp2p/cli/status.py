@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.chain_view import View
     from swarmp2p.core.config import Config
+    from swarmp2p.core.merge_tally import MergeTally
 
 STATE_REFRESH_INTERVAL = 30.0
 """Seconds after which a waiting `status` command rereads the contract's state even if no change was seen."""
@@ -54,6 +55,9 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     blockchain does not answer, the command reads the local record in your home directory, and says so. While the first
     round waits for members, the output names the unused tickets.
 
+    For each member, the output gives the merges that included it, its share of their weight and of the data, and the
+    reason if it does not train. It names a best model only if enough members validate.
+
     If a peer is running with your home directory and cannot reach any other member, the output begins with the reason
     and a hint. If that peer trains with differential privacy, the output also shows how much of its privacy budget is
     spent. If its training script runs as a cluster job, the output says whether that job is queued or running. If it is
@@ -68,7 +72,10 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     from swarmp2p.control.terms.signed_document import format_timestamp
     from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
     from swarmp2p.control.validator.health import read_chain_health
+    from swarmp2p.core.contributions import describe_shortfall
+    from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
     from swarmp2p.peer.member_versions import describe_version_differences
+    from swarmp2p.peer.role_file import KnownRoles
     from swarmp2p.peer.status_file import read_connection_paths, wait_for_fresh_status
     from swarmp2p.peer.status_text import describe_round_seconds
     from swarmp2p.reporting.missing_members import MissingMembers
@@ -77,7 +84,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     source = HistorySource(manifest, require_existing_home_if_given(home), is_patient=condition.is_set)
     terms = source.manifest
     try:
-        view, config = source.use_contract(partial(condition.wait, source))
+        view, config, tally = source.use_contract(partial(_read_swarm, condition, source, home))
     except ChainUnreachable:  # A node starts its chain only after its first job has left the queue.
         if job := read_job_status(home):
             echo(job, err=True)
@@ -88,6 +95,10 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     missing = MissingMembers.read(home, manifest, view, config)
     status = _contract_status(terms, view)
     status["source"] = "record" if source.uses_record else "chain"
+    names = read_names(names_file(manifest))
+    contributions = KnownRoles.read(home, terms.contract).list_contributions(tally, terms, names)
+    status["contributions"] = [asdict(each) for each in contributions]
+    status["is_best_judged"] = is_best_judged(view, terms.contracts, tally)
     status["awaited_members"] = missing.count
     status["unused_tickets"] = missing.tickets
     status["job"] = job = read_job_status(home)
@@ -103,6 +114,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     health = read_chain_health(expand_user(home))
     if health is not None:
         status["validator"] = asdict(health)
+    best_note = explain_missing_judgment(view, terms.contracts, tally)
     lines = [
         *unreached,
         *(health.describe() if health else ()),
@@ -110,7 +122,8 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         f"{status['name']}: round {status['round']}, {status['phase']}; {status['merged_rounds']} rounds merged",
         *([f"The first round is waiting for {missing.phrase}."] if missing.count else []),
         f"latest model {status['head']}",
-        f"best model   {status['best']}",
+        *([f"best model   {status['best']}"] if status["is_best_judged"] else []),
+        *([best_note] if best_note and view.merged_rounds else []),
         *([describe_round_seconds(round_seconds)] if round_seconds else []),
         describe_update_visibility(terms),
         *filter(None, [describe_privacy_budget(terms)]),
@@ -123,17 +136,33 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         lines.append(
             f"  {member['index']:3} {member['address']} {member['status']:7} weight {member['weight']:8} {mark}{owner}"
         )
+    if tally is None:
+        lines.append("The contributions are unknown. To see them, pass --home with a home whose record is up to date.")
+    elif tally.merges:
+        lines.append("Contributions to the latest model:")
+        lines += [f"  {each}" for each in contributions]
+        lines += [f"Warning: {text}" for text in map(describe_shortfall, contributions) if text]
     if note := describe_version_differences(versions, peer_status.get("address")):
         lines.append(note)
     if privacy is not None:
         data_suffix = "" if privacy["data"] is None else f" on {privacy['data']}"
         lines.append(f"privacy: epsilon {privacy['epsilon']:.2f} of {privacy['budget']:g} spent{data_suffix}")
-    names = read_names(names_file(manifest))
     for address, name in names.items():
         lines = [line.replace(f"0x{address.hex()}", f"0x{address.hex()} ({name})") for line in lines]
     print_result(as_json, status, *lines)
     is_stalled = (health is not None and health.stalled) or (is_chain_missed and bool(peer_status.get("running")))
     return int(is_stalled and view.phase is not Phase.STOPPED)
+
+
+async def _read_swarm(
+    condition: "_WaitCondition", source: HistorySource, home: Path, contract: ContractReader
+) -> "tuple[View, Config, MergeTally | None]":
+    from swarmp2p.cli.recorded_contract import RecordedContract
+    from swarmp2p.control.audit.record_tally import RecordTally
+
+    view, config = await condition.wait(source, contract)
+    rpc = None if isinstance(contract, RecordedContract) else contract.rpc
+    return view, config, await RecordTally(home, source.manifest).read(view, rpc)
 
 
 class _WaitCondition:

@@ -8,9 +8,21 @@ from typing import TYPE_CHECKING
 
 from swarmp2p.common.lazy_exports import make_lazy_module_getattr_and_dir
 
-__all__ = ["BestModel", "BlockingSwarmPeer", "Event", "Learner", "Result", "Round", "Status", "StepHook", "SwarmPeer"]
+__all__ = [
+    "BestModel",
+    "BlockingSwarmPeer",
+    "Contribution",
+    "Event",
+    "Learner",
+    "Result",
+    "Round",
+    "Status",
+    "StepHook",
+    "SwarmPeer",
+]
 
 if TYPE_CHECKING:
+    from swarmp2p.core.contributions import Contribution
     from swarmp2p.peer.blocking import BlockingSwarmPeer
     from swarmp2p.peer.events import BestModel, Event, Result, Round, Status, StepHook
     from swarmp2p.peer.learner import Learner
@@ -20,7 +32,7 @@ else:
         __name__,
         {
             "blocking": ["BlockingSwarmPeer"],
-            "events": ["BestModel", "Event", "Result", "Round", "Status", "StepHook"],
+            "events": ["BestModel", "Contribution", "Event", "Result", "Round", "Status", "StepHook"],
             "learner": ["Learner"],
             "swarm_peer": ["SwarmPeer"],
         },

@@ -23,6 +23,7 @@ from swarmp2p.dataplane.network.messages import decode_change_notification, enco
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.message_delivery import MessageDelivery
 from swarmp2p.peer.proposals import ProposalService
+from swarmp2p.peer.role_exchange import RoleExchange
 from swarmp2p.peer.round.masking import min_masking_group_size
 
 TRAINING_FINISHED_TOPIC = "finished"
@@ -42,10 +43,13 @@ _log = logging.getLogger(__name__)
 class TrainingCompletionTracker:
     """A background task that tracks which members have finished training, and votes to stop once all have."""
 
-    def __init__(self, context: Context, delivery: MessageDelivery, proposals: ProposalService) -> None:
+    def __init__(
+        self, context: Context, delivery: MessageDelivery, proposals: ProposalService, roles: RoleExchange
+    ) -> None:
         self._ctx = context
         self._delivery = delivery
         self._proposals = proposals
+        self._roles = roles
         self._finished_rounds: dict[Address, int] = {}
         """The latest round for which each member, including this one, announced that it has finished."""
         self._announced_at = 0.0
@@ -74,6 +78,8 @@ class TrainingCompletionTracker:
 
     def _on_finished_message(self, author: Address, data: bytes) -> None:
         self._finished_rounds[author] = decode_change_notification(data).round
+        if self._finished_rounds[author] == self._ctx.view.round:  # The next round can also mean the final model.
+            self._roles.note_finished(author)
         self._ctx.notify_change()
 
     async def _watch(self) -> None:

@@ -35,6 +35,7 @@ from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
+from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.peer.events import Event, EventBroadcaster, StepHook
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.model_files import ModelCatalog
@@ -218,6 +219,8 @@ class Context:
     """The latest higher limit that it has not approved."""
     unused_tickets: Callable[[], list[str]] = list
     """Returns the names on this member's unused tickets, while the first round waits for members to join."""
+    member_names: Callable[[], Mapping[Address, str]] = dict
+    """Returns the members' display names by owner, as far as this site knows them."""
     departing_validators: Callable[[frozenset[Address]], frozenset[Address]] | None = None
     """Takes the members, and returns the validators that stay connected although they are no longer or not yet members."""
     unserved: frozenset[Address] = frozenset()
@@ -234,6 +237,7 @@ class Context:
     disclosure: EvaluationDisclosureSettings = field(default_factory=EvaluationDisclosureSettings)
     """The evaluation results that this member discloses to the others."""
     oversized_updates: OversizedUpdateLog = field(default_factory=OversizedUpdateLog)
+    unchanged_training: UnchangedTrainingDetector = field(default_factory=UnchangedTrainingDetector)
     models: ModelCatalog = field(init=False)
     _thread_limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(4))
     _small_transfer_limiter: trio.CapacityLimiter = field(

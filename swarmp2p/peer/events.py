@@ -11,6 +11,7 @@ import trio
 from multiformats import CID
 
 from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.contributions import Contribution
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.cid_serialization import SerializableCID
 
@@ -123,7 +124,7 @@ class Result(_CidReprMixin, _JsonMixin):
     head: SerializableCID
     """The CID of the final merged model."""
     best: SerializableCID
-    """The CID of the best merged model by the members' reports."""
+    """The CID of the best merged model by the members' reports, or of the final one unless `is_best_judged`."""
     rounds: int
     """The number of merged rounds."""
     without_final_model: tuple[str, ...] = field(default=(), compare=False)
@@ -131,6 +132,10 @@ class Result(_CidReprMixin, _JsonMixin):
 
     They can fetch it while this peer, or another one that has it, runs and the chain is up.
     """
+    contributions: tuple[Contribution, ...] = field(default=(), compare=False)
+    """Each member's part in the merges that lead to `head`, sorted by name. It is empty if this peer lacks the history."""
+    is_best_judged: bool = field(default=True, compare=False)
+    """Whether enough members have validated a model for the swarm to choose the best one."""
 
 
 @_accepts_older_pickles

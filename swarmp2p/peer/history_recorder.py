@@ -54,8 +54,6 @@ class HistoryRecorder:
         self._ctx, self._on_completed = context, on_completed
         self._writer: RecordWriter | None = None
         self._lock, self._completion_lock = trio.Lock(), trio.Lock()
-        self._recorded: View | None = None
-        """The contract state up to which the record is written."""
         self._completed: View | None = None
         """The contract state for which `complete` has run, so that a failure delays the exit only once."""
         self._rate = NODE_REQUESTS_PER_SECOND
@@ -128,13 +126,13 @@ class HistoryRecorder:
         try:
             with trio.move_on_after(timeouts.adapt(COMPLETION_TIMEOUT)):
                 async with self._lock:
-                    if not _is_same_state(ctx.view, self._recorded):
+                    if not _is_same_state(ctx.view, ctx.record.view):
                         await self._record_current_state(writer)
                 is_recorded = True
                 await self._on_completed()
         except _RECORDING_ERRORS as error:
             reason = str(error.args[0] if isinstance(error, SwarmError) else error).removesuffix(".")
-        if self._is_stopped() and not (is_recorded or _is_same_state(ctx.view, self._recorded)):
+        if self._is_stopped() and not (is_recorded or _is_same_state(ctx.view, ctx.record.view)):
             _log.warning(
                 "Could not complete the local record of the swarm's history: %s. To complete it, run "
                 "`swarmp2p observe` while the blockchain is reachable",
@@ -142,7 +140,7 @@ class HistoryRecorder:
             )
 
     def _is_scan_due(self) -> bool:
-        view, recorded = self._ctx.view, self._recorded
+        view, recorded = self._ctx.view, self._ctx.record.view
         if recorded is None or not _is_same_state(view, recorded):
             return True
         return view.block_timestamp - recorded.block_timestamp >= IDLE_RECORD_INTERVAL
@@ -175,7 +173,7 @@ class HistoryRecorder:
         if (writer.head, writer.is_stopped) != (target.head, target.phase is Phase.STOPPED):
             writer.forget_scanned_blocks()
             raise ChainUnreachable("The blockchain node has not returned the latest events yet.")
-        self._recorded = target
+        ctx.record.view = target
         ctx.record.on_recorded(target.merged_rounds)
 
     def _stop_recording(self, writer: RecordWriter) -> None:

@@ -226,6 +226,22 @@ class LearnerCapabilities:
         """Whether the learner's weights are sums, counts or trees, whose changes have no usual size."""
         return self.manages_rounds or getattr(self._learner, "shares_statistics", None) is True
 
+    @property
+    def only_evaluates(self) -> bool:
+        """Whether the learner takes part in the rounds, but deliberately trains on none of its data."""
+        return getattr(self._learner, "only_evaluates", None) is True
+
+    @property
+    def should_change_weights(self) -> bool:
+        """Whether weights that stay the same during training point to a mistake."""
+        return not (self.shares_statistics or self.only_evaluates)
+
+    @property
+    def trained_tensors(self) -> frozenset[str]:
+        """The names of the tensors of which each one should change during training, if the learner knows them."""
+        names = getattr(self._learner, "trained_tensors", None)
+        return names if isinstance(names, frozenset) else frozenset()
+
     def data_version(self) -> object:
         """Return the learner's `data_version`, or its result if it is a method."""
         version = getattr(self._learner, "data_version", None)

@@ -22,6 +22,7 @@ from swarmp2p.peer.capacity_exchange import CapacityExchange
 from swarmp2p.peer.chain_watcher import ChainWatcher, keep_verifying_invitations, update_network_allowlist
 from swarmp2p.peer.completion import TrainingCompletionTracker
 from swarmp2p.peer.context import CLOCK_JUMP_THRESHOLD_SECONDS, Context
+from swarmp2p.peer.contribution_tracker import ContributionTracker
 from swarmp2p.peer.history_recorder import HistoryRecorder
 from swarmp2p.peer.idling import idle_between_rounds
 from swarmp2p.peer.load_timers import lengthen_round_timers
@@ -30,6 +31,7 @@ from swarmp2p.peer.model_announcements import ModelAnnouncer
 from swarmp2p.peer.model_files import MergedChunkSourceTracker
 from swarmp2p.peer.prefetch import ModelSliceStreamer, ModelUpdatePrefetcher
 from swarmp2p.peer.proposals import ProposalService
+from swarmp2p.peer.role_exchange import RoleExchange
 from swarmp2p.peer.round.apply import DuringMergeTrainer, GlobalModelLoadedCallback, ModelLoader
 from swarmp2p.peer.round.assemble import ModelAssembler
 from swarmp2p.peer.round.attestations import RoundMessenger
@@ -130,7 +132,9 @@ class PeerMainLoop:
         self._retention = ContentGarbageCollector(ctx, assembler.forget_dropped)
         self.recorder = HistoryRecorder(ctx, self._retention.collect_unpinned_models)
         self.proposals = ProposalService(ctx)
-        self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals)
+        self._roles = RoleExchange(ctx, self._delivery)
+        self.contributions = ContributionTracker(ctx, self._roles.known)
+        self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals, self._roles)
         self._stragglers = StragglerTracker(ctx, self._delivery)
         self._capacities = CapacityExchange(ctx, self._delivery)
         self._scores = ScoreExchange(ctx, self._delivery)
@@ -181,6 +185,8 @@ class PeerMainLoop:
             nursery.start_soon(ChainWatcher(self._ctx).run)
             nursery.start_soon(idle_between_rounds, self._ctx)
             nursery.start_soon(self.recorder.run)
+            nursery.start_soon(self.contributions.run)
+            nursery.start_soon(self._roles.run)
             nursery.start_soon(keep_verifying_invitations, self._ctx)
             nursery.start_soon(self._watch_clock_jumps)
             nursery.start_soon(log_round_outcomes, self._ctx, self._current_error)

@@ -10,6 +10,8 @@ class RecordProgress:
     def __init__(self) -> None:
         self.heads: frozenset[Digest] = frozenset()
         """The latest recorded model and the one about to be recorded. They stay in case the chain is lost."""
+        self.view: View | None = None
+        """The contract state up to which this run has written the record."""
         self._rounds: int | None = None
         self._is_required = False
 

@@ -27,6 +27,7 @@ from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
+from swarmp2p.core.model_judgment import is_best_judged
 from swarmp2p.core.next_peer_actions import members_without_final_model
 from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
@@ -53,6 +54,7 @@ from swarmp2p.peer.hosting.membership import Membership
 from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
 from swarmp2p.peer.hosting.ticket_planning import format_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
+from swarmp2p.peer.judgment_warning import JudgmentMonitor
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.main_loop import PeerMainLoop
 from swarmp2p.peer.merged_models import MergedModels, ModelIterator
@@ -103,6 +105,7 @@ class SwarmPeer:
         self._driver = PeerMainLoop(context, self._on_applied)
         self._rounds = CompletedRoundStream()
         self._reports = ValidationMetricCollector(context)
+        self._judgments = JudgmentMonitor(context)
         self._connectivity = IsolationMonitor(context)
         self._evaluation = EvaluationService(context)
         self._applied_at, self._trained_before = trio.current_time(), 0.0
@@ -398,6 +401,7 @@ class SwarmPeer:
     @classmethod
     @asynccontextmanager
     async def _run_member(cls, member: HostedMember) -> AsyncIterator["SwarmPeer"]:
+        member.context.member_names = member.read_member_names
         async with cls.running(member.context) as peer:
             peer._hosted = member
             if member.membership is not None:
@@ -434,6 +438,8 @@ class SwarmPeer:
         """Save the newest models. If the swarm has stopped, record its end, and give the others time to do so."""
         await self._models.save()
         await self._driver.recorder.complete()
+        if self._ctx.view.phase is Phase.STOPPED:
+            await self._driver.contributions.complete()
         if self._hosted is not None:
             await self._hosted.linger()
 
@@ -441,6 +447,7 @@ class SwarmPeer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._driver.run)
             nursery.start_soon(self._reports.run)
+            nursery.start_soon(self._judgments.run)
             nursery.start_soon(self._evaluation.run)
             nursery.start_soon(self._timer.run)
             nursery.start_soon(self._codec_advisor.run)
@@ -452,9 +459,11 @@ class SwarmPeer:
                 await self._models.save_best()
                 await self._models.save()
                 await self._driver.recorder.complete()
+                await self._driver.contributions.complete()
                 if not self._has_finished():  # The swarm was reopened in the meantime.
                     continue
                 self._warn_of_members_without_final_model()
+                self._judgments.check_final_model()
                 self._rounds.end()
                 self._ctx.notify_change()
                 while self._has_finished():
@@ -470,7 +479,7 @@ class SwarmPeer:
     def _name_members_without_final_model(self) -> tuple[str, ...]:
         ctx = self._ctx
         members = members_without_final_model(ctx.view, ctx.store, ctx.view.block_timestamp)
-        names = self._hosted.read_member_names() if members and self._hosted else {}
+        names = ctx.member_names() if members and self._hosted else {}
         others = (member for member in members if member.address != ctx.store.me)
         return tuple(sorted(names.get(member.owner, f"0x{member.address.hex()}") for member in others))
 
@@ -735,8 +744,8 @@ class SwarmPeer:
 
     @property
     def best(self) -> CID:
-        """The CID of the best merged model according to the members' validation reports, or of the latest one if there
-        were no reports.
+        """The CID of the best merged model according to the members' validation reports, or of the latest one if too
+        few members validate. `Result.is_best_judged` tells which.
         """
         return self._models.cid(self._models.current("best"))
 
@@ -767,8 +776,16 @@ class SwarmPeer:
             raise SwarmError(
                 "The swarm has not stopped yet.", "Read `result` only after the loop over rounds() has finished."
             )
-        missing = self._name_members_without_final_model()
-        return Result(view.stop_reason.name.lower(), self.head, self.best, view.merged_rounds, missing)
+        tracker = self._driver.contributions
+        return Result(
+            reason=view.stop_reason.name.lower(),
+            head=self.head,
+            best=self.best,
+            rounds=view.merged_rounds,
+            without_final_model=self._name_members_without_final_model(),
+            contributions=tracker.list_contributions(),
+            is_best_judged=is_best_judged(view, self._ctx.config.contracts, tracker.tally),
+        )
 
     def status(self) -> Status:
         """Report what this peer is doing and which members the round is waiting for.

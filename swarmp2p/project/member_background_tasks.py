@@ -261,12 +261,14 @@ class MemberNodeServices:
         """
         await peer.export(self._folder / BEST_MODEL_FILE)
         model_path, metric_summary = os.path.relpath(self._folder / BEST_MODEL_FILE), self._summarize_metrics(peer)
-        self._final_notices = [(f"Saved the best model to {self._folder / BEST_MODEL_FILE}.",)]
+        selects_own_model = peer.context.learner.capabilities.shares_statistics
+        label = "best" if peer.result.is_best_judged or selects_own_model else "latest"
+        self._final_notices = [(f"Saved the {label} model to {self._folder / BEST_MODEL_FILE}.",)]
         if self._learner is not None:
             await trio.to_thread.run_sync(self._learner.notify_swarm_stopped, peer.result, abandon_on_cancel=True)
             await trio.to_thread.run_sync(self._learner.stop_script)
         note = kind_in(self._folder.path).describe_saved_model(metric_summary)
-        self._report(f"Saved the best model to {model_path}.{note}")
+        self._report(f"Saved the {label} model to {model_path}.{note}")
         if self._description.hosts_chain:
             hosted = "the swarm's blockchain"
         elif self._description.holds_consortium_seat:

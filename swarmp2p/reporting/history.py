@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE
 from swarmp2p.core import contract_events
 from swarmp2p.core.contract_state import OwnersByNodeKey
+from swarmp2p.core.merge_tally import MergeTally, tally_events
 from swarmp2p.core.types import Address, Digest, StopReason, ValidationReportFlag, iter_bits
 
 
@@ -81,8 +82,6 @@ class MemberRecord:
     joined_at: int
     departure: str = ""
     """The way in which the membership ended, "left" or "expelled". It is empty if neither happened."""
-    merged_updates: int = 0
-    """The number of rounds that merged an update from this member."""
     last_round: int = 0
     """The last round in which this member submitted an update."""
     latest_metric: tuple[int, float] | None = None
@@ -111,11 +110,17 @@ class SwarmHistory:
         self.head_round = 0
         self.round = 0
         self._round_by_digest: dict[Digest, int] = {}
+        self._events: list[contract_events.SwarmContractEvent] = []
+        self._tally = MergeTally()
         self._owners = OwnersByNodeKey()
         self._owner_by_index: dict[int, Address] = {}
         """The owner that last held each member index."""
 
     # Queries
+
+    def tally(self, model_round: int) -> MergeTally:
+        """Return the count of the merges that lead to the head or to one of its ancestors. The latter takes longer."""
+        return self._tally if model_round == self._tally.head_round else tally_events(self._events, model_round)
 
     def lineage(self) -> set[int]:
         """Return the rounds that produced the current global model and all merged models that it descends from."""
@@ -161,6 +166,8 @@ class SwarmHistory:
     def apply_records(self, records: Iterable[contract_events.SwarmContractEvent]) -> None:
         """Update the history with the next event records, which must be in chain order."""
         for record in records:
+            self._events.append(record)
+            self._tally.add([record])
             match record:
                 case contract_events.Updated():
                     self._on_updated(record)
@@ -190,6 +197,9 @@ class SwarmHistory:
                     self._add_event(record, "reopened", to_round=self.head_round)
                 case _:
                     self._on_membership_record(record)
+        self._tally.return_to(self.head_round)
+        if self._tally.is_stale:
+            self._tally = tally_events(self._events, self.head_round)
 
     def _on_membership_record(self, record: contract_events.SwarmContractEvent) -> None:
         match record:
@@ -282,8 +292,6 @@ class SwarmHistory:
         for owner in round_record.submitted:
             if owner in round_record.excluded:
                 self._add_event(record, "excluded", owner)
-            elif owner in self.people:
-                self.people[owner].merged_updates += 1
         self.parents[record.round] = record.parent_round
         self._round_by_digest[record.merged] = self.head_round = record.round
 

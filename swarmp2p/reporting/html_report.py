@@ -20,6 +20,7 @@ from swarmp2p.common.csv_output import format_csv
 from swarmp2p.control.audit.report import AuditReport, report_to_json
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms import summary
+from swarmp2p.core.contributions import describe_shortfall, format_share
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.core.version import VERSION
 from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, describe_bad_calibration
@@ -31,7 +32,7 @@ from swarmp2p.reporting.external_validation import ExternalValidation, build_val
 from swarmp2p.reporting.model_description import ModelDescription
 from swarmp2p.reporting.model_provenance import (
     TrainingScriptChange,
-    count_updates_in_best_model,
+    contributions_to_best_model,
     describe_provenance,
     first_join_round_by_member,
     sites_not_in_best_model_warning,
@@ -161,6 +162,7 @@ def _overview_template_variables(state: DashboardState, rounds: Sequence[JsonObj
         "contract": to_hex(manifest.contract),
         "merged": view.merged_rounds,
         "best_round": best,
+        "best_label": state.best_label,
         "best": next((entry["model"] for entry in rounds if entry["best"]), manifest.genesis_cid),
         "end": SWARM_STOP_REASON_TEXTS[view.stop_reason].clause
         if view.phase is Phase.STOPPED and view.stop_reason in SWARM_STOP_REASON_TEXTS
@@ -186,10 +188,8 @@ def _max_aggregation_weight_by_member(state: DashboardState) -> dict[Address, in
 
     A member that trains less, or no longer trains, declares less than its number of samples.
     """
-    weights: dict[Address, int] = {}
-    for record in state.past.rounds.values():
-        weights |= {owner: max(weight, weights.get(owner, 0)) for owner, weight in record.weights.items()}
-    return weights
+    members = state.past.tally(state.past.head_round).members
+    return {bytes.fromhex(owner): member.weight for owner, member in members.items() if member.weight}
 
 
 def _member_rows(state: DashboardState) -> list[JsonObject]:
@@ -198,7 +198,15 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
         _max_aggregation_weight_by_member(state),
         {entry.owner for entry in state.view.members if entry.is_observer},
     )
-    in_best, joined = count_updates_in_best_model(state), first_join_round_by_member(state)
+    contributions = state.contributions()
+    in_best = contributions_to_best_model(state)
+    joined = first_join_round_by_member(state)
+    # Any member's share would reveal the total weight, and with it a redacted one.
+    shows_shares = all(weight >= MIN_CLASS_SIZE_TO_DISCLOSE for weight in weights.values())
+
+    def show(share: float | None) -> str:
+        return format_share(share) if shows_shares and share is not None else ""
+
     return [
         {
             "member": state.display_name(owner),
@@ -209,9 +217,13 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
             else REDACTED_SMALL_COUNT_LABEL
             if weights[owner] < MIN_CLASS_SIZE_TO_DISCLOSE
             else weights[owner],
-            "merged updates": record.merged_updates,
-            "updates in the best model": in_best[owner],
+            "merged updates": contributions[owner].merges,
+            "updates in the best model": in_best[owner].merges,
             "joined in round": max(1, joined.get(owner, 1)),
+            "possible merges": contributions[owner].possible_merges,
+            "share of the merges": show(contributions[owner].merge_share),
+            "share of the data": show(contributions[owner].data_share),
+            "note": contributions[owner].describe_role(),
         }
         for owner, record in sorted(
             state.past.people.items(), key=lambda entry: (entry[0] in observers, state.display_name(entry[0]))
@@ -421,6 +433,9 @@ def _limitations_section_sentences(
         yield f"The test results of {summary.join_with_and(early)} were reported before the evaluation had finished."
     if warning := sites_not_in_best_model_warning(state):
         yield warning
+    yield from filter(None, map(describe_shortfall, contributions_to_best_model(state).values()))
+    if explanation := state.explain_missing_judgment():
+        yield explanation
     if silent := sorted(
         state.display_name(owner) for owner in _max_aggregation_weight_by_member(state) if to_hex(owner) not in tables
     ):
@@ -431,7 +446,7 @@ def _limitations_section_sentences(
     yield from model.warnings()
     yield (
         "The sites' test data was also used to select the best model, so its results are optimistic. "
-        if model.is_selected_on_test_data
+        if model.is_selected_on_test_data and state.best_label == "best"
         else "Although it did not select the model, the test data comes from the sites that trained the model. "
     ) + validation.describe()
     yield (

@@ -10,7 +10,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,8 @@ from swarmp2p.control.audit.record_file import RecordMissing
 from swarmp2p.control.terms.document_store import has_ballot_to_continue
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, SwarmError
+from swarmp2p.core.merge_tally import MergeTally, tally_events
+from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
 from swarmp2p.core.round_rules import round_of_best_model
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
@@ -50,6 +52,9 @@ class ExportedModel:
         has_stopped: Whether the home has seen the swarm stop.
         missing_cid: The CID of the model that should have been exported instead, if the home lacks it.
         missing_round: The round that merged that model, if it is known.
+        tally: The count of the merges that lead to the model, or None if the home's record does not reach that far.
+        is_best_judged: Whether validation has chosen the swarm's best model, or None if the home does not know.
+        best_note: The explanation if too few members have validated.
     """
 
     cid: str
@@ -57,6 +62,9 @@ class ExportedModel:
     has_stopped: bool
     missing_cid: str | None = None
     missing_round: int | None = None
+    tally: MergeTally | None = None
+    is_best_judged: bool | None = None
+    best_note: str = ""
 
     @property
     def is_final(self) -> bool:
@@ -186,14 +194,31 @@ def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destina
                 continue
             round_ = _find_round(home, manifest, models, kind, digest)
             has_stopped = models.has_stopped_with(kind, current)
-            if digest == current:
-                return ExportedModel(cid_text(digest, size), round_, has_stopped)
-            missing = cid_text(current, size), models.round_of(current)
-            return ExportedModel(cid_text(digest, size), round_, has_stopped, *missing)
+            model = ExportedModel(cid_text(digest, size), round_, has_stopped)
+            if digest != current:
+                model = replace(model, missing_cid=cid_text(current, size), missing_round=models.round_of(current))
+            if round_ is not None and models.round_of(digest) is None:  # The peer has recorded it in the meantime.
+                models = _HomeModels(home, swarm.contract, manifest)
+            return _add_provenance(model, models)
     hint = "Start the peer while another member is running, or export the model at another member."
     if any(path.exists() for _, path in files):
         raise ContentCorrupt(f"The {kind} model in {home} is damaged.", hint)
     raise ContentUnavailable(f"The swarm's {kind} model is not stored in {home}.", hint)
+
+
+def _add_provenance(model: ExportedModel, models: _HomeModels) -> ExportedModel:
+    if models.record is None or model.round is None:
+        if models.status.get("best") not in (None, models.status.get("head")):
+            return replace(model, is_best_judged=True)
+        return replace(model, best_note="This home lacks the record that shows whether the members chose a best model.")
+    history = models.record.history
+    tally = tally_events(history.records, model.round)
+    return replace(
+        model,
+        tally=tally,
+        is_best_judged=is_best_judged(history.view, history.config.contracts, tally),
+        best_note=explain_missing_judgment(history.view, history.config.contracts, tally),
+    )
 
 
 def _no_model_error(home: Path) -> ContentUnavailable:

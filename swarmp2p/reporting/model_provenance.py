@@ -1,10 +1,10 @@
 """The provenance of the best model: whose data it was trained on, who joined late, and which training scripts were used."""
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from swarmp2p.control.terms.summary import join_with_and
+from swarmp2p.core.contributions import Contribution
 from swarmp2p.core.types import Address
 from swarmp2p.reporting.state import DashboardState
 from swarmp2p.reporting.view_model import best_round
@@ -31,17 +31,24 @@ class TrainingScriptChange:
     used_round: int | None
 
 
-def count_updates_in_best_model(state: DashboardState) -> Counter[Address]:
-    """Count, for each member, the model updates that were merged into the swarm's best model or into one of its
-    ancestors.
-    """
+def contributions_to_best_model(state: DashboardState) -> dict[Address, Contribution]:
     assert state.view is not None
-    updates, number = Counter[Address](), best_round(state, state.view)
-    while number:
-        merged = state.past.rounds[number]
-        updates.update(merged.submitted.keys() - merged.excluded)
-        number = state.past.parents[number]
-    return updates
+    return state.contributions(best_round(state, state.view))
+
+
+def _find_sites_in_best_model(state: DashboardState) -> set[Address]:
+    """Return the members with an update in the best model from before they stopped training, if they did."""
+    assert state.view is not None
+    best = best_round(state, state.view)
+    merges = [state.past.rounds[number] for number in state.past.lineage() if number <= best]
+    return {
+        owner
+        for owner, each in contributions_to_best_model(state).items()
+        if any(
+            owner in merge.submitted and owner not in merge.excluded and merge.number < (each.since_round or best + 1)
+            for merge in merges
+        )
+    }
 
 
 def first_join_round_by_member(state: DashboardState) -> dict[Address, int]:
@@ -55,24 +62,25 @@ def list_members_that_train(state: DashboardState) -> list[Address]:
     """
     assert state.view is not None
     observers = {member.owner for member in state.view.members if member.is_observer}
-    members = state.past.people
+    members = state.contributions()
     return sorted(
-        (owner for owner in members if owner not in observers or members[owner].merged_updates), key=state.display_name
+        (owner for owner in members if owner not in observers or members[owner].merges), key=state.display_name
     )
 
 
 def sites_not_in_best_model_warning(state: DashboardState) -> str:
     """Name the sites whose data is not in the best model, or return an empty string if there are none."""
     assert state.view is not None
-    best, updates = best_round(state, state.view), count_updates_in_best_model(state)
+    best = best_round(state, state.view)
+    trained = _find_sites_in_best_model(state)
     if (
-        not (missing := [state.display_name(owner) for owner in list_members_that_train(state) if not updates[owner]])
+        not (missing := [state.display_name(owner) for owner in list_members_that_train(state) if owner not in trained])
         or not state.view.merged_rounds
     ):
         return ""
     return (
-        f"The best model ({f'round {best}' if best else 'the initial model'}) was not trained on the data of "
-        f"{join_with_and(missing)}. It may perform worse there than later models do."
+        f"The {state.best_label} model ({f'round {best}' if best else 'the initial model'}) was not trained on the data of "
+        f"{join_with_and(missing)}. It may perform worse there{' than later models do' * (best < state.view.head_round)}."
     )
 
 
@@ -81,13 +89,11 @@ def describe_provenance(state: DashboardState, changes: Sequence[TrainingScriptC
 
     `changes` are the changes of the training script, or None if this node has no record of them.
     """
-    updates, joined, sites = (
-        count_updates_in_best_model(state),
-        first_join_round_by_member(state),
-        list_members_that_train(state),
-    )
-    if contributors := [state.display_name(owner) for owner in sites if updates[owner]]:
-        yield f"The best model was trained on the data of {join_with_and(contributors)}."
+    trained = _find_sites_in_best_model(state)
+    joined = first_join_round_by_member(state)
+    sites = list_members_that_train(state)
+    if contributors := [state.display_name(owner) for owner in sites if owner in trained]:
+        yield f"The {state.best_label} model was trained on the data of {join_with_and(contributors)}."
     if warning := sites_not_in_best_model_warning(state):
         yield warning
     if late := [

@@ -26,6 +26,7 @@ def rounds_json(state: DashboardState) -> dict[str, Any]:
         "name": state.manifest.name,
         "metric": metric.name,
         "maximize": metric.maximize,
+        "is_best_judged": state.best_label == "best",
         "members": {to_hex(owner): state.member_name(owner) for owner in history.people},
         "rounds": [
             _round_json(state, record, lineage) | {"best": record.number == best} for record in history.rounds.values()
@@ -93,7 +94,9 @@ def _format_duration(row: Mapping[str, Any]) -> str:
 def _format_round_outcome(state: DashboardState, row: Mapping[str, Any]) -> str:
     if row["model"] is None:
         return "in progress" if not state.past.rounds[row["round"]].is_over else "no merge"
-    marks = [name for name, applies in (("best", row["best"]), ("rolled back", row["left_behind"])) if applies]
+    marks = [
+        name for name, applies in ((state.best_label, row["best"]), ("rolled back", row["left_behind"])) if applies
+    ]
     names: list[str] = [state.display_name(from_hex(owner)) for owner in row["excluded"]]
     marks += [f"without {', '.join(names)}"] if names else []
     return " ".join([row["model"], *(["(" + "; ".join(marks) + ")"] if marks else [])])

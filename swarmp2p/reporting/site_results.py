@@ -233,6 +233,7 @@ class _SiteResultsBuilder(ResultFormatter):
         members = () if state.view is None else state.view.members
         self._observers = {member.owner for member in members if member.is_observer}
         self._best_round = None if state.view is None else best_round(state, state.view)
+        self._is_best_judged = state.best_label == "best"
 
     def as_json(self) -> JsonObject:
         state, head = self._state, self._model_cid(self._state.past.head_round)
@@ -287,6 +288,7 @@ class _SiteResultsBuilder(ResultFormatter):
             "name": model_display_name(state, tested),
             "round": None if tested.trained_by else tested.round,
             "best": tested.trained_by is None and tested.round == self._best_round,
+            "is_best_judged": self._is_best_judged,
             "trained_by": tested.trained_by and to_hex(state.past.owner_of(from_hex(tested.trained_by))),
             "alone": tested.alone,
             "sites": [self._site_row(owner, result, best.get(owner)) for owner, result in results.items()],

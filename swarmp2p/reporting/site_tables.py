@@ -110,7 +110,7 @@ class _TableFormatter:
         if any(not row["summed"] and "AUC" in row["metrics"] for row in model["together"]):
             note += " The combined AUC only compares cases from the same site."
         return DisplayTable(
-            f"{'Best' if model['best'] else 'Latest'} model (round {model['round']}) by site",
+            f"{'Best' if _is_judged_best(model) else 'Latest'} model (round {model['round']}) by site",
             note,
             ["site", "cases", *names],
             [
@@ -236,7 +236,7 @@ class _TableFormatter:
         """Build a table of one metric, with a row for each model and a column for each site."""
         rows = [
             [
-                (model["name"], "best" * model["best"]),
+                (model["name"], "best" * _is_judged_best(model)),
                 *(
                     self.format_estimate((_find_site_row(model, site) or {}).get("metrics", {}).get(metric))
                     for site in sites
@@ -245,6 +245,10 @@ class _TableFormatter:
             for model in models
         ]
         return DisplayTable(title, note, ["model", *sites.values()], rows)
+
+
+def _is_judged_best(model: JsonObject) -> bool:
+    return bool(model["best"] and model.get("is_best_judged", True))
 
 
 def _find_site_row(model: JsonObject, site: str) -> JsonObject | None:

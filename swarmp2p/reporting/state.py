@@ -22,16 +22,20 @@ from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
 from swarmp2p.control.audit.record import Record
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.history import IncrementalEventReader
+from swarmp2p.control.chain.json_rpc import from_hex
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest, template_text
 from swarmp2p.control.validator.health import ChainHealth, read_chain_health
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import SwarmContractEvent
+from swarmp2p.core.contributions import Contribution
 from swarmp2p.core.errors import ChainUnreachable, SwarmError
+from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
 from swarmp2p.core.types import NO_ADDRESS, Address
 from swarmp2p.money.earnings import PayStatement
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
+from swarmp2p.peer.role_file import KnownRoles
 from swarmp2p.peer.status_file import read_status
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
@@ -80,6 +84,7 @@ class DashboardState:
     own_metrics: Mapping[str, float] = field(default_factory=dict)
     """The metric that the local peer has measured, by the model's CID."""
     missing_members: MissingMembers = field(default_factory=MissingMembers)
+    roles: KnownRoles = field(default_factory=KnownRoles)
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -101,6 +106,23 @@ class DashboardState:
         with self.writing():
             self.own, self.statements, self.own_metrics = own, store.statements(), read_local_metrics(home)
             self.chain_health = read_chain_health(home)
+            self.roles = KnownRoles.read(home, self.manifest.contract)
+
+    def contributions(self, model_round: int | None = None) -> dict[Address, Contribution]:
+        """Return each owner's part in the head, or in its ancestor from `model_round`."""
+        tally = self.past.tally(self.past.head_round if model_round is None else model_round)
+        names = {owner: self.display_name(owner) for owner in self.past.people}
+        return {from_hex(each.address): each for each in self.roles.list_contributions(tally, self.manifest, names)}
+
+    @property
+    def best_label(self) -> str:
+        """The word for the model that the swarm keeps: "best" if validation has chosen it, and otherwise "latest"."""
+        tally = self.past.tally(self.past.head_round)
+        return "best" if self.view and is_best_judged(self.view, self.manifest.contracts, tally) else "latest"
+
+    def explain_missing_judgment(self) -> str:
+        tally = self.past.tally(self.past.head_round)
+        return explain_missing_judgment(self.view, self.manifest.contracts, tally) if self.view else ""
 
     def member_name(self, address: Address) -> str | None:
         """Return the name by which this site knows the member with this account address, or None if it has none.
@@ -336,6 +358,7 @@ async def poll_local_peer_files(
         updates: dict[str, Any] = {"own": read_status(home, manifest.contract), "notices": notices.get("notices", [])}
         if manifest.founded:
             updates["chain_health"] = read_chain_health(home)
+            updates["roles"] = KnownRoles.read(home, manifest.contract)
             updates["own_metrics"] = read_local_metrics(home)
             updates["statements"] = stores.setdefault(
                 manifest.contract, EvaluationStatementStore(home, manifest)

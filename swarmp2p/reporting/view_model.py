@@ -15,6 +15,7 @@ from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms.summary import single_founder_trust_warning
 from swarmp2p.core import round_rules
 from swarmp2p.core.chain_view import Member, View
+from swarmp2p.core.contributions import Contribution, describe_shortfall
 from swarmp2p.core.model_slices import aggregator_count_per_slice, shuffle_members, slice_aggregator_at_rank
 from swarmp2p.core.round_rules import best_model
 from swarmp2p.core.types import Address, Digest, Phase, Status, StopReason
@@ -93,15 +94,19 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
     if view is None:
         return result | {"round": None}
     best = best_round(state, view)
+    contributions = state.contributions()
     return result | {
         "round": _current_round_json(state, view),
         "merged_rounds": view.merged_rounds,
         "max_rounds": view.max_rounds,
         "head": _model_json(state, view.head, view.head_round),
         "best": _model_json(state, best_model(view, manifest.contracts), best),
+        "is_best_judged": state.best_label == "best",
+        "best_note": state.explain_missing_judgment(),
+        "shortfalls": [*filter(None, map(describe_shortfall, contributions.values()))][:MAX_VISIBLE_MEMBERS],
         "ended": None if view.phase is not Phase.STOPPED else _swarm_stop_details_json(state, view),
         "seconds": _median_round_phase_durations(state),
-        "members": _members_json(state, view),
+        "members": _members_json(state, view, contributions),
         "money": _stakes_and_rewards_json(state),
     }
 
@@ -202,7 +207,7 @@ def _median_round_phase_durations(state: DashboardState) -> JsonObject:
     }
 
 
-def _members_json(state: DashboardState, view: View) -> list[JsonObject]:
+def _members_json(state: DashboardState, view: View, contributions: Mapping[Address, Contribution]) -> list[JsonObject]:
     """Return all current and former members, sorted by name with the former ones last.
 
     In a large swarm, the members that the round waits for come first, because they could otherwise be on another page.
@@ -210,13 +215,16 @@ def _members_json(state: DashboardState, view: View) -> list[JsonObject]:
     """
     enrolled = {member.owner: member for member in view.members if member.status is not Status.NONE}
     record = state.past.rounds.get(view.round)
-    rows = [_member_json(state, view, enrolled.get(owner), owner, record) for owner in state.past.people]
+    rows = [
+        _member_json(state, view, enrolled.get(owner), owner, record, contributions[owner])
+        for owner in state.past.people
+    ]
     order = {"waited": 0 if len(rows) > MAX_VISIBLE_MEMBERS else 1, "gone": 2}
     return sorted(rows, key=lambda row: (order.get(row["doing"], 1), (row["name"] or "~").lower(), row["id"]))
 
 
 def _member_json(
-    state: DashboardState, view: View, member: Member | None, owner: Address, round_record: RoundRecord | None
+    state: DashboardState, view: View, member: Member | None, owner: Address, round_record: RoundRecord | None, contribution: Contribution
 ) -> JsonObject:
     record = state.past.people[owner]
     status = _member_status(view, member, record.departure)
@@ -235,7 +243,10 @@ def _member_json(
         "submitted_at": round_record.submitted.get(owner) if round_record is not None else None,
         "joined_at": record.joined_at,
         "weight": member.weight if member is not None else None,
-        "merged": record.merged_updates,
+        "merged": contribution.merges,
+        "possible_merges": contribution.possible_merges,
+        "shares": contribution.describe_shares(),
+        "role": contribution.describe_role(),
         "last_round": record.last_round,
         "metric": None
         if record.latest_metric is None
@@ -514,7 +525,7 @@ def _common_model_row_fields(
         "cid": cid_text(digest, state.manifest.size),
         "metric": history.mean_metric(round_),
         "head": view is not None and view.head_round == round_,
-        "best": view is not None and best_round(state, view) == round_,
+        "best": view is not None and best_round(state, view) == round_ and state.best_label == "best",
         "lane": lane,
         "through": sorted({lanes[child] for child, parent in parents.items() if parent < round_ < child} - {lane}),
         "children": sorted({lanes[child] for child, parent in parents.items() if parent == round_}),

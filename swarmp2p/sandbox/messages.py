@@ -51,6 +51,8 @@ class Hello(NamedTuple):
     has_stateful_evaluation: bool | Absent = Absent.KEY
     manages_rounds: bool | Absent = Absent.KEY
     shares_statistics: bool | Absent = Absent.KEY
+    only_evaluates: bool | Absent = Absent.KEY
+    trained_tensors: list[str] | Absent = Absent.KEY
 
 
 @dataclass(frozen=True, slots=True)

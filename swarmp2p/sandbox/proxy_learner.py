@@ -444,6 +444,8 @@ class TrainingScriptProxyLearner:
         self.has_stateful_evaluation = hello.has_stateful_evaluation is True
         self.manages_rounds = hello.manages_rounds is True
         self.shares_statistics = hello.shares_statistics is True
+        self.only_evaluates = hello.only_evaluates is True
+        self.trained_tensors = frozenset(() if hello.trained_tensors is messages.Absent.KEY else hello.trained_tensors)
         self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)
         if (budget := hello.budget) is not messages.Absent.KEY:
             try:

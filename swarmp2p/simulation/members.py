@@ -24,6 +24,7 @@ from swarmp2p.ml.merge.tensors import (
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
+from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.ml.update_guard import UpdateGuard
 from swarmp2p.peer.learner import (
     Learner,
@@ -120,6 +121,7 @@ class SimulatedMember:
         self._overlap_weights = folder / "later.safetensors"
         self._overlap_batches = 0
         """The number of batches trained since the last update, which produced `_overlap_weights`."""
+        self._unchanged_training = UnchangedTrainingDetector(self.name)
         self._guard = UpdateGuard(limits=False)
         self._oversized_updates = OversizedUpdateLog()
         self._update_count = 0
@@ -211,6 +213,8 @@ class SimulatedMember:
                 current_weights if isinstance(current_weights, Path) else detect_array_framework(current_weights)
             )
         learner.set_weights(load_model_as_arrays_or_file(self._weights_kind, model, schema, lambda: self._spare))
+        if LearnerCapabilities(learner).should_change_weights:
+            self._unchanged_training.on_loaded(model, schema)
 
     def save(self, learner: Learner, terms: ModelMergeSettings) -> Path:
         """Write the learner's weights to the member's weights file, and return its path."""
@@ -242,6 +246,9 @@ class SimulatedMember:
         )  # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
         write_validated_weights(learner.get_weights(), self._weights, terms.weights_schema, terms.max_abs, hashed=False)
         self._warn_if_oversized(learner, head)
+        if trains and remaining:
+            tensors = LearnerCapabilities(learner).trained_tensors
+            self._unchanged_training.review(memory_map_model_file(self._weights), self._update_count, tensors)
         path = self._weights
         if not (terms.rule.wire.plain or terms.rule.wire.masked):
             path, new_residual = self._update, self._spare

@@ -166,6 +166,10 @@ class InMemorySwarmContractClient:
             tuple(record for record in self._chain.records if isinstance(record, Updated | Reported))
         )
 
+    async def history(self) -> tuple[View, Sequence[SwarmContractEvent]]:
+        """Return the contract's state and all events that lead to it."""
+        return await _return_after_trio_checkpoint((self._chain.model.state(), tuple(self._chain.records)))
+
     def _recover_signers(self, body: Invite | Vote, signatures: Sequence[bytes]) -> list[Address]:
         """Recover the signer of each signature, as the contract does."""
         digest = signing_digest(body, self._chain.domain, keccak256)

@@ -192,6 +192,7 @@ class MemorySwarm:
                 SwarmPeer.running(context) as peer,
                 self._save_models(peer),
             ):
+                context.member_names = lambda: {key.address: each for each, key in self.keys.items()}
                 yield peer
 
     @asynccontextmanager

@@ -2,11 +2,11 @@
 
 from collections.abc import MutableMapping
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import pytest
 
+from swarmp2p.simulation import simulate
 from swarmp2p import ConfigError, SchemaMismatch
 from swarmp2p.adapters.numpy import NumpyLearner
 
@@ -81,44 +81,20 @@ def test_another_models_weights_are_refused() -> None:
     assert learner.get_weights()["a"].tolist() == [1]
 
 
-@pytest.mark.parametrize("others", [0, 1])
-def test_rebound_array_causes_one_warning(others: int, caplog: pytest.LogCaptureFixture) -> None:
-    """The warning also appears if no array changed, but not if the member did not train."""
-    slope, bias = np.zeros(2), np.zeros(1)
-
-    def step(_: object) -> None:
-        nonlocal bias, slope
-        slope += others
-        bias = bias + 1  # This rebinds the name, so the dict keeps the old array.
-
-    learner = NumpyLearner({"bias": bias, "slope": slope}, step)
-    learner.set_weights(learner.get_weights())
-    learner.get_weights()
-    assert not caplog.messages
-    for _ in range(2):
-        learner.train(1)
-        learner.set_weights(learner.get_weights())
-    assert [message.partition(". ")[0] for message in caplog.messages] == [
-        "Training has not changed the array bias in the weights dict since the last aggregation"
-    ]
-
-
-def test_checksums_are_skipped_if_the_step_returns_its_arrays() -> None:
-    """A checksum of all weights after each batch would often take longer than the step itself."""
-    learner = NumpyLearner({"slope": np.zeros(2)}, lambda weights: {"slope": weights["slope"] + 1})
-    learner.set_weights(learner.get_weights())
-    with patch("swarmp2p.adapters.numpy._array_checksum") as checksum:
-        learner.train(3)
-        learner.set_weights(learner.get_weights())
-    assert not checksum.called
-
-
 @pytest.mark.parametrize("is_marked", [True, False])
-def test_a_read_only_array_is_shared_as_a_constant(is_marked: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_read_only_array_is_shared_as_a_constant(is_marked: bool) -> None:
     projection = np.zeros(2)
     projection.setflags(write=not is_marked)
     learner = NumpyLearner({"w": np.zeros(2), "projection": projection}, lambda weights: weights["w"].fill(1))
     learner.set_weights({"w": np.zeros(2), "projection": np.full(2, 7.0)})
     learner.train(1)
     assert learner.get_weights()["projection"].tolist() == [7, 7]
-    assert ("projection" in caplog.text) != is_marked
+    assert ("projection" in learner.trained_tensors) != is_marked
+
+
+def test_a_simulation_names_an_array_that_the_step_only_rebinds(caplog: pytest.LogCaptureFixture) -> None:
+    def step(weights: MutableMapping[str, Any]) -> None:
+        weights["slope"] += 1
+
+    simulate(lambda _: NumpyLearner({"bias": np.zeros(1), "slope": np.zeros(2)}, step), members=2, rounds=2)
+    assert caplog.text.count("has not changed the array bias") == 2

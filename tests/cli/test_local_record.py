@@ -122,6 +122,14 @@ def with_other_metric(data):
     return data.replace(f"{625_000:064x}", f"{990_000:064x}")
 
 
+@pytest.mark.parametrize("kept_lines", [None, 2, 0], ids=["whole record", "short record", "no record"])
+def test_status_completes_the_contributions_from_the_chain(site, kept_lines):
+    site.path.write_text("".join(site.path.read_text().splitlines(keepends=True)[:kept_lines]))
+    status = json.loads(site.run("status", "--json")[1])
+    assert [(each["merges"], each["merge_share"]) for each in status["contributions"]] == [(ROUNDS, 0.5)] * 2
+    assert status["is_best_judged"]
+
+
 def test_each_peer_records_the_whole_history(swarm):
     manifest = load_manifest(swarm.manifest)
     online = trio.run(read_chain_data, manifest)

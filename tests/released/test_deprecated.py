@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import trio
 
+from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.accounts import Account, ByHand, SignerProgram
 from swarmp2p.control.chain.contract import SwarmContract
@@ -229,3 +230,8 @@ async def test_a_swarm_trains_on_a_control_with_only_the_members_of_a_release(tm
         with trio.fail_after(60):
             check_agreed(founded, await run_all(founded, learners(names=names)), len(names))
         assert founded.chain.model.state().merged_rounds == 3
+
+
+def test_numpy_learner_trained() -> None:
+    with deprecated("NumpyLearner.trained"):
+        NumpyLearner({"w": np.zeros(1)}, lambda _: None).trained()

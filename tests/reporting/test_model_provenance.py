@@ -3,9 +3,11 @@
 from dataclasses import replace
 
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.core.contract_events import Enrolled, Merged, Updated
+from swarmp2p.core.contributions import RoleNotice
 from swarmp2p.reporting.model_provenance import (
     TrainingScriptChange,
-    count_updates_in_best_model,
+    contributions_to_best_model,
     describe_provenance,
     sites_not_in_best_model_warning,
 )
@@ -17,12 +19,16 @@ NORTH, SOUTH, LATE = map(SWARM.address, range(3))
 
 def board_with_best(round_):
     """Return a swarm of eight rounds that the third site joined in round 5."""
-    board = SWARM.board()
+    swarm = replace(SWARM)
+    enrollment = next(each for each in swarm.records if isinstance(each, Enrolled) and each.address == LATE)
+    start = next(index for index, each in enumerate(swarm.records) if isinstance(each, Updated) and each.round == 5)
+    swarm.records[:start] = [
+        *(each for each in swarm.records[:start] if getattr(each, "address", 0) != LATE),
+        enrollment,
+    ]
+    board = swarm.board()
     board.names = {NORTH: "north", SOUTH: "south", LATE: "late"}
     board.view = replace(board.view, best=SWARM.model(round_), best_round=round_)
-    board.past.happenings = [replace(each, round=5) if each.member == LATE else each for each in board.past.happenings]
-    for number in range(1, 5):
-        del board.past.rounds[number].submitted[LATE]
     return board
 
 
@@ -35,15 +41,40 @@ def test_a_site_that_joined_after_the_best_round_is_not_in_the_model():
     ]
     files = report_of(board)
     assert files["report.html"].count("was not trained on the data of late") == 2, "also among the limits"
-    assert files["members.csv"].splitlines()[1].endswith(",0,5")
+    assert files["members.csv"].splitlines()[1].endswith(",4,0,5,4,21%,43%,")
     assert sites_not_in_best_model_warning(board_with_best(5)) == ""
 
 
 def test_excluded_updates_and_abandoned_rounds_do_not_count():
     swarm = ToldSwarm(3, 8, goes_back=5, stops=True)
-    board = swarm.board()
-    board.past.rounds[1].excluded = frozenset({NORTH})
-    assert count_updates_in_best_model(board) == {NORTH: 4, SOUTH: 5, LATE: 5}  # Rounds 1, 2, 6, 7 and 8.
+    first = next(index for index, each in enumerate(swarm.records) if isinstance(each, Merged))
+    swarm.records[first] = replace(swarm.records[first], included=0b110, excluded=0b001)
+    merges = {owner: each.merges for owner, each in contributions_to_best_model(swarm.board()).items()}
+    assert merges == {NORTH: 4, SOUTH: 5, LATE: 5}  # Rounds 1, 2, 6, 7 and 8.
+
+
+def test_a_site_that_only_evaluates_is_not_in_the_model():
+    board = board_with_best(8)
+    board.roles.notices[SOUTH] = RoleNotice("evaluates", 1, 8)
+    page = report_of(board)["report.html"]
+    assert "was not trained on the data of south" in page
+    assert "only evaluates" in page
+
+
+def test_no_share_reveals_the_size_of_a_small_site():
+    swarm = replace(SWARM)
+    swarm.records[:] = [
+        replace(each, weight=7) if isinstance(each, Updated) and each.address == LATE else each
+        for each in swarm.records
+    ]
+    assert "%" not in report_of(swarm.board())["members.csv"]
+
+
+def test_a_model_that_was_not_judged_is_not_called_best():
+    board = board_with_best(8)
+    board.view = replace(board.view, judged_round=0)
+    page = report_of(board)["report.html"]
+    assert page.lower().count("best model") == page.count("Too few members validate to choose a best model") == 1
 
 
 def test_script_changes_name_who_did_not_sign():

@@ -153,8 +153,7 @@ def test_a_site_with_a_small_class_has_no_curve() -> None:
 
 def test_small_aggregation_weight_is_suppressed_in_the_members_csv() -> None:
     board = board_with()
-    for each in board.past.rounds.values():
-        each.weights[SWARM.address(2)] = 7
+    board.past.tally(board.past.head_round).members[SWARM.address(2).hex()].weight = 7
     assert f"{format_address_as_hex(SWARM.address(2))},site,<10," in report_of(board)["members.csv"]
 
 

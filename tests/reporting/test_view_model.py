@@ -84,11 +84,11 @@ def test_overview_shows_member_status_and_the_stop_reason(eventful: DashboardSta
     assert found["ended"]["reason"] == "max_rounds"
     assert found["ended"]["explanation"] == "All planned rounds are complete."
     assert [(each["name"], each["status"], each["merged"]) for each in found["members"]] == [
-        ("alice", "active", 7),
-        ("bob", "active", 7),
-        ("carol", "active", 7),
+        ("alice", "active", len(LINEAGE)),
+        ("bob", "active", len(LINEAGE)),
+        ("carol", "active", len(LINEAGE)),
         ("dave", "expelled", 2),
-        ("erin", "left", 3),
+        ("erin", "left", 2),
     ]
 
 

@@ -143,7 +143,7 @@ def scan_record_file(
                 kept = value["rewind"] if is_whole else 0
                 del entries[kept:], last_blocks[kept:]
             else:
-                entry = RecordEntry(value["logs"], value["transactions"], value["confirmed"] is True)
+                entry = _parse_entry(value)
                 blocks = [int(log["blockNumber"], 16) for log in entry.logs]
                 if blocks != sorted(blocks) or blocks[0] <= (last_blocks[-1] if last_blocks else -1):
                     raise ValueError(
@@ -152,6 +152,21 @@ def scan_record_file(
                 entries.append(convert(entry))
                 last_blocks.append(entry.block)
     return RecordFile(salt, entries, size, is_whole)
+
+
+def iter_record_lines(path: Path, manifest: Manifest, offset: int = 0) -> Iterator[tuple[int, RecordEntry | None]]:
+    """Yield the byte offset and the entry of each line from `offset` on, or None for a line that withdraws entries."""
+    with reject_malformed_record(path), path.open("rb") as file:
+        _parse_header(parse_untrusted_json(_read_complete_line(file)), path, manifest)
+        offset = file.seek(max(offset, file.tell()))
+        while line := _read_complete_line(file):
+            value = parse_untrusted_json(line)
+            yield offset, None if "rewind" in value else _parse_entry(value)
+            offset += len(line)
+
+
+def _parse_entry(value: Any) -> RecordEntry:
+    return RecordEntry(value["logs"], value["transactions"], value["confirmed"] is True)
 
 
 def missing_record_error(path: Path) -> RecordMissing:

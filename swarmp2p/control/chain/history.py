@@ -371,6 +371,11 @@ def decode_logs(
     return records
 
 
+def decode_logs_without_calls(logs: Sequence[Mapping[str, Any]]) -> list[SwarmContractEvent]:
+    """Decode raw logs into events that lack their transactions' arguments and their times."""
+    return [_log_to_event_record(event_name_of(log), log, 0) for log in logs]
+
+
 async def fetch_block_times(rpc: RpcClient, numbers: Collection[str]) -> dict[str, int]:
     """Return the Unix timestamps of blocks, by hex block number."""
     blocks = await _batch_rpc_keyed_by_first_param(

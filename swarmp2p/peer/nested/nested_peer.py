@@ -16,6 +16,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
+from swarmp2p.core.model_judgment import is_best_judged
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
@@ -222,7 +223,9 @@ class NestedPeer(SwarmPeer):
             raise SwarmError(
                 "The outer swarm has not stopped yet.", "Read `result` only after the loop over rounds() has finished."
             )
-        return Result(final_state.stop_reason.name.lower(), self.head, self.best, final_state.merged_rounds)
+        is_judged = is_best_judged(final_state, self._inner_member.outer.contracts)
+        reason = final_state.stop_reason.name.lower()
+        return Result(reason, self.head, self.best, final_state.merged_rounds, is_best_judged=is_judged)
 
 
 class _OuterModels(MergedModels):

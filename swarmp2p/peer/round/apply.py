@@ -354,6 +354,8 @@ class ModelLoader:
             head = mixed
         if mixes:
             load(head)
+        if state.capabilities.should_change_weights and not self._ctx.is_nested:
+            self._ctx.unchanged_training.on_loaded(head, schema)
         return metric
 
     def _score_for_vote(

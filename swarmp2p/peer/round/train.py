@@ -33,6 +33,7 @@ from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH, HASH_SIZE, Hashed, each_chunk, leaf_hashes, root
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
+from swarmp2p.ml.merge.chunk_layout import MemoryMappedModelFile, TensorElementReader
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, uses_step_ahead
 from swarmp2p.ml.merge.tensors import (
     InMemoryWeightsReader,
@@ -310,7 +311,7 @@ class LocalUpdateTrainer:
         ctx.report_step("train", round_)
         trained = await self._train_interval(action.base, round_)
         size_check = UpdateSizeCheck(ctx, self._guard, action.base, round_)
-        write = await self._make_update_writer(action.base, size_check, trained=trained > 0)
+        write = await self._make_update_writer(action.base, round_, size_check, trained=trained > 0)
         with ScratchFiles(ctx.content.scratch) as scratch:
             max_weight = self._max_weight()
 
@@ -424,7 +425,7 @@ class LocalUpdateTrainer:
             ) from error
 
     async def _make_update_writer(
-        self, base: Digest, size_check: UpdateSizeCheck, *, trained: bool
+        self, base: Digest, round_: int, size_check: UpdateSizeCheck, *, trained: bool
     ) -> Callable[[Weights | StreamingLearner, ScratchFiles], _UnpublishedUpdateFile | IO[bytes]]:
         """Return a function that writes weights trained from `base` to an update file, in the learner's thread.
 
@@ -436,10 +437,15 @@ class LocalUpdateTrainer:
         heads = await self._recent_heads()
         speculative_base, overlaps = None if base == ctx.view.head else base, self._overlap_trainer.decide_overlap()
 
+        def review_change(weights: TensorElementReader) -> None:
+            if trained:
+                ctx.unchanged_training.review(weights, round_, ctx.learner.capabilities.trained_tensors)
+
         def write_plain(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
             weights = scratch.new_path()
             hashed = write_validated_weights(learner_weights, weights, schema, max_abs, hashed=codec.plain)
             with weights.open("r+b") as file:
+                review_change(MemoryMappedModelFile(schema, file))
                 size_check.limit(file, schema)
             if size_check.is_limited:
                 hashed = _validate_and_hash_file(weights, schema, max_abs) if codec.plain else None
@@ -454,6 +460,7 @@ class LocalUpdateTrainer:
             try:
                 folder = ctx.content.scratch().parent
                 file = scratch.close_later(_write_validated_anonymous_file(learner_weights, folder, schema, max_abs))
+                review_change(MemoryMappedModelFile(schema, file))
                 size_check.limit(file, schema)
                 return file
             finally:
@@ -467,6 +474,7 @@ class LocalUpdateTrainer:
             else:
                 weights = InMemoryWeightsReader(learner_weights, schema, max_abs)
                 self._overlap_trainer.set_update_weights(None)
+                review_change(weights)
                 size_check.review(weights)
                 if size_check.is_limited:
                     weights = write_plain(learner_weights, scratch).path

@@ -69,7 +69,7 @@ async function loadCurves() {
   state.curves = await read("curves.json");
   const { metric } = state.summary.swarm;
   byId("learning-note").textContent = `${capital(metric.name)}, as measured ${metric.only_votes ? "on your test data" : "by each member on its own data"}. ${metric.maximize ? "Higher" : "Lower"} is better.`;
-  drawCurves(state.curves, { ...metric, best: state.summary.best?.round });
+  drawCurves(state.curves, { ...metric, best: state.summary.is_best_judged ? state.summary.best.round : null });
   drawTimes(state.curves.times);
   const { collecting, merging } = state.summary.seconds ?? {};
   byId("times-text").textContent = collecting === null || collecting === undefined ? "" : `Pale bars: training (median ${duration(collecting)}). Solid bars: merging (median ${duration(merging)}).`;

@@ -20,7 +20,8 @@ export function drawHead(summary) {
   byId("all").hidden = !round;
   byId("reading").hidden = Boolean(round || summary.trouble || !summary.founded);
   if (!summary.founded) { phase.hidden = false; phase.textContent = "Being created"; phase.className = "pill"; }
-  fill(byId("notices"), summary.notices, () => summary.notices.map((each) => el("div", { class: "notice" }, notice(each))));
+  const notices = [...summary.notices, ...(summary.shortfalls ?? []).map((text) => [text])];
+  fill(byId("notices"), notices, () => notices.map((each) => el("div", { class: "notice" }, notice(each))));
   if (round) { phase.textContent = PHASES[round.phase]; phase.className = `pill ${round.phase}`; }
   const trouble = byId("trouble");
   trouble.hidden = !summary.trouble;
@@ -36,8 +37,8 @@ export function drawEnd(summary, curves) {
   if (!summary.ended) return;
   byId("ended-title").textContent = summary.ended.explanation ?? "The swarm has stopped.";
   const { metric } = summary.swarm, found = curves?.swarm[curves.rounds.indexOf(summary.best.round)];
-  fill(byId("ended-text"), [summary.ended, summary.best, summary.merged_rounds, found], () => [
-    `${several(summary.merged_rounds, "round")} completed. The best model is `, summary.best.round ? `from round ${summary.best.round}` : "the initial model", found === undefined || found === null ? "" : `, with ${metric.name} ${inWords(metric, found)}`, ". Training stopped ", since(summary.ended.at), "."]);
+  fill(byId("ended-text"), [summary.ended, summary.best, summary.best_note, summary.merged_rounds, found], () => [
+    `${several(summary.merged_rounds, "round")} completed. The ${summary.is_best_judged ? "best" : "latest"} model is `, summary.best.round ? `from round ${summary.best.round}` : "the initial model", found === undefined || found === null ? "" : `, with ${metric.name} ${inWords(metric, found)}`, ". Training stopped ", since(summary.ended.at), ".", summary.best_note ? ` ${summary.best_note}` : ""]);
 }
 
 /** Formats a metric value. Accuracy is shown as a percentage. */
@@ -124,10 +125,10 @@ export function drawMembers(summary, first, count) {
     const doing = round.phase === "stopped" && each.doing === "resting" ? "finished" : each.doing === "gone" ? each.status : each.doing === "waited" && (late || each.link === "missing") ? "pending" : DOING[each.doing];
     const time = each.doing === "waited" ? [" for ", since(round.opened_at, "for")] : each.submitted_at && each.doing !== "resting" ? [" ", since(each.submitted_at)] : null;
     return el("tr", { class: each.doing },
-      el("td", {}, el("span", { class: "who", title: each.id }, nameOf(each)), each.status === "idle" && tag("out", "idle"), each.status === "expired" && tag("out", "expired"), each.link && tag(each.link === "missing" ? "out" : "", LINKS[each.link]), el("span", { class: "quiet" }, each.weight ? several(each.weight, "sample") : each.doing === "gone" ? "" : "no updates submitted yet", el("span", { class: "slim" }, `${each.weight ? ", " : ""}${whole(each.merged)} merged`))),
+      el("td", {}, el("span", { class: "who", title: each.id }, nameOf(each)), each.status === "idle" && tag("out", "idle"), each.status === "expired" && tag("out", "expired"), each.link && tag(each.link === "missing" ? "out" : "", LINKS[each.link]), el("span", { class: "quiet" }, each.weight ? several(each.weight, "sample") : each.doing === "gone" ? "" : "no updates submitted yet", el("span", { class: "slim" }, `${each.weight ? ", " : ""}${whole(each.merged)} merged`)), ...[each.shares, each.role].filter(Boolean).map((text) => el("span", { class: "quiet" }, text))),
       el("td", {}, el("span", { class: `doing ${each.doing}` }, doing), time && el("span", { class: "quiet" }, time)),
       el("td", { class: "number" }, figure(each.metric?.value), each.metric && el("span", { class: "quiet" }, `round ${each.metric.round}`)),
-      el("td", { class: "number roomy" }, whole(each.merged)));
+      el("td", { class: "number roomy" }, whole(each.merged), el("span", { class: "quiet" }, `of ${whole(each.possible_merges)}`)));
   }));
 }
 

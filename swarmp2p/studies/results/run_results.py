@@ -107,6 +107,8 @@ def _verify_and_measure(attempt: Attempt, names: Mapping[SiteId, str]) -> RunRes
         values = {site_id(owner): report.metric for owner, report in reports if report.metric is not None}
         measurements["reported_mean"] = _measurement(mean, values, set(values), sites, names)
     notes = notes if attempt.run.study.plan.tell else ()
+    if state.best_label != "best":
+        notes = (*notes, "the latest model, because too few sites validated")
     return RunResult(measurements, notes, record.best.hex(), attempt.start.rounds_done + round_)
 
 

@@ -1,0 +1,155 @@
+"""Whose data is in a model, as every result, command and page states it (docs/guides/results/contributions.md).
+
+All figures come from the contract's events, so the members agree on them. Only the reason why a member does not train
+can be its own claim.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal, NamedTuple, TypeAlias
+
+from swarmp2p.core.merge_tally import MemberTally, MergeTally
+from swarmp2p.core.types import Address
+
+TrainingRole: TypeAlias = Literal["trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left"]
+
+UNWEIGHTED_RULES = frozenset({"coordinate_median", "trimmed_mean", "krum", "multi_krum"})
+MIN_MERGES_FOR_WARNING = 2
+"""The number of missed or unchanged merges below which a member may just have had a slow start."""
+
+_ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
+    "trains": "",
+    "finished": "finished training before round {}",
+    "evaluates": "only evaluates",
+    "unchanged": "training has changed nothing since round {}",
+    "no_data": "no new data since round {}",
+    "observes": "only observes or evaluates",
+    "left": "no longer a member",
+}
+
+
+class RoleNotice(NamedTuple):
+    """A member's statement that it had a role from the round `since` to at least the round `until`."""
+
+    role: TrainingRole
+    since: int
+    until: int
+
+
+@dataclass(frozen=True, slots=True)
+class Contribution:
+    """One member's part in the merges that lead to a model. Merges that were rolled back do not count."""
+
+    name: str
+    """The member's name at this site, or else its address."""
+    address: str
+    """The address of the member's owner, which stays the same when its node key is replaced."""
+    merges: int
+    """The number of merges that included the member's update."""
+    possible_merges: int
+    """The number of merges during its membership."""
+    merge_share: float
+    """Its fraction of a merge's total weight, averaged over all merges."""
+    data_share: float | None
+    """Its fraction of the members' largest declared weights, or None if it has never submitted an update."""
+    role: TrainingRole
+    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes" and "left"."""
+    since_round: int | None
+    """The first round in that role, if the member does not train and the round is known."""
+    is_mostly_missing: bool
+    """Whether it should train, but has missed more than half of its possible merges, and at least two."""
+
+    def describe_role(self) -> str:
+        """Return a phrase such as "only evaluates", or "" if the member trains normally."""
+        return "mostly missing" if self.is_mostly_missing else _ROLE_DESCRIPTIONS[self.role].format(self.since_round)
+
+    def describe_shares(self) -> str:
+        """Return a phrase such as "21% of the weight for 83% of the data", or "" if the member has sent no update."""
+        if self.data_share is None:
+            return ""
+        return f"{format_share(self.merge_share)} of the weight for {format_share(self.data_share)} of the data"
+
+    def __str__(self) -> str:
+        merges = f"in {self.merges} of {self.possible_merges} merges"
+        if self.role == "observes" and not self.possible_merges:
+            merges = ""
+        return f"{self.name}: {', '.join(filter(None, [merges, self.describe_shares(), self.describe_role()]))}"
+
+
+def format_share(share: float) -> str:
+    return "under 1%" if 0 < share < 0.01 else f"{share:.0%}"
+
+
+def list_contributions(
+    tally: MergeTally,
+    notices: Mapping[Address, RoleNotice],
+    names: Mapping[Address, str],
+    *,
+    rule: str,
+    is_paced: bool,
+) -> tuple[Contribution, ...]:
+    """Return the contributions of all present and former members, sorted by name.
+
+    Args:
+        tally: The merges that lead to the model.
+        notices: The members' statements, by owner.
+        names: The display names, by owner or node key.
+        rule: The ID of the merge rule.
+        is_paced: Whether the swarm merges at fixed times. Devices that are mostly off are normal there.
+    """
+    total_weight = sum(member.weight for member in tally.members.values())
+    ignores_weights = rule.partition("/")[0] in UNWEIGHTED_RULES
+    contributions = []
+    for text, member in tally.members.items():
+        owner = bytes.fromhex(text)
+        role, since = _find_role(member, notices.get(owner), tally.head_round)
+        missed = member.possible_merges - member.merges
+        shares = member.equal_shares if ignores_weights else member.weighted_shares
+        is_expected = role == "trains" and not is_paced
+        contributions.append(
+            Contribution(
+                name=names.get(owner) or names.get(bytes.fromhex(member.key)) or f"0x{text}",
+                address=f"0x{text}",
+                merges=member.merges,
+                possible_merges=member.possible_merges,
+                merge_share=shares / max(1, tally.merges),
+                data_share=member.weight / total_weight if member.weight else None,
+                role=role,
+                since_round=since,
+                is_mostly_missing=is_expected and missed > member.merges and missed >= MIN_MERGES_FOR_WARNING,
+            )
+        )
+    return tuple(sorted(contributions, key=lambda each: (each.name.lower(), each.address)))
+
+
+def _find_role(member: MemberTally, notice: RoleNotice | None, model_round: int) -> tuple[TrainingRole, int | None]:
+    if member.is_observer:
+        return "observes", None
+    is_recent = notice is not None and member.last_merged_round <= notice.until  # It is repeated in each round.
+    if notice is not None and is_recent and notice.role != "trains" and notice.since <= model_round:
+        return notice.role, notice.since
+    # Without a notice, as from earlier releases, an uncompressed update shows that it is just the previous model.
+    if member.unchanged_merges and member.last_merged_weight == 1 < member.weight:
+        return "finished", member.unchanged_since
+    if member.unchanged_merges == member.merges >= MIN_MERGES_FOR_WARNING:
+        return "unchanged", member.unchanged_since
+    return "left" if member.has_left else "trains", None
+
+
+def describe_shortfall(contribution: Contribution) -> str:
+    """Return a warning if a member's data is unintentionally missing from the model, or else "".
+
+    It has no share of the data, so that a published report can quote it.
+    """
+    name = contribution.name
+    if contribution.is_mostly_missing:
+        return (
+            f"{name} is mostly missing: only {contribution.merges} of {contribution.possible_merges} merges included "
+            "it. The model may perform worse on its data."
+        )
+    if contribution.role == "unchanged":
+        return (
+            f"The training at {name} has changed nothing since round {contribution.since_round}. The model may "
+            "perform worse on its data."
+        )
+    return ""

@@ -1,0 +1,171 @@
+"""A running count of each member's part in the merges that lead to a model, from the contract's events.
+
+A tally's size depends on the members and not on the rounds, so it cannot subtract a merge. When the swarm returns to an
+earlier model, the tally notes the discarded rounds and becomes stale. `restarted` then gives an empty tally that skips
+those rounds. For example, after the merges 1 to 4, a merge 6 with the parent 2 discards the rounds 3 and 4.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from swarmp2p.core import contract_events as events
+from swarmp2p.core.types import Address, StopReason
+
+
+@dataclass(slots=True)
+class MemberTally:
+    """The counts of one owner, across all its node keys and memberships."""
+
+    key: str
+    is_observer: bool = False
+    has_left: bool = False
+    expected_from: int = 0
+    """The first round that the member could train for from its start."""
+    weight: int = 0
+    """The largest declared weight, because a member that has finished or whose update was limited declares less."""
+    merges: int = 0
+    possible_merges: int = 0
+    weighted_shares: float = 0.0
+    """The sum of the member's fractions of each merge's total weight."""
+    equal_shares: float = 0.0
+    """The same sum for a rule that ignores weights."""
+    last_merged_round: int = 0
+    last_merged_weight: int = 0
+    unchanged_merges: int = 0
+    """The number of its latest merges in a row in which its update, or the result, was just the previous model."""
+    unchanged_since: int = 0
+
+
+@dataclass(slots=True)
+class MergeTally:
+    """The counts of all members. Addresses and digests are hexadecimal, so that the fields can be stored as JSON."""
+
+    discarded: list[tuple[int, int]] = field(default_factory=list)
+    """The first and last round of each abandoned line of models."""
+    is_stale: bool = False
+    members: dict[str, MemberTally] = field(default_factory=dict)
+    owners: dict[str, str] = field(default_factory=dict)
+    merges: int = 0
+    head_round: int = 0
+    round: int = 0
+    head: str = ""
+    updates: list[tuple[str, int, int, str]] = field(default_factory=list)
+    """The owner, index, weight and digest of each update in the current round."""
+    threshold: int = 0
+    reports: int = 0
+    is_head_new: bool = False
+    """Whether the head came from a merge. The contract judges neither the initial model nor a restored one."""
+    has_judged: bool = False
+    has_returned_unjudged: bool = False
+    """Whether the head was restored before any model was judged. The contract's state then shows it as judged."""
+
+    def restarted(self) -> "MergeTally":
+        return MergeTally([*self.discarded])
+
+    def return_to(self, round_: int) -> None:
+        """Discard the merges after `round_`, if there are any."""
+        if round_ < self.head_round:
+            self.discarded.append((round_ + 1, self.head_round))
+            self.head_round = round_
+            self.is_stale = True
+
+    def add(self, new_events: Iterable[events.SwarmContractEvent]) -> None:
+        """Count the next events, which must be in chain order."""
+        for event in new_events:
+            self._follow_membership(event)
+            self._follow_round(event)
+            self._follow_validation(event)
+
+    def _owner_of(self, key: Address) -> str:
+        return self.owners.get(key.hex(), key.hex())
+
+    def _follow_membership(self, event: events.SwarmContractEvent) -> None:
+        match event:
+            case events.Enrolled():
+                owner = self._owner_of(event.address)
+                member = self.members.setdefault(owner, MemberTally(owner, has_left=True))
+                if member.has_left or member.is_observer:
+                    member.expected_from = self.round + (self.round > 1)
+                member.key = event.address.hex()
+                member.has_left = False
+                member.is_observer = event.max_weight == 0
+            case events.KeyNamed():
+                self.owners[event.key.hex()] = event.owner.hex()
+                if known := self.members.get(event.owner.hex()):
+                    known.key = event.key.hex()
+            case events.Left() | events.Expelled():
+                if known := self.members.get(self._owner_of(event.address)):
+                    known.has_left = True
+
+    def _follow_round(self, event: events.SwarmContractEvent) -> None:
+        match event:
+            case events.Opened():
+                self.round = event.round
+                self.head = event.head.hex()
+                self.updates = []
+            case events.Updated():
+                owner = self._owner_of(event.address)
+                member = self.members.setdefault(owner, MemberTally(event.address.hex()))
+                member.weight = max(member.weight, event.weight)
+                self.updates.append((owner, event.index, event.weight, event.digest.hex()))
+            case events.Merged() if not any(first <= event.round <= last for first, last in self.discarded):
+                self.return_to(event.parent_round)
+                self._count_merge(event)
+
+    def _count_merge(self, merge: events.Merged) -> None:
+        self.merges += 1
+        self.head_round = merge.round
+        included = {
+            owner: (weight, digest) for owner, index, weight, digest in self.updates if merge.included >> index & 1
+        }
+        total_weight = sum(weight for weight, _ in included.values())
+        for owner, member in self.members.items():
+            is_expected = not (member.has_left or member.is_observer) and merge.round >= member.expected_from
+            member.possible_merges += is_expected or owner in included
+        for owner, (weight, digest) in included.items():
+            member = self.members[owner]
+            member.merges += 1
+            member.weighted_shares += weight / total_weight
+            member.equal_shares += 1 / len(included)
+            member.last_merged_round = merge.round
+            member.last_merged_weight = weight
+            if not member.unchanged_merges:
+                member.unchanged_since = merge.round
+            is_unchanged = self.head in (digest, merge.merged.hex())
+            member.unchanged_merges = member.unchanged_merges + 1 if is_unchanged else 0
+
+    def _follow_validation(self, event: events.SwarmContractEvent) -> None:
+        match event:
+            case events.Opened():
+                self.threshold = event.threshold
+                self.reports = 0
+            case events.Extended():
+                self.threshold = event.threshold
+            case events.Updated():
+                self.reports += bool(event.flags)
+            case events.Reported():
+                self.reports += 1
+                self._judge()
+            case events.Sealed() | events.Joined() | events.Stopped(reason=StopReason.TARGET | StopReason.PATIENCE):
+                self._judge()
+            case events.Merged():
+                self.reports = 0
+                self.is_head_new = True
+                self.has_returned_unjudged = False
+            case events.RolledBack() | events.Reopened():
+                self.is_head_new = False
+                self.has_returned_unjudged = not self.has_judged
+
+    def _judge(self) -> None:
+        self.has_judged |= self.is_head_new and self.reports >= self.threshold
+
+
+def tally_events(history: Sequence[events.SwarmContractEvent], model_round: int) -> MergeTally:
+    """Count the merges that lead to the model of `model_round`, which is the head or one of its ancestors."""
+    tally = MergeTally()
+    tally.add(history)
+    tally.return_to(model_round)
+    if tally.is_stale:
+        tally = tally.restarted()
+        tally.add(history)
+    return tally
