@@ -24,8 +24,7 @@ class UnchangedTrainingDetector:
 
     Attributes:
         unchanged_since: The round since which training has changed nothing, once that is certain.
-        may_have_converged: Whether training has changed the weights, but perhaps not in the latest round. Restore it
-            after a restart, to prevent a false warning.
+        may_have_converged: Whether training has changed the weights, but perhaps not in the latest round.
     """
 
     def __init__(self, subject: str = "this member") -> None:
@@ -36,6 +35,11 @@ class UnchangedTrainingDetector:
         self._unchanged_rounds: set[int] = set()
         self._changing_part: TensorElementRange | None = None
         """Some elements that training has changed. Once they are known, the rest of the model is no longer read."""
+
+    def resume(self, unchanged_since: int | None, *, may_have_converged: bool) -> None:
+        """Continue with the attributes from before a restart. The next training shows whether a mistake was fixed."""
+        self._unchanged_rounds = set() if unchanged_since is None else {unchanged_since}
+        self.may_have_converged = may_have_converged
 
     def on_loaded(self, model: Path, schema: ModelFileSchema) -> None:
         """Remember the weights from which the learner trains next."""

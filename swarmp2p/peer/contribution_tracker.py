@@ -92,8 +92,8 @@ class ContributionTracker:
                 _log.warning("%s%s Check that member's log.", warning, f" It has {shares}." if shares else "")
             elif each.role == "finished" and not is_own and not ctx.learner.capabilities.shares_statistics:
                 _log.warning(
-                    "%s has finished training, so the rounds from %d on learn nothing new from its data. To keep a "
-                    "site in all rounds, let it train until the swarm stops, and not for a number of epochs.",
+                    "%s has finished training, so the rounds from %d on learn nothing new from its data. If it "
+                    "trains for a number of epochs, let it train until the swarm stops instead.",
                     each.name,
                     each.since_round,
                 )

@@ -46,7 +46,10 @@ class RoleExchange:
         self._delivery = delivery
         self.known = KnownRoles.read(context.home.path, context.manifest.contract)
         self._saved = deepcopy(self.known)
-        context.unchanged_training.may_have_converged = self.known.may_have_converged
+        me = context.view.member(context.store.me)
+        own = None if me is None else self.known.notices.get(me.owner)
+        unchanged_since = own.since if own is not None and own.role == "unchanged" else None
+        context.unchanged_training.resume(unchanged_since, may_have_converged=self.known.may_have_converged)
 
     async def run(self) -> None:
         """Exchange notices until cancelled."""

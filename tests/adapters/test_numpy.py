@@ -92,9 +92,9 @@ def test_a_read_only_array_is_shared_as_a_constant(is_marked: bool) -> None:
     assert ("projection" in learner.trained_tensors) != is_marked
 
 
-def test_a_simulation_names_an_array_that_the_step_only_rebinds(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_simulation_names_an_array_that_the_step_leaves_unchanged(caplog: pytest.LogCaptureFixture) -> None:
     def step(weights: MutableMapping[str, Any]) -> None:
         weights["slope"] += 1
 
-    simulate(lambda _: NumpyLearner({"bias": np.zeros(1), "slope": np.zeros(2)}, step), members=2, rounds=2)
+    simulate(lambda: NumpyLearner({"bias": np.zeros(1), "slope": np.zeros(2)}, step), members=2, rounds=2)
     assert caplog.text.count("has not changed the array bias") == 2

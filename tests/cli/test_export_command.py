@@ -4,6 +4,7 @@
 
 import json
 import shutil
+from unittest.mock import ANY
 
 import numpy as np
 import pytest
@@ -59,7 +60,10 @@ def test_the_model_has_its_round_and_cid_and_is_not_final_before_the_end(
         "cid": expected,
         "final": False,
         "missing": None,
+        "is_best_judged": True,
+        "contributions": ANY,
     }
+    assert max(each["possible_merges"] for each in done.json["contributions"]) == round_
     assert cid_of(out) == expected
     assert "has not seen the end of training" in done.err
     assert [path.name for path in out.parent.iterdir()] == [out.name]

@@ -23,6 +23,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.contract_events import Merged, Reported
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.peer import history_recorder
+from swarmp2p.peer.record_progress import RecordProgress
 from swarmp2p.reporting.state import dashboard_state_from_record
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p
@@ -128,6 +129,30 @@ def test_status_completes_the_contributions_from_the_chain(site, kept_lines):
     status = json.loads(site.run("status", "--json")[1])
     assert [(each["merges"], each["merge_share"]) for each in status["contributions"]] == [(ROUNDS, 0.5)] * 2
     assert status["is_best_judged"]
+
+
+def test_status_and_export_name_no_best_model_if_one_member_validates(tmp_path, chain_url, capsys):
+    class Unscored(Average):
+        def evaluate(self):
+            return None
+
+    async def both():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_learner, swarm, "alice")
+            async with SwarmPeer.open(
+                swarm.manifest, learner=Unscored(1.0, SIZE), weight=30, **swarm.options("bob")
+            ) as peer:
+                return await peer.run()
+
+    with local_swarm(START, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm:
+        result = trio.run(both)
+        assert sorted(each.merge_share for each in result.contributions) == [0.25, 0.75]
+        for command in ("status", "export"):
+            capsys.readouterr()
+            assert swarmp2p(tmp_path, command, str(swarm.manifest), "--home", str(swarm.home("alice"))) == 0
+            output = capsys.readouterr().out
+            assert output.count("best model") == output.count("Too few members validate") == 1
+            assert "in 1 of 1 merges, 75% of the weight for 75% of the data" in output
 
 
 def test_each_peer_records_the_whole_history(swarm):
@@ -397,7 +422,7 @@ def test_a_record_may_be_replaced_while_it_is_written(site):
 
 
 def test_all_callers_wait_for_one_completion_whose_failure_is_reported(site, caplog):
-    context = SimpleNamespace(view=site.load().history.view, settings=LOCAL_SETTINGS)
+    context = SimpleNamespace(view=site.load().history.view, settings=LOCAL_SETTINGS, record=RecordProgress())
     recorder, attempts = history_recorder.HistoryRecorder(context, trio.lowlevel.checkpoint), []
 
     async def fail(_):

@@ -22,7 +22,7 @@ def train(tmp_path):
 
     def run(*rounds, expected=(), may_have_converged=False):
         detector = UnchangedTrainingDetector()
-        detector.may_have_converged = may_have_converged
+        detector.resume(None, may_have_converged=may_have_converged)
         for number, names in enumerate(rounds, 1):
             detector.on_loaded(path, schema)
             weights = {name: array.copy() for name, array in START.items()}
