@@ -49,4 +49,4 @@ def chain_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @pytest.fixture
 def no_jitter(monkeypatch):
     """Make every retry wait for its longest delay."""
-    monkeypatch.setattr(retries, "random", SimpleNamespace(uniform=max))
+    monkeypatch.setattr(retries, "_rng", SimpleNamespace(uniform=max))

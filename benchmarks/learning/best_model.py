@@ -27,6 +27,7 @@ from swarmp2p.control.terms.manifest import ModelValidationDisclosureMode
 from swarmp2p.simulation import History
 from swarmp2p.simulation.best_model import BestModelSelector
 from swarmp2p.simulation.members import MemberModelEvaluation
+from swarmp2p.simulation.settings import SimulationSettings
 
 MAX_GAP: dict[ModelValidationDisclosureMode, float] = {"metric": 0.01, "votes": 0.02}
 """The accuracy that the best model may lose against pooled validation, by what the members share."""
@@ -135,7 +136,8 @@ def choose_in_swarm(
     history: History, learners: list[Network], metric: str, report: ModelValidationDisclosureMode, patience: int
 ) -> int:
     """Return the round that the members choose."""
-    selector = BestModelSelector(len(learners), metric, patience=patience, report=report)
+    settings = SimulationSettings({"metric": metric, "patience": patience, "report": report})
+    selector = BestModelSelector(settings.resolve(len(learners)), settings.draft)
     for round_ in history.rounds:
         results = zip(round_.members.values(), learners, strict=True)
         selector.judge(round_.number, [MemberModelEvaluation(each, {}, learner.weight) for each, learner in results])

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.tensor_selection import require_callable
-from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment
+from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment, require_valid_experiment_name
 from swarmp2p.common.files import anchor_path, expand_user, write_atomically
 from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.peer.hosting.keywords import DraftWithDefaults
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, require_known_keywords
 from swarmp2p.peer.path_arguments import anchor_path_arguments
 from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
@@ -64,6 +65,8 @@ class SwarmAccess:
             _require_valid_new_swarm(create)
             self._create = dict(create) if self._ticket is None else {}
         self._experiment = self._create.get("experiment", self._experiment)
+        if self._experiment is not None:
+            require_valid_experiment_name(self._experiment)
         self._home = expand_user(self._create.get("home") or options.get("home") or DEFAULT_PEER_DATA_DIR)
         self.manifest = self._create.get("manifest") or self._home / MANIFEST_FILE
 
@@ -76,14 +79,11 @@ class SwarmAccess:
         return current_experiment(self._home) if self.uses_tickets else DEFAULT_EXPERIMENT
 
     def create_with_defaults(self, **defaults: Any) -> dict[str, Any] | None:
-        """Return a founder's `create` argument with `defaults`, unless a draft or the stored swarm has its own."""
+        """Return a founder's `create` argument with an adapter's `defaults`, which are keywords of `create`."""
         if not self._create:
             return None
-        from swarmp2p.peer.hosting.experiments import has_experiment  # A sandboxed script cannot import this.
-
-        is_stored = has_experiment(self._home, expand_user(str(self.manifest)), self._experiment)
-        has_settings = is_stored or "draft" in self._create
-        return ({} if has_settings else defaults) | {"experiment": self._experiment} | self._create
+        draft = DraftWithDefaults.of(self._create.get("draft"), **defaults)
+        return self._create | {"experiment": self._experiment, "draft": draft}
 
     def make_peer(self, **options: Any) -> "BlockingSwarmPeer":
         """Return a peer that has not been started, given the keyword arguments of `BlockingSwarmPeer.open`."""

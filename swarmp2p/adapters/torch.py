@@ -271,7 +271,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         Args:
             path: The file to write, by default in safetensors format. A `.pt`, `.pth`, `.bin` or `.ckpt` file gets a
                 complete state dict for `torch.load`, with this member's own values for the tensors that are not shared.
-            which: `"best"` for the best merged model, or `"head"` for the latest one.
+            which: `"best"` for the best merged model, or `"latest"` for the latest one.
 
         Returns:
             The path of the written file.

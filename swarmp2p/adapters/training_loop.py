@@ -513,6 +513,8 @@ class TrainingLoop:
                 raise ConfigError(
                     "This process has already completed a training run in this swarm. A second run would start "
                     "from the first run's final model, which has already seen the training data.",
+                    'To train again, as with another learning rate, pass a new name such as experiment="second" at '
+                    "every member that uses `create` or `ticket`, and build a new model first. "
                     "For cross-validation, use `simulate` or create a swarm for each fold (see "
                     'docs/guides/training/index.md). To load the final model anyway, pass after_end="load".',
                 )
@@ -615,7 +617,7 @@ class TrainingLoop:
 
         Args:
             path: The file to write.
-            which: `"best"` for the best merged model, or `"head"` for the latest one.
+            which: `"best"` for the best merged model, or `"latest"` for the latest one.
 
         Returns:
             The path of the written file.

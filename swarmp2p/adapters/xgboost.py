@@ -87,9 +87,7 @@ def swarm_train(
     """
     learner = TreeLearner(params, data, place=place, members=members, trees=num_boost_round, evaluate=evaluate)
     arguments: dict[str, Any] = {**options}
-    arguments["create"] = SwarmAccess(manifest, options).create_with_defaults(
-        rounds=num_boost_round, sync_interval=options.get("sync_interval") or 1
-    )
+    arguments["create"] = SwarmAccess(manifest, options).create_with_defaults(rounds=num_boost_round, sync_interval=1)
     with TrainingLoop(manifest, learner, weight=learner.weight, evaluate=learner.evaluate, **arguments) as loop:
         while not loop.stopped:
             learner.train(1)

@@ -263,6 +263,13 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
     help="How members apply the aggregated model to their local model. Accepts the same values as the setting "
     "`apply` in the [merge] section of swarm.toml.",
 )
+@click.option("--codec", metavar="NAME", help="Encoding of updates, such as int8.  [default: plain]")
+@click.option(
+    "--draft",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Draft of the swarm to preview. The other options take precedence over it. Requires MODULE:LEARNER.",
+)
 @click.option("--method", metavar="TEXT", help="Local training method: fedavg, fedprox, scaffold, ditto or fedbn.")
 @click.option(
     "--overlap",
@@ -337,6 +344,7 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
     default=None,
     help="Whether higher or lower values of the metric are better.  [default: judged by the metric's name]",
 )
+@click.option("--target", type=float, metavar="VALUE", help="Stop when the metric reaches this value.")
 @click.option(
     "--early-stopping",
     type=options.IntegerRange(0),
@@ -383,17 +391,19 @@ def simulate_command(
         )
     if learner is None and metric is not None:
         raise click.UsageError("--metric requires MODULE:LEARNER. In a project folder, set the metric in draft.toml.")
-    if (
-        learner is not None
-        and click.get_current_context().get_parameter_source("patience") is ParameterSource.COMMANDLINE
-    ):
+    if learner is None and settings["draft"] is not None:
+        raise click.UsageError("--draft requires MODULE:LEARNER. A project folder has its own draft.toml.")
+    source = click.get_current_context().get_parameter_source
+    if learner is not None and source("patience") is ParameterSource.COMMANDLINE:
         echo(
             "Warning: --timeout, which was called --patience, applies only to a project's training script. To stop "
             "when the model no longer improves, pass --early-stopping.",
             err=True,
         )
-    selection = {"metric": metric, "maximize": maximize, "patience": early_stopping}
-    settings |= {name: value for name, value in selection.items() if value is not None}
+    for name in ("rounds", "sync_interval", "rule", "apply", "overlap", "processes"):
+        if source(name) is ParameterSource.DEFAULT:  # A default must not override the draft.
+            del settings[name]
+    settings |= {"metric": metric, "maximize": maximize, "patience": early_stopping}
     request = SimulationOptions(settings, figure, export, csv_file, as_json, unconfined, patience, exact, export_best)
     if learner is None:
         kind_in(Path()).simulate(request)

@@ -317,12 +317,12 @@ def agree_command(draft: Path, home: Path, genesis: Path | None, out: Path | Non
     """
     from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
     from swarmp2p.control.chain.accounts import ByHand, SignerProgram
+    from swarmp2p.control.terms.draft import load_draft
     from swarmp2p.control.terms.founder_agreement import (
         agree,
         build_founder_approval_from_signature,
         founder_agreement_text_to_sign,
     )
-    from swarmp2p.control.terms.manifest_file import load_draft
     from swarmp2p.control.terms.summary import log_draft_manifest_warnings, review
 
     manifest, account = load_draft(draft), resolve_account(home)

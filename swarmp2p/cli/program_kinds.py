@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
@@ -74,7 +74,9 @@ class Statistics(Script):
         from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 
         if is_builtin_statistics(TrainingScriptBundle.read(Path(TRAINING_SCRIPT_DIR)).files):
-            settings = {name: request.settings[name] for name in ("members", "partition", "seed", "rounds")}
+            settings: dict[str, Any] = {
+                name: request.settings.get(name) for name in ("members", "partition", "seed", "rounds")
+            }
             simulate_statistics(request.export or request.export_best, exact=request.exact, **settings)
         else:
             super().simulate(request)

@@ -9,9 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import click
-from click.core import ParameterSource
-
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.gc_tuning import restore_gc_frequency
 from swarmp2p.cli.learner_loader import call_user_code, import_object
@@ -26,6 +23,7 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_DIR,
     ProjectDir,
 )
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -76,7 +74,10 @@ def _run_simulation(
         show_status("preparing the simulation")
         simulate = prepare()
         restore_gc_frequency()
-        last_round = settings["rounds"]
+        from swarmp2p.simulation.settings import SimulationSettings
+
+        last_round = SimulationSettings(settings).draft.value("rounds")
+        limit = "" if last_round == UNLIMITED_ROUNDS else f" of {last_round}"
 
         def report_start(started: int, members: int) -> None:
             show_status(f"starting the members: {started} of {members} ready")
@@ -93,7 +94,7 @@ def _run_simulation(
                 show_status("training without each member in turn")
 
         def report_turn(number: int, member: str) -> None:
-            show_status(f"round {number} of {last_round}: training member {member}")
+            show_status(f"round {number}{limit}: training member {member}")
 
         history = call_user_code(
             partial(simulate, **settings, on_start=report_start, on_round=report_round, on_turn=report_turn)
@@ -156,26 +157,24 @@ def _prepare_learner_simulation(learner: str, data: str | None, settings: dict[s
 def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patience: float) -> "Callable[..., History]":
     """Return a function that simulates a swarm in which every member runs the current project's training script.
 
-    Entries of `settings` that the command line left at their defaults are replaced in place, mostly from the project's
-    swarm configuration.
+    The project's draft and its defaults for `members` and `processes` are added to `settings`.
     """
     folder = ProjectDir.require(Path(), "pass your learner as MODULE:LEARNER")
 
     from swarmp2p.cli.run import make_script_runner
-    from swarmp2p.sandbox.dry_run import load_project_swarm_settings, simulate_swarm_with_script
+    from swarmp2p.sandbox.dry_run import (
+        load_project_swarm_settings,
+        project_draft_for_simulation,
+        simulate_swarm_with_script,
+    )
     from swarmp2p.sandbox.process import check_sandbox_engine
     from swarmp2p.simulation.partitions import DEFAULT_MEMBER_COUNT
 
-    terms, source = load_project_swarm_settings(folder), click.get_current_context().get_parameter_source
-    defaults = {
-        "rounds": terms.max_rounds,
-        "sync_interval": terms.sync_interval,
-        "rule": terms.rule,
-        "apply": terms.apply,
-    }
-    is_by_column = (settings["partition"] or "").startswith("by_column")
-    defaults |= {"members": None if is_by_column else DEFAULT_MEMBER_COUNT, "processes": usable_cpu_count()}
-    settings |= {name: value for name, value in defaults.items() if source(name) is ParameterSource.DEFAULT}
+    terms = load_project_swarm_settings(folder)
+    settings["draft"] = project_draft_for_simulation(folder, terms, settings["members"])
+    if settings["members"] is None and not (settings["partition"] or "").startswith("by_column"):
+        settings["members"] = settings["draft"].value("members", DEFAULT_MEMBER_COUNT)
+    settings.setdefault("processes", usable_cpu_count())
     is_author = not (
         folder / PEER_HOME_DIR / ACCEPTED_MEMBERSHIP_OFFER_FILE
     ).exists()  # The script's author can run it without a sandbox anyway.

@@ -86,7 +86,7 @@ def ask_for_event(column: str, categories: Sequence[str]) -> str | None:
 
 
 def simulate_statistics(
-    export: Path | None, *, members: int | None, partition: str | None, seed: int, rounds: int, exact: bool
+    export: Path | None, *, members: int | None, partition: str | None, seed: int, rounds: int | None, exact: bool
 ) -> None:
     """Run the current project's analyses on parts of its table, print the results and write their report."""
     context = click.get_current_context()
@@ -110,7 +110,7 @@ def simulate_statistics(
 
     folder = ProjectDir.require(Path())
     terms, learners = load_project_swarm_settings(folder), create_simulated_sites(folder, members, partition, seed)
-    history = simulate_sites(learners, rounds if any(item.name == "rounds" for item in given) else terms.max_rounds)
+    history = simulate_sites(learners, rounds or terms.max_rounds)
     echo(f"Simulated {len(learners)} site{'s' * (len(learners) > 1)} for {len(history.rounds)} rounds.\n")
     remove_tree(out := folder / SIMULATED_RESULTS_DIR / (EXACT_REPORT_DIR if exact else "report"))
     results = replace(read_statistics(history.final), title=f"{terms.name} (simulated)", purpose=terms.purpose)

@@ -143,7 +143,7 @@ def _manifest_uses_training_script(path: Path) -> bool:
         program = terms.get("program", {})
         if founded:
             return "files" in program and not (path / DATA_DICTIONARY_FILE).exists()
-        return "folder" in program or "file" not in terms.get("model", {})
+        return "folder" in program or {"file", "initial_model"}.isdisjoint([*terms, *terms.get("model", {})])
     except (OSError, ValueError, TypeError):
         return not founded  # The code that reads the draft will report what is wrong with it.
 

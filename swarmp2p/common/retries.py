@@ -20,11 +20,13 @@ INITIAL_PAUSE, MAX_PAUSE = 0.5, 16.0
 """The range of seconds for which an overloaded server is left alone if it names no delay."""
 MAX_RETRY_AFTER_SECONDS = 60.0
 MAX_WINDOW = 100
+_rng = random.SystemRandom()
+"""The source of jitter. The global generator belongs to the user, whose seeded training must be repeatable."""
 
 
 def add_jitter(seconds: float) -> float:
     """Shorten a delay by up to half, so that clients that failed together do not retry together."""
-    return random.uniform(seconds / 2, seconds)
+    return _rng.uniform(seconds / 2, seconds)
 
 
 class Backoff:

@@ -201,6 +201,18 @@ class PeerSettings:
         return replace(self, **scaled)
 
 
+SWARM_FACTS = ("round_trip", "confirmations")
+"""The local settings that describe the swarm's links and chain, and that a ticket's holder gets from the founder.
+
+Each defaults to 0, and a larger value is more cautious. All other local settings are a member's private choices.
+"""
+
+
+def with_swarm_facts(own: PeerSettings, swarm: PeerSettings) -> PeerSettings:
+    """Return `own`, with each of the `SWARM_FACTS` raised to its value in `swarm`."""
+    return replace(own, **{name: max(getattr(own, name), getattr(swarm, name)) for name in SWARM_FACTS})
+
+
 MIN_LOCAL_TIMEOUTS_IN_ROUND_TRIPS = {
     "leader_timeout": 16,
     "fetch_timeout": 12,

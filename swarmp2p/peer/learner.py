@@ -180,17 +180,22 @@ def enforce_privacy_budget(learner: object | None, epsilon: float | None) -> Non
     Raises:
         ConfigError: If the learner supports a budget but has none, or has a larger one than agreed.
     """
-    capabilities = LearnerCapabilities(learner)
-    budget = capabilities.privacy_budget
+    budget = LearnerCapabilities(learner).privacy_budget
     if isinstance(budget, PrivacyBudget) and budget.data is None:
         _log.warning(
             "The differential privacy budget has no dataset name, so its accounting resets on every restart and "
             'may understate the privacy loss. Name the dataset, for example: PrivacyBudget("ward-3", …)'
         )
+    require_agreed_privacy_budget(learner, epsilon)
+
+
+def require_agreed_privacy_budget(learner: object | None, epsilon: float | None) -> None:
+    """Raise `ConfigError` if a learner's budget does not meet the agreed `epsilon`, and warn if that cannot be checked."""
     if epsilon is None or learner is None:
         return
+    capabilities = LearnerCapabilities(learner)
     if capabilities.supports_privacy_budget:
-        resolve_privacy_budget(budget, epsilon)
+        resolve_privacy_budget(capabilities.privacy_budget, epsilon)
     elif capabilities.privacy_spent is None:
         _log.warning(
             "This swarm requires differential privacy with epsilon = %g, but the learner does not report its "

@@ -16,7 +16,7 @@ from swarmp2p.common.files import anchor_path, expand_user
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
-from swarmp2p.core.config import PeerSettings
+from swarmp2p.core.config import SWARM_FACTS, PeerSettings
 from swarmp2p.core.errors import ConfigError, LearnerFailed
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.round_rules import next_sync_interval_exponent, scale_sync_interval
@@ -101,7 +101,7 @@ def resolve_evaluation_disclosure(
 
     Args:
         manifest: The swarm's manifest.
-        share_results: The evaluation results to disclose: None, "votes", "numbers" or "table".
+        share_results: The evaluation results to disclose: None or "nothing", "votes", "numbers" or "table".
         share_local_model: Whether to share the local model for evaluation by other members.
         trains: Whether the member has a learner. Without one, it discloses nothing.
         has_budget: Whether the learner has a privacy budget, which limits it to masked sums.
@@ -109,7 +109,7 @@ def resolve_evaluation_disclosure(
     Raises:
         ConfigError: If the options are invalid or conflict with the swarm's terms.
     """
-    if share_results not in (None, "votes", "numbers", "table"):
+    if share_results not in (None, "nothing", "votes", "numbers", "table"):
         raise ConfigError(
             f"Invalid value for `share_results`: {share_results!r:.60}.",
             'Pass "votes", "numbers" or "table" to choose how much of this site\'s evaluation results the other members see.',
@@ -121,7 +121,7 @@ def resolve_evaluation_disclosure(
             'Create a swarm with report = "votes" in the [metric] section of swarm.toml, or return None from '
             "evaluate() to report nothing.",
         )
-    level = None if share_results == "votes" or not trains else share_results
+    level = None if share_results in ("nothing", "votes") or not trains else share_results
     sums_only = manifest.sums_only or has_budget
     if share_local_model is not False and (share_local_model is not True or level is None):
         raise ConfigError(
@@ -150,7 +150,7 @@ class MemberKeywords(TypedDict, total=False):
     on_step: StepHook | None
     content: ContentStore | OpenStore | None
     max_ipfs_peers: int
-    share_results: Literal["votes", "numbers", "table"] | None
+    share_results: Literal["nothing", "votes", "numbers", "table"] | None
     share_local_model: bool
     local_model: str | Path | None
     ipfs: str | None
@@ -172,11 +172,12 @@ class LearnerAndOpenKeywords(OpenKeywords):
     learner: Learner | None
 
 
-def require_known_keywords(function: str, given: Iterable[str], declared: type) -> None:
-    """Raise the `TypeError` of an ordinary signature for a keyword that the `TypedDict` `declared` lacks."""
+def require_known_keywords(function: str, given: Iterable[str], declared: type, also: Iterable[str] = ()) -> None:
+    """Raise the `TypeError` of an ordinary signature for a keyword that the `TypedDict` `declared` and `also` lack."""
+    known = [*declared.__annotations__, *also]
     for name in given:
-        if name not in declared.__annotations__:
-            close = difflib.get_close_matches(name, declared.__annotations__, n=1)
+        if name not in known:
+            close = difflib.get_close_matches(name, known, n=1)
             hint = f" Did you mean {close[0]!r}?" if close else ""
             raise TypeError(f"{function}() got an unexpected keyword argument {name!r}.{hint}")
 
@@ -204,7 +205,7 @@ class PeerOptions:
     content: ContentStore | OpenStore | None = None
     network: OpenHost | None = None
     max_ipfs_peers: int = 0
-    share_results: Literal["votes", "numbers", "table"] | None = None
+    share_results: Literal["nothing", "votes", "numbers", "table"] | None = None
     share_local_model: bool = False
     local_model: str | Path | None = None
     ipfs: str | None = field(default=None, repr=False)  # A URL can hold a password.
@@ -269,6 +270,13 @@ class PeerOptions:
                     'Pass a list of network addresses, such as ["0.0.0.0:4001"].',
                 )
             object.__setattr__(self, name, addresses)
+
+    def local_settings(self, stored: PeerSettings) -> PeerSettings:
+        """Return `settings`, or without them the manifest's `stored` ones. Facts that `settings` leaves unset are kept."""
+        if self.settings is None:
+            return stored
+        facts = {name: getattr(self.settings, name) or getattr(stored, name) for name in SWARM_FACTS}
+        return replace(self.settings, **facts)
 
     def disclosure(self, manifest: Manifest) -> EvaluationDisclosureSettings:
         """Return the settings for which evaluation results and which local model this member shares with the others, as

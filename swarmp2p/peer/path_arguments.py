@@ -26,13 +26,20 @@ def anchor_ticket(ticket: str | Path | None) -> str | Path | None:
 
 def anchor_path_arguments(arguments: ArgumentsT) -> ArgumentsT:
     """Return a copy of the keyword arguments of a peer or a callback, with `anchor_path` applied to each path."""
-    anchored = {name: anchor_path(value) if name in _PATH_ARGUMENTS else value for name, value in arguments.items()}
+    anchored: dict[str, Any] = {
+        name: anchor_path(value) if name in _PATH_ARGUMENTS else value for name, value in arguments.items()
+    }
     if "ticket" in anchored:
         anchored["ticket"] = anchor_ticket(anchored["ticket"])
     if isinstance(create := anchored.get("create"), Mapping):
         anchored["create"] = anchor_path_arguments(create)
     if isinstance(draft := anchored.get("draft"), Mapping):
-        model = draft.get("model")
-        if isinstance(model, Mapping) and isinstance(file := model.get("file"), str):
-            anchored["draft"] = {**draft, "model": {**model, "file": str(anchor_path(file))}}
+        anchored["draft"] = _anchor_initial_model(draft)
+        if isinstance(model := draft.get("model"), Mapping):
+            anchored["draft"]["model"] = _anchor_initial_model(model)
     return cast(ArgumentsT, anchored)
+
+
+def _anchor_initial_model(table: Mapping[str, Any]) -> dict[str, Any]:
+    names = [name for name in ("file", "initial_model") if isinstance(table.get(name), str | Path)]
+    return {**table, **{name: str(anchor_path(table[name])) for name in names}}

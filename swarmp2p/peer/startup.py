@@ -104,7 +104,7 @@ async def open_resources(
     await trio.to_thread.run_sync(verify_merge_kernels, manifest.rule)
     invitation = options.read_invitation()
     roster = roster or RosterFile()
-    key, settings = home.key, options.settings or manifest.settings
+    key, settings = home.key, options.local_settings(manifest.settings)
     rpc = RpcClient.of(manifest, key=key, invitation=invitation, round_trip=settings.round_trip, dialer=reach.dialer)
     rpc.max_gas_price = gwei_to_wei(settings.max_gas_price)
     rpc.fall_back_to(fallbacks)
@@ -169,7 +169,7 @@ async def open_network(
             yield host, None
         return
     await _check_key_not_in_use(home, recorded_addresses)
-    settings = options.settings or (manifest.settings if manifest else PeerSettings())
+    settings = options.local_settings(manifest.settings if manifest else PeerSettings())
     port = choose_stable_listen_port(recorded_addresses)
     limits = compute_relay_limits_for_bandwidth(settings.relay_rate)
     async with (
@@ -233,7 +233,7 @@ async def open_on(
         InvitationRefused: If the invitation is not valid.
     """
     peer_options = PeerOptions(**options)
-    with timeouts.assume_round_trip_time((peer_options.settings or manifest.settings).round_trip):
+    with timeouts.assume_round_trip_time(peer_options.local_settings(manifest.settings).round_trip):
         async with open_context_from_resources(
             OpenedPeerResources(manifest, config, home, contract, host, tls), peer_options
         ) as context:
@@ -248,7 +248,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
     clock, rule, settings = (
         ChainCorrectedClock(layers.now),
         rule_from_id(manifest.rule),
-        (options.settings or manifest.settings).in_force(),
+        options.local_settings(manifest.settings).in_force(),
     )
     require_options_fit_terms(options, manifest)
     if timeout_warning := describe_timeouts_too_short_for_rtt(manifest, settings.round_trip):
@@ -338,7 +338,7 @@ async def _serve_content(context: Context, server: ContentServer, stream: Stream
 
 def require_options_fit_terms(options: PeerOptions, manifest: Manifest) -> None:
     """Raise `ConfigError` if a member with these options could not take part in a swarm. This needs no chain."""
-    settings = (options.settings or manifest.settings).in_force()
+    settings = options.local_settings(manifest.settings).in_force()
     check_training_during_merge_allowed(
         parse_model_adoption_rule(manifest.apply), speculative=settings.speculative, overlap=bool(settings.overlap)
     )

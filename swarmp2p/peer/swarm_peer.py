@@ -136,7 +136,7 @@ class SwarmPeer:
         network: OpenHost | None = None,
         max_ipfs_peers: int = 0,
         announce: Sequence[str] = (),
-        share_results: Literal["votes", "numbers", "table"] | None = None,
+        share_results: Literal["nothing", "votes", "numbers", "table"] | None = None,
         share_local_model: bool = False,
         local_model: str | Path | None = None,
         ipfs: str | None = None,
@@ -171,7 +171,8 @@ class SwarmPeer:
             sync_interval: The number of local batches between two merges. Defaults to the manifest's value. It can also
                 be a function of the round number, called in a worker thread, or "adaptive" to follow the metric of
                 the merged models (docs/guides/training/embedding.md).
-            settings: This peer's local settings. Defaults to the `[local]` section of the manifest.
+            settings: This peer's local settings. Defaults to the `[local]` section of the manifest, whose
+                `round_trip` and `confirmations` also apply if you leave them at 0.
             on_step: A callback that is called just before each protocol step of a round (not each training batch), for
                 fault injection and displays. It runs in the caller's event loop, and the peer waits for it.
             content: A content store that the caller opens and closes, or a function that opens one in a directory of
@@ -185,7 +186,7 @@ class SwarmPeer:
                 (docs/guides/results/site-evaluation.md). With "votes", they get only this member's votes on whether a
                 model improved, which the swarm's agreed settings must allow. With "numbers", they also get all metrics
                 that `evaluate` returns, and with "table" also the sample counts by class and the confidence intervals.
-                With None, they learn only what is reported on the chain.
+                With "nothing" or None, they learn only what is reported on the chain.
             share_local_model: Whether to share this member's local model at the end, so that the members that disclose
                 results can evaluate it. This requires `share_results="numbers"` or `share_results="table"`.
             local_model: The file of the local model that is evaluated at the end. Defaults to the last update. A

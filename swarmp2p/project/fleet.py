@@ -8,13 +8,11 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import trio
 from multiformats import CID
 
 from swarmp2p.common.experiment_names import current_experiment
-from swarmp2p.common.files import read_toml
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import (
@@ -25,6 +23,7 @@ from swarmp2p.common.project_dir import (
     ProjectDir,
 )
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
+from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.summary import join_with_and
@@ -116,10 +115,11 @@ def _warn_of_unused_draft(path: Path, stored: Manifest, model: Path) -> None:
     if not path.exists():
         return
     try:
-        draft = SwarmDraft({"draft": path})
-        if draft.initial_model is not None and not draft.initial_model.exists():
+        stated = SwarmDraft({"draft": path})
+        if (file := stated.draft.initial_model) is not None and not file.exists():
             return
-        differences = [*draft.differences_from(stored, model)]
+        differences = [*stated.differences_from(stored, model)]
+        stated.warn_of_late_facts(stored)
     except (SwarmError, OSError) as error:
         _log.warning("The fleet resumes without %s, which cannot be compared with its swarm: %s", path, error)
         return
@@ -130,7 +130,7 @@ def _warn_of_unused_draft(path: Path, stored: Manifest, model: Path) -> None:
             path,
             "; ".join(differences),
         )
-    if rounds := draft.raised_rounds(stored):
+    if rounds := stated.raised_rounds(stored):
         _log.warning(
             "`rounds.max_rounds` in %s is %d, but the swarm was founded with %d. To add rounds once it has stopped, run "
             "`swarmp2p fleet --continue ROUNDS`",
@@ -163,13 +163,12 @@ def add_tickets_to_running_fleet(
     tickets.write_files(load_manifest(folder / MANIFEST_FILE).name, key, addresses)
 
 
-def _count_initial_devices(draft: Path, devices: int) -> Any:
-    """Return the number of devices for which the first round waits. `create` validates a value from the draft."""
+def _count_initial_devices(draft: Path, devices: int) -> int:
+    """Return the number of devices for which the first round waits."""
     hint = "Write one with the swarm's name, purpose, initial model and rounds, as in examples/node/draft.toml."
-    members = read_toml(draft, "a draft of swarm.toml", hint).get("members")
     majority = devices // 2 + 1  # The first round has no timeout, so it must not wait for a device that never comes.
-    initial = members.get("initial", majority) if isinstance(members, dict) else majority
-    if isinstance(initial, int) and initial > devices:
+    initial: int = Draft.read(draft, hint).value("members", majority)
+    if initial > devices:
         raise ConfigError(
             f"The first round would wait for {initial} devices, but the fleet has only {devices}.",
             f"Issue more tickets, or lower `initial` in the [members] section of {draft}.",

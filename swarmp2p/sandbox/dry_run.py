@@ -17,7 +17,6 @@ from typing import Any
 import numpy as np
 from multiformats import CID
 
-from swarmp2p.common.files import read_toml
 from swarmp2p.common.program_kinds import kind_in, kind_of
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
@@ -38,8 +37,9 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.common.terminal import print_lines
+from swarmp2p.control.terms.draft import Draft, Layer, warn_of_unused
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, render
+from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Phase
@@ -81,6 +81,8 @@ from swarmp2p.sandbox.table_codes import migrate_guessed_codes
 from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted, prefix_script_metric_names
 from swarmp2p.simulation.gpus import gpu_variables, select_gpus, visible_gpus
 from swarmp2p.simulation.history import History, SimulatedRound
+from swarmp2p.simulation.partitions import DEFAULT_MEMBER_COUNT
+from swarmp2p.simulation.settings import SIMULATED_KEYS, SIZE_KEYS, SimulationSettings
 
 _log = logging.getLogger(__name__)
 
@@ -90,6 +92,8 @@ LOCAL_BASELINE_OUTPUT_DIR = "alone"
 """The directory in simulated/ for the output of `run --local-only`."""
 SCRIPT_TIMEOUT_WHILE_DEBUGGING = 1e9
 """A practically infinite timeout in seconds, for a script that its author may have paused in a debugger."""
+_PROJECT_KEYS = {"members.founders": None, "initial_model": INITIAL_MODEL_FILE, "program.folder": TRAINING_SCRIPT_DIR}
+"""The settings that a project supplies itself, with the value that a draft may repeat."""
 
 
 def placeholder_founder_address(number: int) -> Address:
@@ -104,26 +108,40 @@ def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address],
     Raises:
         ConfigError: If the draft is missing or invalid.
     """
-    document = read_toml(
-        folder / DRAFT_MANIFEST_FILE,
-        "a swarm.toml",
-        "Run `swarmp2p new` to create a project with a draft swarm configuration.",
+    draft = (
+        read_project_draft(folder, len(founders))
+        .without(*_PROJECT_KEYS)
+        .with_defaults(
+            {
+                "members": {"founders": [f"0x{founder.hex()}" for founder in founders]},
+                "initial_model": INITIAL_MODEL_FILE,
+                "program": {"folder": TRAINING_SCRIPT_DIR},
+            }
+        )
     )
+    return draft.with_arguments({"rpc": [*rpc]} if rpc else {}).build()
 
-    def section(name: str, **values: Any) -> Any:
-        existing = document.get(name, {})
-        return existing | values if isinstance(existing, dict) else existing
 
-    overrides = {
-        "members": section("members", founders=[f"0x{founder.hex()}" for founder in founders]),
-        "model": section("model", file=INITIAL_MODEL_FILE),
-        "program": section("program", folder=TRAINING_SCRIPT_DIR),
-    }
-    if rpc:
-        overrides["chain"] = section("chain", rpc=[*rpc])
-    for name, values in kind_in(folder.path).manifest_defaults(len(founders)).items():
-        overrides[name] = values | stated if isinstance(stated := document.get(name, {}), dict) else stated
-    return load_draft(folder / DRAFT_MANIFEST_FILE, overrides)
+def read_project_draft(folder: ProjectDir, sites: int) -> Draft:
+    """Return a project's draft, with the defaults that its kind of program has for this number of sites."""
+    hint = "Run `swarmp2p new` to create a project with a draft swarm configuration."
+    defaults = kind_in(folder.path).manifest_defaults(sites)
+    return Draft.read(folder / DRAFT_MANIFEST_FILE, hint).with_defaults(defaults, Layer.ADAPTER)
+
+
+def warn_of_replaced_settings(draft: Draft) -> None:
+    """Name the settings in a project's draft that `load_project_draft_manifest` replaces."""
+    replaced = [name for name, own in _PROJECT_KEYS.items() if draft.value(name, own) != own]
+    warn_of_unused(draft.labels(*replaced), "A project supplies its own founders, training script and initial model")
+
+
+def project_draft_for_simulation(folder: ProjectDir, terms: Manifest, members: int | None) -> Draft:
+    """Return the settings with which `members` simulate a project, given the result of `load_project_swarm_settings`."""
+    if terms.founded:
+        sizes = SIZE_KEYS if terms.initial_members == (members or DEFAULT_MEMBER_COUNT) else ()
+        return Draft().with_stored(terms, *SIMULATED_KEYS, *sizes)
+    draft = read_project_draft(folder, members or terms.initial_members).without(*_PROJECT_KEYS)
+    return draft.with_stored(terms, "rounds", "metric.*")  # A project has the defaults of a real swarm.
 
 
 def load_project_swarm_settings(folder: ProjectDir) -> Manifest:
@@ -577,7 +595,7 @@ def simulate_swarm_with_script(
         partition: The specification of how the data is split among the members.
         seed: The seed of the partition and of the scripts' random generators.
         gpus: The GPUs that the scripts take in turn, as in `simulate`. By default, all GPUs of this machine.
-        **settings: Further arguments of `simulate`, which must include `rounds`, `sync_interval` and `on_round`.
+        **settings: Further arguments of `simulate`, which must include `draft` and `on_round`.
 
     Returns:
         The history of the simulation.
@@ -587,7 +605,9 @@ def simulate_swarm_with_script(
     runner = replace(
         runner, launcher=()
     )  # The members wait for each other, so they cannot be separate jobs in a queue.
-    terms = replace(terms, max_rounds=settings["rounds"], sync_interval=settings["sync_interval"])
+    draft = SimulationSettings(settings).draft
+    terms = replace(terms, max_rounds=draft.value("rounds"), sync_interval=draft.value("sync_interval"))
+    merge = {"rule": terms.rule, "apply": terms.apply} | draft.document().get("merge", {})
     results, learners = runner.clear_trial_output(alone=False), dict[int, TrainingScriptProxyLearner]()
     devices = visible_gpus() if gpus is None else select_gpus(gpus)
     on_round, baselines = settings.pop("on_round"), threading.local()
@@ -605,7 +625,7 @@ def simulate_swarm_with_script(
 
         def learner_for_member(_: Any, member: int | None) -> TrainingScriptProxyLearner:
             part = {"member": member, "members": members, "partition": partition, "seed": seed}
-            part |= {name: settings[name] for name in ("rule", "apply") if name in settings}
+            part |= {name: merge[name] for name in ("rule", "apply")}
             start_learner = partial(
                 make_learner,
                 part=part,
@@ -630,19 +650,13 @@ def simulate_swarm_with_script(
 
         # Each script selects its own part of its data, so the data here is only the members' indices.
         member_indices = np.arange(members)
-        selection: dict[str, Any] = {
-            "metric": terms.metric,
-            "patience": terms.patience,
-            "report": "votes" if terms.only_votes else "metric",
-            "colluders": terms.f if terms.initial_members == members else None,
-        }
         history = simulate(
             learner_for_member,
             member_indices,
             members=members,
             partition=lambda *_: [*member_indices[:, None]],
             on_round=report_round,
-            **selection | settings,
+            **settings,
         )
         for learner in () if history.interrupted else learners.values():
             _end_simulated_script(learner, history)

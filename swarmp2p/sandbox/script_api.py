@@ -50,6 +50,7 @@ from swarmp2p.peer.learner import (
 from swarmp2p.peer.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.options import parse_integer_option
+from swarmp2p.peer.saved_models import parse_model_kind
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import find_visible_devices
 from swarmp2p.sandbox.dry_run import StandaloneTrainingThread, load_project_swarm_settings
@@ -429,14 +430,10 @@ class ScriptSidePeerProxy:
         return None if self.result is None else self.result.best
 
     def export(self, path: str | Path, which: str = "best") -> Path:
-        """Write the `"best"` or the `"head"` model as a safetensors file, and return its path."""
-        if which not in ("best", "head"):
-            raise ConfigError(
-                f'Invalid value for `which`: "{which}".',
-                'Pass "best" for the best model, or "head" for the latest global model.',
-            )
+        """Write the `"best"` or the `"latest"` model as a safetensors file, and return its path."""
+        kind = parse_model_kind(which)
         connection, destination = self._context.connection, validate_model_output_path(path)
-        connection.request(messages.ExportModel("best" if which == "best" else "head"), messages.Done)
+        connection.request(messages.ExportModel("best" if kind == "best" else "head"), messages.Done)
         with (connection.input_dir / EXPORTED_MODEL_FILE).open("rb") as source, open_atomic_write(destination) as copy:
             shutil.copyfileobj(source, copy)
         return destination

@@ -5,13 +5,11 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMode
-from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, colluders_by_default, default_min_updates_to_merge
+from swarmp2p.control.terms.draft import Draft
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, infer_direction
 from swarmp2p.core.best_model import count_votes, select_score_senders, vote_for_model
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
-from swarmp2p.core.errors import ConfigError
-from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.best_score import BestScore
 from swarmp2p.peer.score_warnings import ScoreMonitor
 from swarmp2p.simulation.data import UNNAMED_METRIC, weighted_mean_metrics
@@ -29,18 +27,12 @@ class _Voter:
 
 @dataclass
 class BestModelSelector:
-    """The votes of a simulated swarm's members, and the contract's count of them. The arguments are those of `simulate`.
+    """The votes of a simulated swarm's members, and the contract's count of them."""
 
-    Raises:
-        ConfigError: If an argument is invalid.
-    """
-
-    members: int
-    metric: str | Metric | None = None
-    maximize: bool | None = None
-    patience: int = 0
-    report: ModelValidationDisclosureMode = "metric"
-    colluders: int | None = None
+    terms: Manifest
+    draft: Draft
+    """The layers behind `terms`, which show whether the metric and its direction are only defaults."""
+    warns: bool = True
     best_round: int = field(default=0, init=False)
     """The round of the best model. Until enough members have reported on a model, this is the latest round."""
     stop_reason: str | None = field(default=None, init=False)
@@ -48,42 +40,35 @@ class BestModelSelector:
     """The name of the metric that decides, once it is known."""
 
     def __post_init__(self) -> None:
-        self.patience = parse_integer_option("patience", self.patience, minimum=0)
-        default = colluders_by_default(self.members)
-        self._f = default if self.colluders is None else parse_integer_option("colluders", self.colluders, minimum=0)
-        if self._f >= self.members:
-            raise ConfigError(
-                f"`colluders` is {self._f}, but there are {self.members} members.", "Pass a lower number."
-            )
-        if self.report not in ("metric", "votes"):
-            raise ConfigError(f"Invalid value for `report`: {self.report!r:.60}.", 'Pass "metric" or "votes".')
-        if not isinstance(self.maximize, bool | None):
-            raise ConfigError(f"Invalid value for `maximize`: {self.maximize!r:.60}.", "Pass True or False.")
-        if not isinstance(self.metric, str | Metric | None):
-            raise ConfigError(f"Invalid value for `metric`: {self.metric!r:.60}.", "Pass the name of a metric.")
-        self._min_reports = max(
-            default_min_updates_to_merge(self.members, self._f, "weighted_mean"),
-            math.ceil(MANIFEST_SCHEMA["rounds"]["fraction"].default * self.members),
-        )
+        self.members = self.terms.initial_members
+        self.patience = self.terms.patience
+        self.report = "votes" if self.terms.only_votes else "metric"
+        self._f = self.terms.f
+        self._min_reports = max(self.terms.min_updates, math.ceil(round(self.terms.fraction * self.members, 4)))
+        self._real_peers: BestModelSelector | None = None
+        """The choice by a real swarm's default metric, if the members report that but choose by another."""
         self._judged_round = 0
         self._stale = 0
         self._voters: list[_Voter] = []
         self._reported_names: dict[str, None] = {}
         self._most_scores = 0
-        if self.metric is not None:
-            self._set_metric(self.metric)
+        if name := self.draft.value("metric"):
+            self._set_metric(name)
 
-    def _set_metric(self, metric: str | Metric) -> None:
-        if isinstance(metric, str):
-            metric = Metric(metric, infer_direction(metric) if self.maximize is None else self.maximize, None, 0.0)
-        self._metric = metric if self.maximize is None else replace(metric, maximize=self.maximize)
-        self.metric_name = metric.name
+    def _set_metric(self, name: str) -> None:
+        maximize = self.draft.value("maximize")
+        if maximize is None:
+            maximize = infer_direction(name)
+        self._metric = replace(self.terms.metric, name=name, maximize=maximize)
+        self.metric_name = name
         self._voters = [_Voter(BestScore(self._metric)) for _ in range(self.members)]
         self._monitor = ScoreMonitor(self._metric, "the members' validation data")
 
     def judge(self, round_: int, evaluations: Sequence[MemberModelEvaluation]) -> None:
         """Let the members vote on a round's merged model, and update `best_round` and `stop_reason`."""
         scores = self._read_scores(evaluations)
+        if self._real_peers is not None and self._real_peers.stop_reason is None:
+            self._real_peers.judge(round_, evaluations)
         if not self._judged_round:
             self.best_round = round_
         self._reported_names |= dict.fromkeys(name for evaluation in evaluations for name in evaluation.metrics)
@@ -117,7 +102,13 @@ class BestModelSelector:
             first = next((evaluation.first_metric for evaluation in evaluations if evaluation.first_metric), None)
             if first is None:
                 return {}
-            self._set_metric(DEFAULT_METRIC_NAME if first == UNNAMED_METRIC else first)
+            has_default = any(DEFAULT_METRIC_NAME in evaluation.metrics for evaluation in evaluations)
+            if first == UNNAMED_METRIC or (has_default and self.terms.metric.target is not None):
+                first = DEFAULT_METRIC_NAME
+            self._set_metric(first)
+            if has_default and first != DEFAULT_METRIC_NAME:
+                named = self.draft.with_defaults({"metric": DEFAULT_METRIC_NAME})
+                self._real_peers = BestModelSelector(self.terms, named, warns=False)
         scores = (each.metrics.get(self._metric.name, each.metrics.get(UNNAMED_METRIC)) for each in evaluations)
         return {index: score for index, score in enumerate(scores) if score is not None}
 
@@ -128,7 +119,8 @@ class BestModelSelector:
             return [True] * len(scores)
         model = _model_id(round_)
         best = _model_id(self.best_round)
-        self._check_trend(round_, best, scores, evaluations)
+        if self.warns:
+            self._check_trend(round_, best, scores, evaluations)
         findings = {index: self._voters[index].best_score.record(model, scores[index], best) for index in scores}
         gains = {index: gain * evaluations[index].weight for index, (_, gain) in findings.items() if gain is not None}
         weights = {index: evaluation.weight for index, evaluation in enumerate(evaluations)}
@@ -161,6 +153,21 @@ class BestModelSelector:
         if (score := mean([*scores.values()])) is not None:
             best_score = mean([self._voters[index].best_score.of(best) for index in scores])
             self._monitor.add(round_, score, self.best_round, best_score)
+
+    def warn_if_real_peers_would_differ(self) -> None:
+        """At the end, warn if the simulation's default metric has led to another result than a real swarm's would."""
+        real = self._real_peers
+        if real is not None and (real.best_round, real.stop_reason) != (self.best_round, self.stop_reason):
+            _log.warning(
+                "The simulation went by the first metric, %r, and kept round %d. By default, a real swarm goes by %r, "
+                "and %s. Pass the same `metric` to both.",
+                self.metric_name,
+                self.best_round,
+                real.metric_name,
+                "would stop in another round"
+                if real.best_round == self.best_round
+                else f"prefers round {real.best_round}",
+            )
 
     def warn_if_never_judged(self) -> None:
         """At the end, explain why the latest model counts as the best, unless the members had no metric on purpose."""

@@ -1,5 +1,6 @@
 """The `simulate` function, which trains a swarm of many members in one process."""
 
+import inspect
 import logging
 import os
 import sys
@@ -14,12 +15,13 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import EllipsisType
 from typing import Any, TypeVar
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMode, colluders_by_default
+from swarmp2p.control.terms.manifest import Manifest, Metric, ModelValidationDisclosureMode, colluders_by_default
 from swarmp2p.core.aliases import accepts_old_names
-from swarmp2p.core.config import PeerSettings
+from swarmp2p.core.config import UNLIMITED_ROUNDS, PeerSettings
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.merge.apply_rules import (
@@ -39,12 +41,12 @@ from swarmp2p.ml.merge.tensors import (
     write_weights,
 )
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod, parse_training_method
-from swarmp2p.ml.merge.validate import DEFAULT_MAX_WEIGHT_MAGNITUDE
 from swarmp2p.ml.tied_tensors import with_aliases, write_initial_model
-from swarmp2p.peer.learner import is_subprocess_learner
+from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.learner import is_subprocess_learner, make_deduplicating_warner, require_agreed_privacy_budget
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
-from swarmp2p.peer.options import parse_integer_option
+from swarmp2p.peer.options import parse_integer_option, require_known_keywords
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
 from swarmp2p.simulation.best_model import BestModelSelector
 from swarmp2p.simulation.data import (
@@ -73,6 +75,7 @@ from swarmp2p.simulation.members import (
 from swarmp2p.simulation.parent_process import follow_parent
 from swarmp2p.simulation.partitions import Partition, partition_data
 from swarmp2p.simulation.rng import IsolatedRng
+from swarmp2p.simulation.settings import SimulationSettings
 
 MemberResultT = TypeVar("MemberResultT")
 
@@ -88,6 +91,8 @@ class SimulatedSwarm:
     """The members, in the order in which their updates are merged."""
     fresh_member: Callable[[int], SimulatedMember]
     """A function that creates an independent copy of a member, with the same data and a new learner."""
+    manifest: Manifest
+    """The settings that a real swarm of these members would have."""
     terms: ModelMergeSettings
     genesis: Path
     evaluator: ModelEvaluator | None
@@ -219,12 +224,14 @@ def run_rounds(
     `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model.
     """
     started_at, included, merged_at, swarm = time.monotonic(), 0, 0.0, pool.swarm
-    received = _bytes_received_per_round(swarm.terms, len(swarm.members))
+    received = _bytes_received_per_round(swarm.terms, len(swarm.members), colluders=swarm.manifest.f)
     if (nesting := swarm.nesting) is not None:  # This is the traffic of a member that is not a speaker.
         received = (
             nesting.rounds * _bytes_received_per_round(nesting.terms, min(nesting.size, len(swarm.members)))
             + swarm.terms.schema.size
         )
+    min_updates = 1 if nesting else min(swarm.manifest.min_updates, len(swarm.members))
+    warn_once = make_deduplicating_warner()
 
     def train_inner_round(starts: Sequence[Path]) -> Iterator[SimulatedModelUpdate | None]:
         return pool.map_members(
@@ -269,15 +276,25 @@ def run_rounds(
             if swarm.terms.rule.wire.masked and number and not all(update.trained for update in updates):
                 # Finished members stay out of a masked sum, and the swarm stops once too few others are left to hide an
                 # update.
-                members, updates = len(updates), [update for update in updates if update.trained]
-                if len(updates) < colluders_by_default(members) + 2:
+                colluders = colluders_by_default(len(updates)) if nesting else swarm.manifest.f
+                updates = [update for update in updates if update.trained]
+                if len(updates) < max(colluders + 2, min_updates):
                     return
+            if len(updates) < min_updates:
+                warn_once(
+                    f"A round has fewer valid updates than `min_updates` = {min_updates}. The simulation merges them, "
+                    "but a real swarm would wait for more."
+                )
             included = len(updates)
             models.merge(updates)
             merged_at = time.monotonic() - started_at
             if models.sparse_delta_bytes is not None and nesting is None:
                 received = _bytes_received_per_round(
-                    swarm.terms, len(swarm.members), models.sparse_delta_bytes, models.sparse_update_bytes
+                    swarm.terms,
+                    len(swarm.members),
+                    models.sparse_delta_bytes,
+                    models.sparse_update_bytes,
+                    colluders=swarm.manifest.f,
                 )
 
 
@@ -296,14 +313,21 @@ def _warn_if_no_metrics(
 
 
 def _bytes_received_per_round(
-    terms: ModelMergeSettings, members: int, model_bytes: int | None = None, update_bytes: int | None = None
+    terms: ModelMergeSettings,
+    members: int,
+    model_bytes: int | None = None,
+    update_bytes: int | None = None,
+    *,
+    colluders: int | None = None,
 ) -> int:
     """Return the average number of bytes that a member of a real swarm receives in a round.
 
     It receives the others' updates for the parts of the model (slices) that it merges, and the merged model for all
     other parts. `model_bytes` and `update_bytes` are their transmitted sizes, if those depend on the round.
     """
-    mergers = min(colluders_by_default(members) + 1, members)
+    if colluders is None:
+        colluders = colluders_by_default(members)
+    mergers = min(colluders + 1, members)
     update, steps = update_bytes or terms.rule.wire.sent(terms.update_schema), terms.rule.steps(terms.schema)
     model = model_bytes or (terms.schema.size if steps is None else sum(map(steps.length, range(steps.chunks))))
     return round((mergers * (members - 1) * update + (members - mergers) * model) / members)
@@ -458,7 +482,15 @@ def _prepare_plain_training_for_baselines(
     terms = ModelMergeSettings(rule_from_draft(DEFAULT_RULE_ID), MergedModelAdoptionRule(), swarm.terms.max_abs, schema)
     return factory, stack.enter_context(
         open_simulation_worker_pool(
-            SimulatedSwarm(members, factory.fresh_member, terms, initial_model, swarm.evaluator, swarm.out_of_process),
+            SimulatedSwarm(
+                members,
+                factory.fresh_member,
+                swarm.manifest,
+                terms,
+                initial_model,
+                swarm.evaluator,
+                swarm.out_of_process,
+            ),
             processes,
         )
     )
@@ -580,24 +612,29 @@ def simulate(
     data: Any = None,
     *,
     members: int | Sequence[str] | None = None,
-    rounds: int = 50, sync_interval: int = 20,
+    rounds: int | EllipsisType | None = ..., sync_interval: int | None = None,
     partition: Partition | str | None = None,
-    rule: str = "weighted_mean", apply: str = "replace", overlap: bool = False, method: str | None = None,
+    rule: str | None = None, apply: str | None = None, overlap: bool | None = None, method: str | None = None,
     initial_model: Mapping[str, Any] | str | Path | None = None,
     evaluate: ModelEvaluator | None = None, compare: bool = False,
     keep_learners: bool = True, processes: int = 1, seed: int = 0,
     on_round: Callable[[SimulatedRound], object] | None = None, on_turn: Callable[[int, str], object] | None = None,
     swarm_size: int | None = None, inner_rounds: int = 1, inner_rule: str = "weighted_mean",
     leave_one_out: bool = False, gpus: str | Sequence[int] | None = None, ray: str | None = None,
-    metric: str | Metric | None = None, maximize: bool | None = None, patience: int = 0,
-    report: ModelValidationDisclosureMode = "metric", colluders: int | None = None,
+    metric: str | Metric | None = None, maximize: bool | None = None, patience: int | None = None,
+    report: ModelValidationDisclosureMode | None = None, colluders: int | None = None,
     on_start: Callable[[int, int], object] | None = None,
+    codec: str | None = None, target: float | None = None, draft: str | Path | Mapping[str, Any] | None = None,
+    **options: Any,
 ) -> History:  # fmt: skip
     """Simulate a swarm's training in this process, without a chain or a network.
 
     The merged models have the same CIDs as they would among real peers, and the members choose the best one by the same
     rule, from the results of their learners' own `evaluate` (docs/concepts/best-model.md). Ctrl-C ends the simulation
     early, and the completed rounds are returned if there are any. Exceptions from the learners propagate unchanged.
+
+    The keywords of `SwarmPeer.create` have the same meaning here. Only the defaults of `members`, `rounds`, `metric` and
+    `overlap` differ. A warning names any setting that a simulation cannot honor, such as a timeout.
 
     Args:
         make_learner: A `Learner` class, or a function that returns a learner. It is called for each member with that
@@ -607,13 +644,15 @@ def simulate(
         members: The number of members (10 by default), or their names in the order in which updates are merged. Real
             peers merge in the order of their addresses. If this is omitted, a partition that names its parts, such as
             `by_column`, determines the members.
-        rounds: The maximum number of merges. The simulation ends earlier if the learners have finished training.
-        sync_interval: The number of batches that each member trains before a merge.
+        rounds: The maximum number of merges (50 by default), or None for no limit. The simulation ends earlier if the
+            learners have finished training.
+        sync_interval: The number of batches that each member trains before a merge. Defaults to 20.
         partition: How to divide the data, such as `by_label(alpha=0.1)` or `"by_label;alpha=0.1"`. By default, the
             parts are equal.
-        rule: The merge (aggregation) rule, as under `[merge]` in `swarm.toml`.
-        apply: How members apply a merged model, as under `[merge]` in `swarm.toml`.
-        overlap: Whether members continue training while a round merges, as under `[local]` in `swarm.toml`.
+        rule: The merge (aggregation) rule. Defaults to "weighted_mean".
+        apply: How members apply a merged model. Defaults to "replace".
+        overlap: Whether members continue training while a round merges, as under `[local]` in `swarm.toml`. Defaults
+            to False.
         method: The training method of all members, such as "scaffold" (docs/guides/training/non-iid-data.md). By
             default, the learners' own method, or else "fedavg".
         initial_model: The initial weights by name, or a safetensors file. By default, the first learner's weights.
@@ -644,21 +683,27 @@ def simulate(
         ray: The address of a running Ray cluster on which the learners run, or "auto". With `gpus="all"`, each worker
             reserves one of the cluster's GPUs.
         metric: The name of the metric by which the members choose the best model, or a manifest's `metric`, which may
-            have a target. By default, the first one that the learners' `evaluate` returns.
+            have a target. By default, the first one that the learners' `evaluate` returns. A real swarm defaults to
+            "accuracy", and a warning says so if that would keep another model.
         maximize: Whether higher values of the metric are better. By default, this follows from the metric's name, with
             a warning if that is not a known one. A single number without `metric` is maximized.
-        patience: The number of merged models without improvement after which to stop early, or 0 to run all rounds.
+        patience: The number of merged models without improvement after which to stop early. By default, all rounds run.
         report: What the members share, as under `[metric]` in `swarm.toml`: their "metric", or only "votes".
         colluders: The tolerated number of dishonest members, which limits the influence of single members' scores. By
             default, that of a real swarm of this size.
         on_start: A function that is called with the number of members whose learners exist and the number of all
             members: first with 0, and then once for each member. With `keep_learners=False`, only the first call is made.
+        codec: The encoding of updates, such as "int8". Defaults to "plain", which is lossless.
+        target: The value of the metric at which the swarm stops. Without `metric`, it refers to "accuracy" if the
+            learners report that.
+        draft: Further settings, as the path of a draft file or as a dict. The other arguments take precedence over it.
+        **options: Any other keywords of `SwarmPeer.create`, such as `min_updates` and `epsilon`.
 
     Returns:
         The metrics of every round, the best and the final weights, and any baselines.
 
     Raises:
-        ConfigError: If an argument is invalid, or real peers would reject the settings.
+        ConfigError: If an argument or the draft is invalid.
         SchemaMismatch: If a learner's tensors differ from those of the initial model.
         InvalidUpdate: If no member produces an update that can be merged in a round.
 
@@ -669,13 +714,29 @@ def simulate(
         history.save("model.safetensors", "best")
         ```
     """
-    rounds, sync_interval = parse_integer_option("rounds", rounds), parse_integer_option("sync_interval", sync_interval)
+    require_known_keywords("simulate", options, CreateKeywords, also=inspect.signature(simulate).parameters)
+    options |= {
+        "sync_interval": sync_interval, "rule": rule, "codec": codec, "apply": apply, "overlap": overlap, "draft": draft,
+        "metric": metric, "maximize": maximize, "target": target, "patience": patience, "report": report,
+        "colluders": colluders,
+    }  # fmt: skip
+    if rounds is not ...:
+        options["rounds"] = rounds
+    settings = SimulationSettings(options)
+    if members is None:
+        members = settings.draft.value("members")
+    if initial_model is None:
+        initial_model = settings.draft.initial_model
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="swarmp2p-", ignore_cleanup_errors=True)))
         rows = partition_data(
             data, members, partition, seed, max_simulated_member_count(swarm_size, inner_rounds, inner_rule)
         )
-        selector = BestModelSelector(len(rows), metric, maximize, patience, report, colluders)
+        manifest = settings.resolve(len(rows))
+        rounds = manifest.max_rounds
+        sync_interval = manifest.sync_interval
+        overlap = bool(manifest.settings.overlap)
+        selector = BestModelSelector(manifest, settings.draft)
         batches = rounds * sync_interval * parse_integer_option("inner_rounds", inner_rounds)
         factory = MemberFactory(
             make_learner,
@@ -693,10 +754,12 @@ def simulate(
             on_start(0, len(rows))
         if gpus is not None or ray is not None:
             factory, evaluator, processes = _move_learners_to_workers(factory, evaluator, processes, gpus, ray, stack)
-        swarm, kind = _create_swarm(factory, rule, apply, overlap, initial_model, evaluator, stack)
+        swarm, kind = _create_swarm(factory, manifest, initial_model, evaluator, stack)
         swarm, inner = _split_into_nested_swarms(
             swarm, folder, len(rows), overlap, swarm_size, inner_rounds, inner_rule
         )
+        if inner is None:
+            settings.warn_if_founding_would_fail()
         if leave_one_out:
             _require_members_can_be_held_out(swarm)
         evaluations = deque[Sequence[MemberModelEvaluation]](maxlen=1)
@@ -735,6 +798,10 @@ def simulate(
                         pass
                     break
             selector.warn_if_never_judged()
+            selector.warn_if_real_peers_would_differ()
+            settings.warn_if_ended_early(len(history.rounds))
+            if rounds == UNLIMITED_ROUNDS:  # The baselines need an end.
+                rounds = len(history.rounds)
             if history.best is history.final:  # A caller may change either in place.
                 history.best = _read_merged_weights(swarm, models.head, kind)
             if compare:
@@ -828,15 +895,13 @@ def _stop_on_interrupt(history: History, rounds: int) -> Iterator[None]:
         _log.warning(
             "The simulation was interrupted after round %s of %s. The history contains the completed rounds.",
             len(history.rounds),
-            rounds,
+            "an unlimited number" if rounds == UNLIMITED_ROUNDS else rounds,
         )
 
 
 def _create_swarm(
     factory: MemberFactory,
-    rule_text: str,
-    apply: str,
-    overlap: bool,
+    manifest: Manifest,
     initial_model: Mapping[str, Any] | str | Path | None,
     evaluator: ModelEvaluator | None,
     stack: ExitStack,
@@ -844,13 +909,11 @@ def _create_swarm(
     """Set up a simulated swarm as the `swarmp2p found` command would set up a real one, and return it with the kind of
     arrays that its learners use.
     """
-    rule, apply_rule, members = (
-        rule_from_draft(rule_text),
-        parse_model_adoption_rule(apply, complete=False),
-        factory.members(),
-    )
+    rule = rule_from_draft(manifest.rule)
+    apply_rule = parse_model_adoption_rule(manifest.apply, complete=False)
+    members = factory.members()
     require_rule_suits_update_codec(rule)
-    check_training_during_merge_allowed(apply_rule, overlap=overlap)
+    check_training_during_merge_allowed(apply_rule, overlap=bool(manifest.settings.overlap))
     if rule.min_updates > len(members):
         raise ConfigError(
             f"The aggregation rule {rule.id} needs at least {rule.min_updates} updates for its guarantees to "
@@ -860,6 +923,7 @@ def _create_swarm(
     with members[0].learner() as learner:
         learner_weights, get_untrained = learner.get_weights(), LearnerCapabilities(learner).untrained
         out_of_process, method = factory.is_remote or is_subprocess_learner(learner), training_method_of(learner)
+        require_agreed_privacy_budget(learner, manifest.epsilon)
     if method.is_stateful and not factory.keep:
         raise ConfigError(
             f"The training method {method.name} keeps per-member state between rounds, so it cannot be used "
@@ -880,10 +944,10 @@ def _create_swarm(
             untrained = initial_model.keys() & untrained
         write_initial_model(first_weights, model, untrained, keeps_aliases=True)
     genesis = stack.enter_context(initial_model_file(rule, model))
-    schema = validated_initial_model_schema(genesis, rule, DEFAULT_MAX_WEIGHT_MAGNITUDE)
-    terms = ModelMergeSettings(rule, apply_rule, DEFAULT_MAX_WEIGHT_MAGNITUDE, schema)
+    schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
+    terms = ModelMergeSettings(rule, apply_rule, manifest.max_abs, schema)
     return SimulatedSwarm(
-        members, factory.fresh_member, terms, genesis, evaluator, out_of_process, method=method
+        members, factory.fresh_member, manifest, terms, genesis, evaluator, out_of_process, method=method
     ), detect_array_framework(learner_weights)
 
 

@@ -100,8 +100,8 @@ async def check_rounds_on_chain(
     """
     names = MEMBER_NAMES[: len(keys)]
     timing = dict.fromkeys(("collect_timeout", "grace", "merge_timeout"), math.ceil(max(timeout, 60)))
-    arguments = {"members": len(names), **step_arguments(len(names)), **timing, "offline_grace": None}
-    _, draft = MemoryArguments(arguments).build([keys[0].address])
+    arguments = {**step_arguments(len(names)), **timing, "offline_grace": None}
+    _, draft = MemoryArguments(arguments).build([keys[0].address], len(names))
     draft = replace(draft, rpc=rpc.urls, rewards=rewards)
     with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temporary:
         folder = Path(temporary)

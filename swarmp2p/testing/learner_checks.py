@@ -7,11 +7,12 @@ from typing import Any, Unpack
 
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.control.terms.draft import Draft
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
-from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.hosting.keywords import CreateKeywords, DraftWithDefaults
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
@@ -56,9 +57,11 @@ def check_learner(
             "Pass one that takes the member's number, as in check_learner(lambda number: MyLearner(…)).",
         )
     arguments: dict[str, Any] = {name: value for name, value in options.items() if name not in _NOT_PASSED_ON}
-    count = SwarmDraft({"members": len(MEMBER_NAMES), **options}).build(bytes(20)).initial_members
+    draft = DraftWithDefaults.of(options.get("draft"), members=len(MEMBER_NAMES))
+    count = SwarmDraft({**options, "draft": draft}).build(bytes(20)).initial_members
     names = tuple(str(number) for number in range(count))
     arguments |= {"rounds": ROUNDS, "min_updates": count}
+    arguments["draft"] = Draft.read(options.get("draft")).without("members", "every")
 
     async def check() -> None:
         async with AsyncExitStack() as stack:

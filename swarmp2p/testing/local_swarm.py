@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from types import EllipsisType
 from typing import Any
 
 import trio
@@ -18,20 +19,21 @@ from swarmp2p.control.admin.founding import deploy_swarm, invite
 from swarmp2p.control.chain.faucet import fund
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.devchain.embedded.process import chain_process
+from swarmp2p.control.terms.draft import APP_DEFAULTS, Draft, warn_of_unused
 from swarmp2p.control.terms.manifest import (
     Manifest,
     Metric,
     colluders_by_default,
     default_min_updates_to_merge,
 )
-from swarmp2p.control.terms.manifest_file import load_draft, render
-from swarmp2p.control.terms.metric_direction import infer_direction
+from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
 from swarmp2p.ml.tied_tensors import write_initial_model
+from swarmp2p.testing.memory_arguments import MemoryArguments
 
 LOCAL_SETTINGS = PeerSettings(
     leader_timeout=2.0, fetch_timeout=1.0, slack=0.5, stagger=0.2, announce_interval=0.5, linger=10.0
@@ -40,6 +42,13 @@ LOCAL_SETTINGS = PeerSettings(
 
 `linger` must cover the slowest member's last validation, which can change the best model.
 """
+DEFAULT_ROUNDS = 3
+_REPLACED_KEYS = (
+    "chain.*", "initial_model", "members.founders", "members.invite_signatures", "timing.*", "rewards.*", "local.*",
+)  # fmt: skip
+"""The settings of a draft that do not suit a trial on one machine."""
+_TRIAL_KEYS = ("name", "purpose", "members", "members.founders", "sync_interval", "timing.*")
+"""The settings that default to their values in `local_draft`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,12 +115,12 @@ def local_swarm(
     weights: Mapping[str, Any] | str | Path,
     members: Sequence[str],
     *,
-    rounds: int = 3,
-    sync_interval: int = 1,
-    metric: str | Metric = "accuracy",
+    rounds: int | EllipsisType | None = ...,
+    sync_interval: int | None = None,
+    metric: str | Metric | None = None,
     folder: str | Path | None = None,
     rpc: str | None = None,
-    draft: str | Path | None = None,
+    draft: str | Path | Mapping[str, Any] | None = None,
     observers: Sequence[str] = (),
     **settings: Any,
 ) -> Iterator[LocalSwarm]:
@@ -124,17 +133,16 @@ def local_swarm(
         weights: The initial model, as returned by a learner's `get_weights`, or the path of its file.
         members: The members' names, which are also the names of their home directories in `folder`. The first member is
             the founder.
-        rounds: The number of merged rounds after which the swarm stops.
-        sync_interval: The number of batches that each member trains between merges.
+        rounds: The number of merged rounds after which the swarm stops. Defaults to 3, unless `draft` is a file.
+        sync_interval: The number of batches that each member trains between merges. Defaults to 1.
         metric: The metric that members report for each merged model. Lower is better if its name denotes a loss or an
-            error.
+            error. Defaults to "accuracy".
         folder: The directory for all files. By default, a temporary directory that is removed at the end.
         rpc: The URL of a test chain to use. By default, an embedded chain is started.
-        draft: The path of a draft `swarm.toml` (one whose swarm does not exist yet) to try out. Its settings apply,
-            except for founders, timing and rewards. `rounds`, `sync_interval`, `metric` and `settings` are then
-            ignored.
+        draft: A draft to try out, as a path or a dict. The other arguments take precedence over it. Its founders, chain,
+            initial model, timing, rewards and local settings do not apply, and a warning names them.
         observers: The names of additional members that only follow the swarm.
-        **settings: Additional `Manifest` fields, such as `k_max`.
+        **settings: The keywords of `SwarmPeer.create` that describe a swarm, such as `codec`, or fields of `Manifest`.
 
     Yields:
         The founded swarm.
@@ -159,14 +167,12 @@ def local_swarm(
             if not (directory / name / KEY_FILE).exists():
                 save_key(Key.generate(), directory / name / KEY_FILE)
         founder = load_key(directory / members[0] / KEY_FILE)
-        settings |= {
-            "sync_interval": sync_interval,
-            "metric": Metric(metric, infer_direction(metric), None, 0.0) if isinstance(metric, str) else metric,
-        }
-        terms = local_draft((founder.address,), len(members), rounds, (url,), **settings)
-        if draft is not None:
-            with simplify_user_facing_errors():
-                terms = _load_manifest_draft_for_local_run(Path(draft), terms)
+        given = {"sync_interval": sync_interval, "metric": metric, "draft": draft}
+        settings |= {name: value for name, value in given.items() if value is not None}
+        if rounds is not ...:
+            settings["rounds"] = rounds
+        with simplify_user_facing_errors():
+            terms = local_terms(founder.address, len(members), url, settings)
         swarm = trio.run(create_local_swarm, directory, terms, model, members, observers)
         stack.enter_context(_share_cpu_cores(len(members)))
         yield swarm
@@ -222,25 +228,24 @@ def local_draft(
     )
 
 
-def _load_manifest_draft_for_local_run(draft: Path, local: Manifest) -> Manifest:
-    """Load the configuration file of a swarm that is yet to be created (a draft), replacing its members, timing and
-    chain with those of `local` and removing its rewards.
-    """
-    founders = [f"0x{founder.hex()}" for founder in local.founders]
-    overrides = {
-        "chain": {},
-        "model": {"file": "genesis.safetensors"},
-        "members": {"founders": founders, "initial": local.initial_members},
-        "timing": {
-            "interval": local.interval_seconds,
-            "collect_timeout": local.collect_timeout,
-            "grace": local.grace,
-            "merge_timeout": local.merge_timeout,
-        },
-        "rewards": {},
-        "local": {},
-    }
-    return replace(load_draft(draft, overrides), rpc=local.rpc, settings=local.settings)
+def local_terms(founder: Address, members: int, url: str, given: Mapping[str, Any]) -> Manifest:
+    """Return the draft manifest that the keyword arguments of `local_swarm` describe."""
+    arguments = MemoryArguments(given, "local_swarm")
+    local = local_draft((founder,), members, DEFAULT_ROUNDS, (url,))
+    draft = Draft.read(arguments.for_draft.get("draft"))
+    options = [name for name in arguments.founder_options if name not in ("settings", "sync_interval")]
+    options += [*arguments.ignored, *arguments.for_draft.keys() & {"initial_model"}]
+    if draft.value("timing.interval", local.interval_seconds) != local.interval_seconds:
+        options.append("timing.interval")
+    warn_of_unused(
+        [*draft.labels(*_REPLACED_KEYS), *(f"`{name}`" for name in options)],
+        "`local_swarm` sets up its own trial on one machine, and starts no peers",
+    )
+    draft = draft.without(*_REPLACED_KEYS).with_arguments(arguments.for_draft).scaled_down_to(members)
+    draft = draft.with_defaults(APP_DEFAULTS).with_stored(local, *_TRIAL_KEYS)
+    if draft.file is None:  # A file describes a whole swarm, which runs as long as it would with `swarmp2p found`.
+        draft = draft.with_stored(local, "rounds")
+    return replace(draft.build(), rpc=local.rpc, settings=given.get("settings") or local.settings, **arguments.fields)
 
 
 async def create_local_swarm(

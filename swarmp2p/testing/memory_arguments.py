@@ -1,16 +1,17 @@
-"""The meaning that each argument of `SwarmPeer.create` has in an in-memory swarm."""
+"""The meaning that each argument of `SwarmPeer.create` has in a swarm for tests."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from numbers import Real
-from typing import Any, cast
+from typing import Any
 
 from swarmp2p.common.deprecation import warn_deprecated
+from swarmp2p.control.terms.draft import DRAFT_ARGUMENTS, Draft, changed_peer_settings, warn_of_unused
 from swarmp2p.control.terms.manifest import Manifest, Metric
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.keywords import CreateKeywords
-from swarmp2p.peer.hosting.swarm_draft import DRAFT_ARGUMENTS, SwarmDraft
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.options import MemberKeywords, require_known_keywords
 from swarmp2p.peer.path_arguments import anchor_path_arguments
 
@@ -27,50 +28,59 @@ _OPTIONAL_MANIFEST_FIELDS = ("public", "epsilon")
 
 
 class MemoryArguments:
-    """The keyword arguments of `open_memory_swarm`, which are those of `create` and the fields of `Manifest`.
+    """The keyword arguments of `open_memory_swarm` or `local_swarm`: those of `create`, and the fields of `Manifest`.
 
     Attributes:
         founder_options: The options of the founder's peer.
+        for_draft: The arguments that describe the swarm.
+        fields: The fields of `Manifest` that are set directly.
+        ignored: The names of the given `IGNORED_ARGUMENTS`.
 
     Raises:
         TypeError: If a keyword is unknown.
     """
 
-    def __init__(self, given: Mapping[str, Any]) -> None:
-        self._for_draft: dict[str, Any] = {}
-        self._fields: dict[str, Any] = {}
+    def __init__(self, given: Mapping[str, Any], function: str = "open_memory_swarm") -> None:
+        self.for_draft: dict[str, Any] = {}
+        self.fields: dict[str, Any] = {}
         self.founder_options: dict[str, Any] = {}
+        self.ignored = [name for name in given if name in IGNORED_ARGUMENTS and given[name]]
         for keyword, value in anchor_path_arguments(given).items():
             name = _ARGUMENT_BY_MANIFEST_FIELD.get(keyword, keyword)
             if name in FOUNDER_ARGUMENTS:
                 self.founder_options[name] = value
             if isinstance(value, Metric) or (name in _OPTIONAL_MANIFEST_FIELDS and value is None):
-                self._fields[name] = value
+                self.fields[name] = value
             elif name in DRAFT_ARGUMENTS:
-                self._for_draft[name] = value
+                self.for_draft[name] = value
             elif name in _MANIFEST_FIELDS and name not in FOUNDER_ARGUMENTS:
-                self._fields[name] = value
+                self.fields[name] = value
             else:
-                require_known_keywords("open_memory_swarm", [name], CreateKeywords)
+                require_known_keywords(function, [name], CreateKeywords)
 
-    def build(self, founders: Sequence[Address]) -> tuple[SwarmDraft, Manifest]:
+    def build(self, founders: Sequence[Address], trainers: int) -> tuple[Draft, Manifest]:
         """Return the stated settings, and the draft that `create` makes of them, without any way to another machine.
 
         Raises:
             ConfigError: If `create` refuses the arguments, or they ask for rewards.
         """
+        settings = self.founder_options.get("settings")
+        layers = Draft.read(self.for_draft.get("draft")).with_defaults({"members": trainers})
+        if "members" not in self.for_draft and layers.value("members") > trainers:
+            layers = layers.scaled_down_to(trainers).with_defaults({"members": trainers})
+        given = self.for_draft | {"draft": layers, "settings": settings}
         try:
-            stated = SwarmDraft(cast(CreateKeywords, self._for_draft))
+            stated = SwarmDraft(given)
             draft = stated.build(founders[0])
         except ConfigError as refusal:
             # Release 0.3.0 stored numbers such as `grace=0` in the manifest without checking them.
             numbers: dict[str, Any] = {
                 name: value
-                for name, value in self._for_draft.items()
+                for name, value in self.for_draft.items()
                 if name in _MANIFEST_FIELDS and isinstance(value, Real)
             }
-            others = {name: value for name, value in self._for_draft.items() if name not in numbers}
-            stated = SwarmDraft(cast(CreateKeywords, others))
+            others = {name: value for name, value in given.items() if name not in numbers}
+            stated = SwarmDraft(others)
             draft = replace(stated.build(founders[0]), **numbers)
             warn_deprecated("An in-memory swarm with a setting that `create` refuses", str(refusal))
         if draft.rewards is not None:
@@ -79,6 +89,7 @@ class MemoryArguments:
                 "Remove that section for this test, or use `SwarmPeer.create` with a chain.",
             )
         draft = replace(draft, founders=tuple(founders), rpc=("memory:",), bootstrap=())
-        if self.founder_options.get("settings") is not None:
-            draft = replace(draft, settings=self.founder_options["settings"])
-        return stated, replace(draft, **self._fields)
+        draft = replace(draft, settings=replace(draft.settings, **changed_peer_settings(settings)))
+        unused = [*(f"`{name}`" for name in self.ignored), *stated.draft.labels("chain.*", "network.*")]
+        warn_of_unused(unused, "An in-memory swarm has its own homes, network and blockchain")
+        return stated.draft, replace(draft, **self.fields)

@@ -25,6 +25,7 @@ from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
+from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.aliases import accepts_old_names
@@ -38,7 +39,7 @@ from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, StepHook
 from swarmp2p.peer.hosting.creating import prepare_initial_model
 from swarmp2p.peer.hosting.hosted_member import MemberSetup
-from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.hosting.keywords import CreateKeywords, DraftWithDefaults
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
@@ -267,7 +268,7 @@ async def open_memory_swarm(
         **overrides: The arguments of `SwarmPeer.create`, such as `metric` and `codec`, with the same
             defaults. As there, a peer's options such as `weight` apply to the founder. Nothing connects to `rpc`, and
             `home`, `manifest`, `experiment`, `listen`, `announce`, `mdns`, `relay`, `validators` and `on_message` have
-            no effect. Other fields of `Manifest` are accepted too, and are not validated.
+            no effect, as a warning says. Other fields of `Manifest` are accepted too, and are not validated.
 
     Yields:
         The founded swarm.
@@ -289,8 +290,10 @@ async def open_memory_swarm(
     if rounds is not ...:
         overrides["rounds"] = rounds
     keys = {name: Key.from_seed(f"memory swarm {seed} {name}") for name in (*members, *observers)}
-    arguments = MemoryArguments({"members": len(keys.keys() - {*observers}), "settings": settings, **overrides})
-    stated, draft = arguments.build([keys[name].address for name in members[:founders]])
+    arguments = MemoryArguments({"settings": settings, **overrides})
+    stated, draft = arguments.build(
+        [keys[name].address for name in members[:founders]], len(keys.keys() - {*observers})
+    )
     options = arguments.founder_options
     founder = members[0]
     with ExitStack() as stack:
@@ -341,7 +344,7 @@ def _close_stores(stores: Mapping[str, ContentStore]) -> None:
 async def _write_first_model(
     home: Home,
     weights: Learner | Mapping[str, Any] | None,
-    stated: SwarmDraft,
+    stated: Draft,
     draft: Manifest,
     options: Mapping[str, Any],
 ) -> Path:
@@ -424,9 +427,9 @@ def run_memory_swarm(
     trainers = len(learners) - len(observers)
     if not trainers:
         raise ConfigError("`learners` has no learner.", hint)
-    options.setdefault("members", trainers)
-    awaited = SwarmDraft(options).build(bytes(20)).initial_members
-    if awaited > trainers:
+    stated = SwarmDraft({**options, "draft": DraftWithDefaults.of(options.get("draft"), members=trainers)})
+    awaited = stated.build(bytes(20)).initial_members
+    if "members" in options and awaited > trainers:
         raise ConfigError(
             f"`members` is {awaited}, so the first round would wait forever for more than {trainers} learners.",
             "Pass a learner for each member, or omit `members`.",
@@ -435,7 +438,8 @@ def run_memory_swarm(
     for name in others:
         PeerOptions(learner=learners[name])  # This refuses what `join` refuses.
     arguments: dict[str, Any] = {**options}
-    arguments["initial_members"] = arguments.pop("members")
+    if "members" in arguments:
+        arguments["initial_members"] = arguments.pop("members")
     peers: dict[str, SwarmPeer] = {}
     events = {}
 

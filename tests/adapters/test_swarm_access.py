@@ -16,6 +16,7 @@ from swarmp2p.adapters.numpy import SwarmCallback
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SchemaMismatch
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -134,13 +135,16 @@ def test_the_same_homes_and_ticket_train_the_next_experiment(tmp_path, chain_url
 
 
 @pytest.mark.parametrize("inside_create", [False, True])
-@pytest.mark.parametrize(("experiment", "is_new"), [(None, False), ("default", False), ("wider", True)])
-def test_only_a_new_experiment_gets_the_callbacks_defaults(tmp_path, experiment, is_new, inside_create):
-    (tmp_path / "swarm.toml").touch()
-    options = {"home": tmp_path, "create": {"invite": []}}
-    (options["create"] if inside_create else options)["experiment"] = experiment
-    create = SwarmAccess(None, options).create_with_defaults(metric="loss")
-    assert (create["experiment"], "metric" in create) == (experiment, is_new)
+def test_only_a_new_experiment_gets_the_callbacks_defaults(tmp_path, inside_create):
+    options = {"home": tmp_path, "create": {"invite": [], "members": 2}}
+    (options["create"] if inside_create else options)["experiment"] = "wider"
+    create = SwarmAccess(None, options).create_with_defaults(metric="loss", rounds=500)
+    assert create["experiment"] == "wider"
+    stated = SwarmDraft(create)
+    stored = SwarmDraft({"members": 2}).build(bytes(20))
+    assert stated.build(bytes(20)).metric.name == "loss"
+    assert stated.build(bytes(20), stored) == stored
+    assert stated.raised_rounds(stored) is None
 
 
 @pytest.mark.parametrize(

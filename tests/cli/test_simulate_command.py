@@ -7,6 +7,7 @@ import sys
 from contextlib import nullcontext
 from pathlib import Path
 
+import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
@@ -117,6 +118,7 @@ def test_a_pipe_gets_the_progress_of_scripts_on_stderr_but_not_with_json(
     output = capsys.readouterr()
     assert re.findall(r"^Starting the members: (\d) of 2 ready", output.err, re.MULTILINE) == ["0", "1", "2"]
     assert output.out.split()[0] == "round"
+    assert "no effect" not in output.err
     assert swarmp2p(tmp_path / "project", *command, "--json") == 0
     output = capsys.readouterr()
     assert len(json.loads(output.out)["rounds"]) == 1
@@ -159,3 +161,23 @@ def test_invalid_arguments_give_a_one_line_error(tmp_path: Path, capsys: pytest.
         told = capsys.readouterr().err
         assert said in told
         assert told.count("\n") == 1
+
+
+def test_only_a_given_option_overrides_the_draft(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "averages.py").write_text(LEARNER)
+    (tmp_path / "draft.toml").write_text('members = 2\nrounds = 3\nmetric = "error"')
+    command = "simulate", "averages:Average", "--data=averages:data", "--draft=draft.toml", "--json"
+    for options, count in (((), 3), (("--rounds=4", "--codec=int8"), 4), (("--target=5",), 2)):
+        assert swarmp2p(tmp_path, *command, *options) == 0
+        rounds = json.loads(capsys.readouterr().out)["rounds"]
+        assert [len(each["members"]) for each in rounds] == [2] * count
+
+
+@pytest.mark.integration
+def test_a_script_saves_the_latest_model_as_an_app_does(tmp_path: Path) -> None:
+    assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
+    project = tmp_path / "project"
+    with (project / "program/train.py").open("a") as script:
+        script.write('callback.save("results/last.safetensors", "latest")\n')
+    assert swarmp2p(project, "simulate", "--members=1", "--rounds=2", "--no-sandbox", "--export=final") == 0
+    np.testing.assert_equal(load_file(project / "simulated/0/last.safetensors"), load_file(project / "final"))

@@ -11,7 +11,7 @@ from swarmp2p.common.files import read_text, write_text
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, load_key, save_key
 from swarmp2p.common.member_names import read_names
-from swarmp2p.control.terms.manifest_file import load_draft
+from swarmp2p.control.terms.draft import load_draft
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 from tests.control.terms.manifest_support import MINIMAL

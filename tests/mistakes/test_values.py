@@ -112,8 +112,7 @@ def test_invalid_command_line_values_are_explained(place: Place, line: str, said
         (
             "timing =",
             'merge.wire = "int4"\ntiming =',
-            "Valid keys: rule, apply, max_abs; parameters of the aggregation rule go after its name, as in "
-            '"weighted_mean;wire=int4".',
+            'Valid keys: rule, apply, max_abs; drafts take codec = "int4"',
         ),
     ],
 )

@@ -37,7 +37,7 @@ def run(score, **options):
 
 
 def test_the_best_model_is_offered_beside_the_final_one(tmp_path, caplog):
-    history = run(lambda n: {"loss": abs(n - 3), "accuracy": n / 10})
+    history = run(lambda n: {"loss": abs(n - 3), "auc": n / 10})
     assert (history.best_round, history.best_metric, history.metric, history.stop_reason) == (3, 0, 5, None)
     history.save(tmp_path / "best", "best")
     history.save(tmp_path / "final")

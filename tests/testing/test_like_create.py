@@ -9,10 +9,11 @@ import trio
 from safetensors.numpy import save_file
 
 from swarmp2p import ConfigError, LearnerFailed, PeerSettings, SwarmPeer, SwarmWaiting, load_weights
+from swarmp2p.control.terms.draft import DRAFT_ARGUMENTS
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.peer.hosting.keywords import CreateKeywords
-from swarmp2p.peer.hosting.swarm_draft import DRAFT_ARGUMENTS, SwarmDraft
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.testing.memory_arguments import FOUNDER_ARGUMENTS, IGNORED_ARGUMENTS
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all, run_memory_swarm
 from swarmp2p.testing.running import describe_peers

@@ -13,6 +13,7 @@ from typing import Any
 
 from pages import REFERENCE, wrap, write_or_check
 
+from swarmp2p.control.terms.draft import KEY_BY_KEYWORD
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY_SENTINEL, TomlKeySpec
 from swarmp2p.ml.tabular import site_schema
 
@@ -54,10 +55,13 @@ def render(descriptions: dict[str, Any]) -> str:
         for name, key in keys.items():
             description = described["keys"][name]
             values = description.get("values") or allowed_values(key)
+            keyword = "".join(
+                f" **Keyword:** `{word}`." for word, at in KEY_BY_KEYWORD.items() if at == (section, name)
+            )
             blocks += [
                 f"### `{section}.{name}`" if section else f"### `{name}`",
                 wrap(description["text"]),
-                wrap(f"{default_value(key, description)} **Value:** {values}."),
+                wrap(f"{default_value(key, description)} **Value:** {values}.{keyword}"),
             ]
     return "\n\n".join(blocks) + "\n"
 

@@ -32,6 +32,7 @@ from swarmp2p.control.chain.interface import TransactionJournal
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.chain.treasury import TreasuryContractClient, deploy_treasury
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
+from swarmp2p.control.terms.draft import load_draft
 from swarmp2p.control.terms.founder_agreement import (
     Agreement,
     agree,
@@ -45,7 +46,6 @@ from swarmp2p.control.terms.invitation import (
     require_enough_inviter_signatures,
 )
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.manifest_file import load_draft
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, compute_data_dictionary_bundle_cid
 from swarmp2p.control.terms.summary import log_draft_manifest_warnings
 from swarmp2p.core.errors import (

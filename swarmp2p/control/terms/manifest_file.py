@@ -32,35 +32,13 @@ from swarmp2p.core.types import NO_ADDRESS
 MAX_MANIFEST_LENGTH = 128 << 10
 """The most characters in a manifest from another site. One with 64 founders and full lists has about half as many."""
 
-_MISSING_DRAFT_MANIFEST_HINT = "Create a draft configuration with `swarmp2p found DRAFT --template`, and fill it in."
 VERSION_MARKER_KEY = "needs_swarmp2p_0_3"
 """A key without effect. Earlier releases report the first key that they do not know, and this one names the remedy."""
 _USE_DEPLOYED_MANIFEST_HINT = "Use the swarm.toml that `swarmp2p found` wrote."
 
 
-def load_draft(path: Path, instead: Mapping[str, Any] | None = None) -> Manifest:
-    """Read a draft manifest: the `swarm.toml` of a swarm whose contract is not deployed yet.
-
-    Paths in the draft, except that of the initial model, are resolved against the draft's directory. Blockchain
-    endpoints in the environment variable `SWARMP2P_RPC` take precedence over those in the file.
-
-    Args:
-        path: The draft file.
-        instead: Sections that replace those in the file.
-
-    Returns:
-        The validated draft.
-
-    Raises:
-        ConfigError: The file is invalid, or belongs to a swarm that is already founded. The error names the key and
-            gives a hint.
-    """
-    document = read_toml(Path(path), "a swarm.toml", _MISSING_DRAFT_MANIFEST_HINT)
-    return build_draft({**document, **(instead or {})}, str(path), Path(path).parent)
-
-
 def build_draft(document: Mapping[str, Any], name: str, directory: Path) -> Manifest:
-    """Do what `load_draft` does for a parsed TOML document, which errors call `name` and whose paths start at `directory`."""
+    """Validate the combined settings of a `Draft`, which errors call `name` and whose paths start at `directory`."""
     manifest = _build_draft_manifest(_parse_manifest_field_values(document, name), name)
     manifest = replace(manifest, rpc=resolve_rpc_endpoints(manifest.rpc))
     if "direction" not in document.get("metric", {}):
@@ -72,6 +50,11 @@ def build_draft(document: Mapping[str, Any], name: str, directory: Path) -> Mani
     path_fields = ("purpose_file", "data_file", "program_folder")
     paths: dict[str, Any] = {name: resolve_path(getattr(manifest, name)) for name in path_fields}
     return replace(manifest, **paths)
+
+
+def build_unchecked_manifest(document: Mapping[str, Any], name: str) -> Manifest:
+    """Parse each key of a document and fill in the defaults, without checking that the values suit each other."""
+    return _build_manifest(_parse_manifest_field_values(document, name), name)
 
 
 def load_manifest(path: str | Path) -> Manifest:

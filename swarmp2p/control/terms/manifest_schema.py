@@ -506,9 +506,9 @@ The default is "votes" if the swarm has a privacy budget.""",
     "merge": {
         "rule": TomlKeySpec(MERGE_RULE_ID_FORMAT, "rule", "weighted_mean/1", """\
 The aggregation rule that combines updates into a model. See docs/concepts/aggregation.md for the available rules.
-Append ";wire=int4" (or int8, bf16) to quantize updates and save bandwidth.""",
+In a draft, add codec = "int4" (or int8, bf16) to quantize updates and save bandwidth.""",
             signed=True,
-            unknown_key_hint='parameters of the aggregation rule go after its name, as in "weighted_mean;wire=int4"'),
+            unknown_key_hint='drafts take codec = "int4", and parameters follow the rule, as in "trimmed_mean;beta=0.2"'),
         "apply": TomlKeySpec(MERGE_RULE_ID_FORMAT, "apply", "replace/1", """\
 How members resume from an aggregated model: "replace/1" loads it as is, "nesterov/1;momentum=0.9" adds momentum,
 which can help with non-IID data, and "elastic/1;alpha=0.5" keeps half of each member's own weights.""",

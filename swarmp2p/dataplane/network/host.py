@@ -61,6 +61,7 @@ from swarmp2p.dataplane.network.libp2p_patches import (
     reset_streams_on_handler_errors,
     run_service_isolating_task_errors,
     scale_libp2p_timeouts,
+    use_private_random_numbers,
 )
 from swarmp2p.dataplane.network.limits import (
     limit_inbound_handshakes,
@@ -531,6 +532,7 @@ async def open_host(
     limit_non_member_connections(network.upgrader, gate)
     reset_streams_on_handler_errors(host)
     end_inbound_tasks_on_close(network)
+    use_private_random_numbers()
     disable_auto_connect(network)
     disable_auto_identify(host)
     scale_libp2p_timeouts(host)

@@ -6,11 +6,13 @@ Before an upgrade, also check those in `limits`, `tcp`, `gossip`, `host` and `ag
 
 import logging
 import math
+import random
 import struct
 import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from importlib import import_module
 from itertools import product
 from typing import Any
 
@@ -372,6 +374,12 @@ async def keep_connection_alive(muxer: Any) -> None:
             interval = IDLE_PING_INTERVAL if activity.is_idle else yamux.RTT_MEASURE_INTERVAL
             with trio.move_on_after(interval if muxer.is_initiator_value else math.inf):
                 await check_due.wait()
+
+
+def use_private_random_numbers() -> None:
+    """Keep py-libp2p from drawing on the global generator, on which the user's seeded training may depend."""
+    for name in ("libp2p.network.swarm", "libp2p.pubsub.gossipsub", "libp2p.pubsub.pubsub"):
+        vars(import_module(name))["random"] = random.SystemRandom()
 
 
 def disable_auto_connect(network: Any) -> None:

@@ -21,6 +21,7 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, write_file_readable_by_others
 from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm, invite
 from swarmp2p.control.devchain.embedded.process import require_chain_extra
+from swarmp2p.control.terms.draft import changed_peer_settings
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
@@ -74,23 +75,25 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         for address in listen:
             check_can_listen(parse_listen_address(address))
         earlier = next(iter(other_experiments(home.path)), None)
-        draft = stated.build(home.key.address, stored)
-        if stored is None and earlier is not None and not stated.states("local"):
-            draft = replace(draft, settings=earlier.settings)
-        peer_settings = setup.options.settings or (draft.settings if stated.states("local") else None)
+        draft = stated.build(home.key.address, stored, earlier)
+        peer_settings = setup.options.settings
+        if stated.draft.states("local.*"):
+            peer_settings = replace(draft.settings, **changed_peer_settings(peer_settings))
         setup = replace(
             setup, options=replace(setup.options, listen=listen, announce=settings.announce, settings=peer_settings)
         )
         if stored is not None:
             setup = replace(setup, rounds=stated.raised_rounds(stored))
             await _require_same_swarm(home, setup, stored, stated, draft, arguments.get("validators"))
+            stated.warn_of_late_facts(stored)
         else:
-            await prepare_initial_model(home, setup, draft, stated.initial_model)
+            await prepare_initial_model(home, setup, draft, stated.draft.initial_model)
+            stated.draft.warn_of_private_settings()
             validators = arguments.get("validators")
             if earlier is None:
                 settings = await trio.to_thread.run_sync(_choose_chain, home, settings, draft, validators)
             elif differences := _find_other_chain(
-                settings, earlier, draft.rpc if stated.states("chain") else (), validators
+                settings, earlier, draft.rpc if stated.draft.states("chain.*") else (), validators
             ):
                 raise ConfigError(
                     f"All experiments of {home.path} use one blockchain, but {'; '.join(differences)}.",
@@ -157,7 +160,7 @@ async def _require_same_swarm(
     settings = NodeSettings.load(home.path)
     model = home.path / INITIAL_MODEL_FILE
     differences = await trio.to_thread.run_sync(lambda: [*stated.differences_from(stored, model)])
-    differences += _find_other_chain(settings, stored, draft.rpc if stated.states("chain") else (), validators)
+    differences += _find_other_chain(settings, stored, draft.rpc if stated.draft.states("chain.*") else (), validators)
     invitation = home.path / INVITATION_FILE
     if setup.options.learner is not None and invitation.exists() and not Invitation.load(invitation).invite.max_weight:
         differences.append("`learner` is set, but the founder joined the swarm without training")

@@ -312,7 +312,7 @@ def _open_reach(home: Home, description: HomeDescription, options: PeerOptions) 
     stored = load_manifest(description.manifest).settings if description.manifest.exists() else PeerSettings()
     return Reach(
         home,
-        options.settings or stored,
+        options.local_settings(stored),
         takes_guests=description.role in (Role.FOUNDER, Role.PARTNER),
         uses_relays=description.role is not Role.MANUAL or description.invitation is not None,
     )

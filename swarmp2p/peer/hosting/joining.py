@@ -38,6 +38,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.validator.program import Genesis, require_program
+from swarmp2p.core.config import with_swarm_facts
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
 from swarmp2p.ml.merge.registry import rule_from_id
@@ -228,12 +229,15 @@ async def redeem_ticket(ticket: InvitationTicket, setup: MemberSetup, experiment
             record_approval(home.path, terms.manifest)
         used = {} if ticket.secret == NO_SECRET else {"ticket": hashlib.sha256(ticket.secret).hexdigest()}
         update_command_state(home.path / DEVICE_STATE_FILE, lambda state: state | used)
+        own = terms.manifest
+        if setup.manifest.exists():
+            own = replace(own, settings=with_swarm_facts(load_manifest(setup.manifest).settings, own.settings))
         if previous is None:
             name_first_experiment(home.path, offer.experiment or DEFAULT_EXPERIMENT)
-            _store_membership(home.path, setup.manifest, invitation, terms.manifest)
+            _store_membership(home.path, setup.manifest, invitation, own)
         else:
             folder = experiment_folder(home.path, offer.experiment)
-            own = replace(terms.manifest, rpc=previous.rpc, settings=previous.settings)
+            own = replace(own, rpc=previous.rpc)
             _store_membership(folder, folder / MANIFEST_FILE, invitation, own)
             select_experiment(home.path, setup.manifest, offer.experiment)
     setup.report(f"Joining the swarm {terms.manifest.name!r} as {offer.you}. Its settings are in {setup.manifest}.")

@@ -40,6 +40,21 @@ class Terms:
         return "\n".join([*review(self.manifest), own + " This machine runs a validator." * self.seat, _ORDERS_TEXT])
 
 
+@dataclass(frozen=True, slots=True)
+class DraftWithDefaults:
+    """The form of the argument `draft` in which an adapter passes on the user's draft, unread, with its own defaults."""
+
+    draft: object
+    defaults: Mapping[str, Any]
+
+    @classmethod
+    def of(cls, draft: object, **defaults: Any) -> "DraftWithDefaults":
+        """Add keywords of `create` as `defaults` to a draft, which may already have some."""
+        if isinstance(draft, DraftWithDefaults):
+            return cls(draft.draft, {**defaults, **draft.defaults})
+        return cls(draft, defaults)
+
+
 class _HostingKeywords(MemberKeywords, total=False):
     manifest: str | Path
     experiment: str | None

@@ -2,13 +2,14 @@
 
 import logging
 from dataclasses import replace
+from functools import lru_cache
 
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.common.urls import is_localhost_link_local_or_multicast, redact_url, url_contains_secret
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.validator.program import Genesis
-from swarmp2p.core.config import PeerSettings
+from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, PeerSettings, with_swarm_facts
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 
@@ -17,6 +18,8 @@ _log = logging.getLogger(__name__)
 CONTACT_INVITER_HINT = "Nothing was signed. Report this to the person who sent you the invitation ticket."
 OFFERED_TERMS_NAME = "The inviter's swarm manifest"
 """The name of the offered settings in error messages."""
+SATELLITE_ROUND_TRIP = 2.5
+"""The round-trip time in seconds that an inviter may state for any swarm."""
 
 
 class OfferedTermsParser:
@@ -32,12 +35,12 @@ class OfferedTermsParser:
         self._ignored: set[str] = set()
 
     def parse(self, text: str) -> Manifest:
-        """Parse the settings without their local paths and options, and add the inviter as a route to the blockchain."""
+        """Parse the settings without their paths and private choices, and add the inviter as a route to the blockchain."""
         terms = parse_manifest(text, OFFERED_TERMS_NAME)
         nodes = dict.fromkeys([*self._rpc, *filter(self._may_contact, terms.rpc), *self._ticket.multiaddrs])
         return replace(
-            terms, rpc=(*nodes,)[:16], bootstrap=(*filter(self._may_contact, terms.bootstrap),), settings=PeerSettings(),
-            purpose_file=None, data_file=None, program_folder=None,
+            terms, rpc=(*nodes,)[:16], bootstrap=(*filter(self._may_contact, terms.bootstrap),),
+            settings=offered_facts(terms), purpose_file=None, data_file=None, program_folder=None,
         )  # fmt: skip
 
     def _may_contact(self, address: str) -> bool:
@@ -63,6 +66,30 @@ class OfferedTermsParser:
                 escape_to_single_line(redact_url(address)[:200]),
             )
         return False
+
+
+def offered_facts(terms: Manifest) -> PeerSettings:
+    """Return the default local settings, with the facts about the whole swarm that another site's `terms` state.
+
+    The round-trip time is not signed, and lengthens this machine's timeouts. It therefore counts only up to the time
+    that the signed `merge_timeout` allows for, or up to that of a slow satellite link.
+    """
+    facts = with_swarm_facts(PeerSettings(), terms.settings)
+    limit = max(SATELLITE_ROUND_TRIP, terms.merge_timeout / MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS["merge_timeout"])
+    if facts.round_trip <= limit:
+        return facts
+    _warn_of_limited_round_trip(facts.round_trip, limit)
+    return replace(facts, round_trip=limit)
+
+
+@lru_cache(maxsize=1)  # An offer is parsed at every step of joining.
+def _warn_of_limited_round_trip(offered: float, limit: float) -> None:
+    _log.warning(
+        "The inviter states `round_trip` = %g, which the swarm's `merge_timeout` does not allow for, so this member "
+        "uses %.3g. You can change that under [local] in swarm.toml.",
+        offered,
+        limit,
+    )
 
 
 def require_swarm_on_chain(terms: Manifest, genesis: Genesis) -> None:

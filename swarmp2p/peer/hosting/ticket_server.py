@@ -34,7 +34,7 @@ from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.control.terms.invitation import Invitation, new_invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import render
-from swarmp2p.core.config import PeerSettings
+from swarmp2p.core.config import PeerSettings, with_swarm_facts
 from swarmp2p.core.errors import AgreementMissing, InvitationRefused, MessageRefused
 from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
@@ -296,7 +296,8 @@ class TicketServer:
         raise ValueError("the route is unknown")
 
     def _shared_terms(self) -> Manifest:
-        return replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), settings=PeerSettings())
+        facts = with_swarm_facts(PeerSettings(), self._terms.settings)
+        return replace(self._terms, rpc=(*filter(_is_for_all, self._terms.rpc),), settings=facts)
 
     def _list_files(self) -> dict[str, tuple[int, str]]:
         """Return the size and digest of each file that ticket holders can download. This runs in a worker thread."""

@@ -166,7 +166,7 @@ class ModelAssembler:
         else:
             holders = set(() if current is None else current.signed)
         connected = sorted(holders & ctx.host.connected())
-        return [random.choice(connected)] if connected else []
+        return [random.SystemRandom().choice(connected)] if connected else []
 
     def _unavailable_hint(self, digest: Digest) -> str:
         """Explain to the user when a model that no connected member has will become available."""

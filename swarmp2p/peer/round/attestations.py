@@ -273,7 +273,7 @@ class RoundMessenger:
             for address in (
                 connected
                 if len(connected) <= MAX_PEERS_FOR_FULL_MESH
-                else random.sample(connected, MEMBERS_QUERIED_PER_MESSAGE_SYNC)
+                else random.SystemRandom().sample(connected, MEMBERS_QUERIED_PER_MESSAGE_SYNC)
             ):
                 nursery.start_soon(self._sync_with, address, action.round)
 

@@ -79,6 +79,8 @@ from swarmp2p.sandbox.dry_run import (
     TrainingScriptRunner,
     load_project_draft_manifest,
     placeholder_founder_address,
+    read_project_draft,
+    warn_of_replaced_settings,
 )
 
 PARTNER_JOIN_TIMEOUT = 60.0
@@ -230,6 +232,9 @@ def _prepare_swarm_manifest(
         [home.key.address, *map(placeholder_founder_address, range(1, len(settings.partners) + 1))],
         settings.rpc,
     )
+    stated = read_project_draft(folder, len(draft.founders))
+    warn_of_replaced_settings(stated)
+    stated.warn_of_private_settings()
     if validators or (validators is None and settings.genesis):
         settings = choose_validators(runner, home, settings, draft, report)
     elif draft.rpc:

@@ -19,6 +19,7 @@ from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir
 from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.common.study_run import STUDY_FILE
 from swarmp2p.common.toml_output import format_toml, toml_value
+from swarmp2p.control.terms.draft import warn_of_unused
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.manifest_file import VERSION_MARKER_KEY, parse_manifest, render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -30,8 +31,10 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.sandbox.dry_run import (
     load_project_draft_manifest,
     placeholder_founder_address,
+    read_project_draft,
     render_manifest_toml_for_script,
     strip_derived_manifest_fields,
+    warn_of_replaced_settings,
 )
 from swarmp2p.studies.chain.choice import share_a_chain
 from swarmp2p.studies.documents import (
@@ -156,6 +159,7 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
             f"Choose a number from {majority} to {training_count}.",
         )
     terms = {str(training_count): proposed_terms_text(folder, training_count)}
+    warn_of_unproposed_settings(folder, training_count)
     for count in range(min_sites, training_count):
         with suppress(ConfigError):  # Secure aggregation and some aggregation rules need more sites.
             terms[str(count)] = proposed_terms_text(folder, count)
@@ -203,6 +207,14 @@ def _load_terms(folder: ProjectDir, site_count: int) -> Manifest:
             f"Raise `min_updates` under [rounds] in {DRAFT_MANIFEST_FILE}, or choose another rule.",
         )
     return replace(draft, rule=rule.id, apply=parse_model_adoption_rule(draft.apply, complete=False).id)
+
+
+def warn_of_unproposed_settings(folder: ProjectDir, site_count: int) -> None:
+    """Name the settings in a study's draft that do not become a part of its proposal."""
+    draft = read_project_draft(folder, site_count)
+    warn_of_replaced_settings(draft)
+    unused = draft.labels("rpc", "network.*", "local.*")
+    warn_of_unused(unused, "A study uses each site's own connections, and the [local] section of its swarm.toml")
 
 
 def proposed_terms_text(folder: ProjectDir, site_count: int) -> str:

@@ -23,7 +23,7 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
-from swarmp2p.core.config import PeerSettings
+from swarmp2p.core.config import PeerSettings, with_swarm_facts
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
 from swarmp2p.dataplane.dialing.address_book import AddressBook, read_relays
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
@@ -33,6 +33,7 @@ from swarmp2p.peer.hosting.invitation_ticket import (
 )
 from swarmp2p.peer.hosting.issued_tickets import find_presented_ticket
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.hosting.offered_terms import offered_facts
 from swarmp2p.peer.hosting.ticket_store import require_valid_member_name
 from swarmp2p.studies.documents import Roster, RosterChange, SiteAddress, SiteId, StrictModel, address_of, site_id
 from swarmp2p.studies.roster.changes import PROPOSAL_LIFETIME, find_site, is_forming, next_roster, require_admitted
@@ -116,7 +117,14 @@ async def send_welcome(store: DocumentStore, channel: Channel, name: str) -> Non
     votes = [item for item in store.find(Roster) if item.body in store.rosters]
     welcome = _Welcome(
         name=name,
-        manifest=render(replace(store.site.first_swarm, rpc=(), bootstrap=(), settings=PeerSettings())),
+        manifest=render(
+            replace(
+                store.site.first_swarm,
+                rpc=(),
+                bootstrap=(),
+                settings=with_swarm_facts(PeerSettings(), store.site.first_swarm.settings),
+            )
+        ),
         names={site: text for site, text in store.site.local_names().items() if site in store.roster.sites},
         documents=[
             store.read_bytes(item.id).decode() for item in sorted([*votes, *addresses], key=lambda item: item.sort_key)
@@ -155,7 +163,7 @@ def accept_consortium_ticket(
         names = {site: name for site, name in welcome.names.items() if site in store.roster.sites}
         with_names(names_file(folder / MANIFEST_FILE), names | {store.site.id: require_valid_member_name(welcome.name)})
         (folder / DATA_DIR).mkdir(exist_ok=True)
-        manifest = replace(manifest, rpc=(), bootstrap=(), settings=PeerSettings())
+        manifest = replace(manifest, rpc=(), bootstrap=(), settings=offered_facts(manifest))
         write_file_readable_by_others(folder / MANIFEST_FILE, render(manifest))
     return store, require_valid_member_name(welcome.name)
 

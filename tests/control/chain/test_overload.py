@@ -2,12 +2,14 @@
 
 import json
 import random
+from unittest.mock import patch
 
 import httpx
 import pytest
 import trio
 import trio.testing
 
+from swarmp2p.common import retries
 from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.control.chain.failover import retry_while_overloaded
 from swarmp2p.control.chain.rpc import RpcClient, passing_on
@@ -51,8 +53,8 @@ def simulate(minutes):
             await trio.sleep(1.2 / CAPACITY)
             nursery.cancel_scope.cancel()
 
-    random.seed(0)
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    with patch.object(retries, "_rng", random.Random(0)):
+        trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     return node.requests, finished
 
 

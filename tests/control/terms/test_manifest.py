@@ -17,9 +17,10 @@ from hypothesis import strategies as st
 from multiformats import CID, multihash
 
 from swarmp2p.common.identity import Key
+from swarmp2p.control.terms.draft import load_draft
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest, Rewards, colluders_by_default, validate_manifest
-from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, parse_manifest, render, template_text
+from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest, render, template_text
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import AgreementMissing, ConfigError

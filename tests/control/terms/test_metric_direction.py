@@ -2,7 +2,8 @@
 
 import pytest
 
-from swarmp2p.control.terms.manifest_file import load_draft, parse_manifest, template_text
+from swarmp2p.control.terms.draft import load_draft
+from swarmp2p.control.terms.manifest_file import parse_manifest, template_text
 from swarmp2p.control.terms.metric_direction import describe_reversed_direction, infer_direction
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 

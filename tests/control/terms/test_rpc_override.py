@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 
 from swarmp2p.common.identity import Key
+from swarmp2p.control.terms.draft import load_draft
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.manifest_file import load_draft, load_manifest, parse_manifest, render
+from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest, render
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR
 from swarmp2p.core.errors import ConfigError
 from tests.control.terms.manifest_support import FOUNDER, MINIMAL

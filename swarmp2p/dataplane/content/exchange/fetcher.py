@@ -356,7 +356,7 @@ class Fetcher:
         banned, now = self.banned_peers(), trio.current_time()
         others = [peer for peer in self._carrier.reachable() if self._policies[peer].ready_at <= now]
         if len(others) > MAX_PEERS_FOR_FULL_MESH:
-            others = random.sample(others, MAX_FALLBACK_SOURCES if prefer else MAX_PEERS_FOR_FULL_MESH)
+            others = random.SystemRandom().sample(others, MAX_FALLBACK_SOURCES if prefer else MAX_PEERS_FOR_FULL_MESH)
         order = [peer for peer in dict.fromkeys((*prefer, *others)) if peer not in banned]
         return sorted(order, key=self._stalled.__contains__)
 

@@ -1,0 +1,89 @@
+"""`simulate` does with the settings of `create` what real peers do, or says that it cannot."""
+
+import numpy as np
+import pytest
+
+from swarmp2p import ConfigError, PeerSettings, simulate
+from swarmp2p.core.errors import InvalidUpdate
+from swarmp2p.testing.memory_swarm import run_memory_swarm
+
+
+class Climber:
+    """The loss is lowest in round 2, whereas the accuracy keeps rising."""
+
+    def __init__(self, member):
+        self.weight = 1 + 2 * member
+        self.step = np.linspace(1, 1.3 + member, 256, dtype=np.float32)
+        self.values = np.zeros(256, np.float32)
+
+    def train(self, interval):
+        self.values = self.values + self.step
+
+    def evaluate(self):
+        return {"loss": abs(self.values[0] - 2), "accuracy": self.values[0] / 10}
+
+    def get_weights(self):
+        return {"values": self.values}
+
+    def set_weights(self, weights):
+        self.values = weights["values"].copy()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"codec": "int8", "target": 0.25}, "target"),
+        ({"draft": {"codec": "int4", "metric": "loss", "patience": 2, "rounds": 8}}, "patience"),
+        ({"metric": "accuracy", "patience": 1, "draft": {"metric": {"min_delta": 0.5}}}, "patience"),
+    ],
+)
+def test_the_same_settings_give_the_same_models(settings, reason, caplog):
+    history = simulate(Climber, members=2, **settings)
+    assert "no effect" not in caplog.text
+    result = run_memory_swarm({"small": Climber(0), "large": Climber(1)}, **settings)
+    assert history.stop_reason == result.reason == reason
+    assert history.rounds[-1].merged == str(result.head)
+    assert history.rounds[history.best_round - 1].merged == str(result.best)
+
+
+def test_another_default_metric_is_mentioned_only_if_it_changes_the_model(caplog):
+    assert simulate(Climber, members=2, rounds=2).best_round == 2
+    assert caplog.messages == []
+    assert simulate(Climber, members=2, rounds=4).best_round == 2
+    (warning,) = caplog.messages
+    assert "'accuracy'" in warning
+    assert "round 4" in warning
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ({"grace": 5}, "`grace`"),
+        ({"validators": True}, "`validators`"),
+        ({"settings": PeerSettings(gossip=True)}, "`gossip`"),
+        ({"draft": {"timing": {"merge_timeout": 901}}}, "`timing.merge_timeout` in the draft"),
+        ({"draft": {"min_updates": 5}}, "`min_updates` in the draft"),
+        ({"epsilon": 8}, "epsilon = 8"),
+        ({"rule": "weighted_mean;codec=masked"}, "A real swarm would refuse"),
+        ({"draft": {}, "rounds": ..., "metric": "accuracy"}, "runs 100"),
+    ],
+)
+def test_a_difference_from_a_real_swarm_is_named(settings, named, caplog):
+    simulate(Climber, members=2, **{"rounds": 1, **settings})
+    (warning,) = caplog.messages
+    assert named in warning
+
+
+@pytest.mark.parametrize(
+    ("settings", "error", "named"),
+    [
+        ({"draft": {"merge": {"max_abs": 2}}}, InvalidUpdate, "round 2"),
+        ({"draft": {"timing": {"graze": 2}}}, ConfigError, "graze"),
+        ({"min_updates": 3}, ConfigError, "`min_updates`"),
+        ({"partitions": None}, TypeError, "Did you mean 'partition'"),
+    ],
+)
+def test_the_guards_of_a_real_swarm_apply(settings, error, named):
+    with pytest.raises(error, match=named):
+        simulate(Climber, members=2, **settings)
