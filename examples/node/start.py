@@ -1,0 +1,134 @@
+"""Read `node.conf` as data, and replace this process with `swarmp2p run`. It needs only the standard library."""
+
+import codecs
+import os
+import re
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+KEY_BY_OPTION = {
+    "--home": "NODE_HOME",
+    "--listen": "LISTEN",
+    "--keep-best": "EXPORT",
+    "--export": "EXPORT",
+    "--announce": "ANNOUNCE",
+    "--ipfs": "IPFS",
+    "--max-storage-mb": "MAX_STORAGE_MB",
+    "--experiment": "EXPERIMENT",
+}
+REQUIRED_KEYS = ("MANIFEST", "LEARNER", "NODE_HOME", "LISTEN", "EXPORT")
+
+_ASSIGNMENT = re.compile(r"(?:export\s+)?([A-Za-z_]\w*)\s*=(.*)", re.ASCII)
+_VALUE_PART = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*"|\s+#.*|\s+|(?:\\.|\$\{[^}]*\}|[^\s'"\\;&|<>])+|.""")
+_EXPANSION = re.compile(r"\\(?P<escaped>.)|\$(?P<name>\w+)|\$\{(?P<braced>\w+)(?::-(?P<default>[^$`}]*))?\}|\$[({]|`")
+
+
+class InvalidConfiguration(Exception):
+    """A mistake in the configuration file. The message never repeats a value, which may be a secret."""
+
+
+def read_settings(path: Path, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return `environment` with the file's settings. Quotes, `~` and variables mean what they do in a shell."""
+    data = path.read_bytes()
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = data.decode("utf-16", "replace") if is_utf16 else data.decode("utf-8-sig", "surrogateescape")
+    settings = dict(environment)
+    for number, line in enumerate(map(str.strip, text.splitlines()), 1):
+        if not line or line.startswith("#"):
+            continue
+        assignment = _ASSIGNMENT.fullmatch(line)
+        if assignment is None or "\0" in line:
+            raise InvalidConfiguration(f"line {number} is not a setting. Write KEY=value, or start a comment with #.")
+        try:
+            settings[assignment[1]] = _parse_value(assignment[2], settings)
+        except ValueError as error:
+            raise InvalidConfiguration(f"{assignment[1]} in line {number} {error}") from None
+    return settings
+
+
+def _parse_value(text: str, variables: Mapping[str, str]) -> str:
+    parts = [part for part in _VALUE_PART.findall(text) if not re.match(r"\s+#", part)]
+    if parts and parts[0].isspace():
+        del parts[0]
+    value = ""
+    for index, part in enumerate(parts):
+        if part in tuple("'\"\\;&|<>"):
+            raise ValueError(f"has a stray {part}. Remove it, or put the whole value in quotes.")
+        if index and parts[index - 1].isspace() and _ASSIGNMENT.match(part):
+            raise ValueError("is followed by another setting. Give each setting its own line.")
+        if part.startswith("'"):
+            value += part[1:-1]
+        elif part.startswith('"'):
+            value += _expand(part[1:-1], variables, is_quoted=True)
+        else:
+            value += _expand(part if index else os.path.expanduser(part), variables, is_quoted=False)
+    return value
+
+
+def _expand(text: str, variables: Mapping[str, str], *, is_quoted: bool) -> str:
+    def replace(match: re.Match[str]) -> str:
+        if escaped := match["escaped"]:
+            return match[0] if is_quoted and escaped not in '$`"\\' else escaped
+        name = match["name"] or match["braced"]
+        if name is None:
+            raise ValueError("needs a shell. Write the result, or pass it in an environment variable and write $NAME.")
+        if match["default"] is not None:
+            return variables.get(name) or match["default"]
+        if name not in variables:
+            raise ValueError("uses a variable that is not set. Set it, or put the value in single quotes.")
+        return variables[name]
+
+    return _EXPANSION.sub(replace, text)
+
+
+def build_command(settings: Mapping[str, str], options: Sequence[str]) -> list[str]:
+    """Return the node's command line. Each of `options` replaces the setting with the same meaning."""
+    uses_ticket = settings.get("TICKET") and not os.path.exists(settings.get("INVITATION", ""))
+    try:
+        options = [*shlex.split(settings.get("RUN_OPTIONS", "")), *options]
+    except ValueError:
+        raise InvalidConfiguration("RUN_OPTIONS has a stray quote or backslash. Remove it.") from None
+    given = {option.partition("=")[0] for option in options}
+    keys = dict(KEY_BY_OPTION)
+    if not given & {"--ticket", "--invitation"}:
+        keys.update({"--ticket": "TICKET"} if uses_ticket else {"--invitation": "INVITATION"})
+    for key in REQUIRED_KEYS:
+        if not settings.get(key):
+            raise InvalidConfiguration(f"{key} has no value. Copy its line from the example's node.conf.")
+    command = ["swarmp2p", "run", settings["MANIFEST"], settings["LEARNER"]]
+    for option, key in keys.items():
+        if settings.get(key) and option not in given:
+            command += [option, settings[key]]
+    return [*command, *options]
+
+
+def main() -> int:
+    """Start the node, or return an exit code after which the systemd unit does not restart it."""
+    options = sys.argv[1:]
+    path = Path(options.pop(0) if options and not options[0].startswith("-") else "node.conf")
+    try:
+        settings = read_settings(path, os.environ)
+        command = build_command(settings, options)
+    except OSError as error:
+        # The name is not repeated, because people also pass their ticket here.
+        print(
+            f"Error: Cannot read the configuration file: {error.strerror}. Put node.conf next to `run`.",
+            file=sys.stderr,
+        )
+        return 2
+    except InvalidConfiguration as error:
+        print(f"Error: {path}: {error}", file=sys.stderr)
+        return 2
+    # Without this limit, the C library keeps a separate pool of memory for each thread.
+    settings["MALLOC_ARENA_MAX"] = settings.get("MALLOC_ARENA_MAX") or "1"
+    try:
+        os.execvpe(command[0], command, settings)  # The learner reads some of the settings from its environment.
+    except OSError as error:
+        print(f"Error: Cannot start swarmp2p: {error.strerror}. Activate the environment that has it.", file=sys.stderr)
+        return 127
+
+
+if __name__ == "__main__":
+    sys.exit(main())
