@@ -14,7 +14,7 @@ from swarmp2p.cli.gc_tuning import reduce_gc_frequency
 from swarmp2p.cli.lazy_imports import install_lazy_modules
 from swarmp2p.common.platform_support import WINDOWS_ERROR, describe_missing_c_extensions
 from swarmp2p.common.tracebacks import strip_library_frames, unwrapped
-from swarmp2p.core.errors import LearnerFailed, SwarmError
+from swarmp2p.core.errors import LearnerFailed, SwarmError, hide_secrets
 from swarmp2p.core.version import VERSION
 
 _HELP_ALL_KEY = "swarmp2p.help_all"
@@ -218,7 +218,7 @@ def main() -> None:
 
 
 def _exit_with_error(message: str, code: int = 1) -> NoReturn:
-    echo(f"Error: {message}", err=True)
+    echo(f"Error: {hide_secrets(message)}", err=True)
     sys.exit(code)
 
 

@@ -26,7 +26,7 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR, split_endpoints
 from swarmp2p.core.aliases import FLAGS
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.errors import ConfigError, contains_secret
 from swarmp2p.core.types import Address
 
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
@@ -395,6 +395,11 @@ def require_manifest(manifest: Path) -> Path:
     Raises:
         ConfigError: If the file is missing. The message names its directory, or says that the swarm is not founded yet.
     """
+    if contains_secret(manifest.name) and not os.path.exists(manifest):
+        raise ConfigError(
+            "This command takes the path of a swarm.toml, not a ticket or a relay's string.",
+            "A partner joins with `swarmp2p accept TICKET`, and a device with `swarmp2p run LEARNER --ticket FILE`.",
+        )
     if not manifest.exists():
         path = manifest.absolute()
         if ProjectDir.detect(path.parent) is not None and path.name == MANIFEST_FILE:

@@ -1,5 +1,20 @@
 """The exceptions that the library raises for users. Each states the problem and can carry a hint on how to fix it."""
 
+import re
+
+_SECRET_PATTERN = re.compile(r"(?i)(?<=\w[-\u2010-\u2015])[aiqy][e-l][a-z2-7]{24,}")
+"""The encoded part of a ticket or a relay string, even a truncated one. Its first letters encode the format's version."""
+
+
+def contains_secret(text: str) -> bool:
+    """Return whether a text seems to contain a ticket or a relay string."""
+    return _SECRET_PATTERN.search(text) is not None
+
+
+def hide_secrets(text: str) -> str:
+    """Remove tickets and relay strings from a message. People pass them in the place of any other argument."""
+    return _SECRET_PATTERN.sub("[secret]", text)
+
 
 class SwarmError(Exception):
     """The base class of all user-facing errors.
@@ -14,8 +29,8 @@ class SwarmError(Exception):
     """
 
     def __init__(self, problem: str, mend: str = "", *, hint: str = "") -> None:
-        super().__init__(problem)
-        self.hint = hint or mend
+        super().__init__(hide_secrets(problem) if isinstance(problem, str) else problem)
+        self.hint = hide_secrets(hint or mend or "")
 
     @property
     def mend(self) -> str:

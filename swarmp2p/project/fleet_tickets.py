@@ -10,7 +10,6 @@ from swarmp2p.common.files import write_atomically
 from swarmp2p.common.git_ignore import keep_secrets_out_of_git
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
-from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.address_book import read_relays
@@ -134,11 +133,7 @@ class FleetTickets:
             names = " or ".join(format_host_port(*relay.endpoints[0]) for relay in relays)
             self._report(f"The devices must be able to reach the relay at {names}.")
             return
-        self._report(
-            "These tickets only work on this machine. For other machines, pass its address with --announce HOST:PORT."
-            if all(is_loopback_url(f"http://{address}") for address in addresses)
-            else f"The devices must be able to reach {' or '.join(addresses)}."
-        )
+        self._report(f"The devices must be able to reach {' or '.join(addresses)}.")
 
 
 def _require_limits_apply(request: TicketRequest, named: Sequence[IssuedInvitationTicket]) -> None:

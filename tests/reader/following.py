@@ -121,7 +121,7 @@ class Reader:
             return [line.split()[-1] for line in opened.said if line.startswith("  swarmp2p accept ")]
 
         # The tickets are printed one by one, and this note follows the last of them.
-        opened.wait_until(lambda: any("tickets only work on this machine" in line for line in opened.said))
+        opened.wait_until(lambda: any("partners must be able to reach" in line for line in opened.said))
         by_heading = {heading.strip(): line for heading, line in pairwise(opened.said) if " swarmp2p accept " in line}
         return by_heading.get(f"{folder}:", printed()[-1]).split()[-1]
 

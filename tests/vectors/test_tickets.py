@@ -41,7 +41,7 @@ def test_proofs() -> None:
 def test_relay_strings_and_passes() -> None:
     for case in VECTORS["relays"]:
         relay = RelayString(bytes.fromhex(case["address"]), _endpoints(case), bytes.fromhex(case["secret"]))
-        assert RelayString.parse(case["text"]) == relay
+        assert RelayString.find_all(case["text"]) == [relay]
         assert str(relay) == case["text"]
         assert relay.pass_for(bytes.fromhex(case["founder"])).to_bytes().hex() == case["pass"]
 
@@ -55,4 +55,4 @@ def test_invalid_ticket_is_refused(name: str) -> None:
 @pytest.mark.parametrize("name", VECTORS["refused_relays"])
 def test_invalid_relay_string_is_refused(name: str) -> None:
     with pytest.raises(ConfigError, match="relay"):
-        RelayString.parse(VECTORS["refused_relays"][name])
+        RelayString.find_all(VECTORS["refused_relays"][name])

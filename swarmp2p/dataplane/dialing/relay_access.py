@@ -4,18 +4,19 @@ A pass is an HMAC of the founder's address under the relay's secret. It opens th
 a ticket can carry it without revealing the secret.
 """
 
-import base64
 import hashlib
 import hmac
 import os
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeAlias
 
 from swarmp2p.common.files import expand_user, read_text
 from swarmp2p.common.identity import ADDRESS_SIZE, Key
+from swarmp2p.common.pasted_tokens import CHECKSUM_BYTES, find_tokens, format_token
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 
@@ -26,9 +27,8 @@ RelayArgument: TypeAlias = str | Path | Sequence[str | Path]
 SECRET_BYTES = 16
 MAX_RELAYS = 4
 MAX_ENDPOINTS_PER_RELAY = 4
-_PREFIX = "relay-"
+_LABEL = "relay"
 _VERSION = 1
-_CHECKSUM_BYTES = 4
 
 
 def encode_endpoints(endpoints: Iterable[HostAndPort]) -> bytes:
@@ -88,27 +88,25 @@ class RelayString:
 
     def __str__(self) -> str:
         body = bytes([_VERSION]) + self.relay + self.secret + encode_endpoints(self.endpoints)
-        return _PREFIX + base64.b32encode(body + _checksum(body)).decode().rstrip("=").lower()
+        return format_token(_LABEL, body, _checksum)
 
     @classmethod
-    def parse(cls, text: str) -> Self:
-        """Read the result of `str`, also with line breaks or inside the relay's output. Raise `ConfigError` otherwise."""
-        for candidate in (text, "".join(text.split())):
-            for encoded in re.findall(f"{_PREFIX}([a-z2-7]+)", candidate.lower()):
-                try:
-                    return cls._decode(base64.b32decode(encoded.upper() + "=" * (-len(encoded) % 8)))
-                except ValueError:
-                    continue
+    def find_all(cls, text: str) -> list[Self]:
+        """Read every relay string in a pasted text. Raise `ConfigError` if there is none, or if one is damaged."""
+        tokens, damaged_labels = find_tokens(text, _checksum)
+        if tokens and _LABEL not in damaged_labels:
+            with suppress(ValueError):
+                return [cls._decode(token.body) for token in tokens]
         raise ConfigError(
             "Invalid value for `relay`: it is incomplete, mistyped, or neither a relay's string nor an existing file.",
-            f"Pass the line starting with `{_PREFIX}` that `swarmp2p relay` prints, or a file that holds it.",
+            f"Pass the line starting with `{_LABEL}-` that `swarmp2p relay` prints, or a file that holds it.",
         )
 
     @classmethod
-    def _decode(cls, data: bytes) -> Self:
-        body, start = data[:-_CHECKSUM_BYTES], 1 + ADDRESS_SIZE + SECRET_BYTES
-        if len(body) <= start or data[-_CHECKSUM_BYTES:] != _checksum(body):
-            raise ValueError("the checksum does not match")
+    def _decode(cls, body: bytes) -> Self:
+        start = 1 + ADDRESS_SIZE + SECRET_BYTES
+        if len(body) <= start:
+            raise ValueError("the relay has no address")
         if body[0] != _VERSION:
             raise ConfigError("The relay runs a newer version of swarmp2p.", "Upgrade swarmp2p on this machine.")
         endpoints = decode_endpoints(body[start:])[:MAX_ENDPOINTS_PER_RELAY]
@@ -119,14 +117,14 @@ class RelayString:
         return RelayPass(self.relay, self.endpoints, founder, token)
 
 
-def _checksum(body: bytes) -> bytes:
-    return hashlib.sha256(_PREFIX.encode() + body).digest()[:_CHECKSUM_BYTES]
+def _checksum(label: str, body: bytes) -> bytes:
+    return hashlib.sha256(f"{label}-".encode() + body).digest()[:CHECKSUM_BYTES]
 
 
 def read_relay_strings(argument: Any) -> list[RelayString]:
     """Read the argument `relay`, or the values of `--relay`. Raise `ConfigError` if one is invalid."""
     values = argument if isinstance(argument, list | tuple) else [argument]
-    relays = {}
+    relays: dict[Address, RelayString] = {}
     for value in values:
         if not isinstance(value, str | os.PathLike):
             raise ConfigError(
@@ -134,8 +132,8 @@ def read_relay_strings(argument: Any) -> list[RelayString]:
                 "Pass the line that `swarmp2p relay` prints, or a list of several.",
             )
         is_file = isinstance(value, os.PathLike) or os.path.isfile(os.path.expanduser(value))
-        relay = RelayString.parse(_read_relay_file(expand_user(os.fspath(value))) if is_file else str(value))
-        relays[relay.relay] = relay
+        text = _read_relay_file(expand_user(os.fspath(value))) if is_file else str(value)
+        relays |= {relay.relay: relay for relay in RelayString.find_all(text)}
     if len(relays) > MAX_RELAYS:
         raise ConfigError(f"A swarm can have at most {MAX_RELAYS} relays, not {len(relays)}.", "Omit some of them.")
     return [*relays.values()]

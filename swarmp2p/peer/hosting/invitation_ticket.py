@@ -1,6 +1,5 @@
 """Tickets: single lines of text with which a partner reaches its inviter and proves that it was invited."""
 
-import base64
 import hashlib
 import hmac
 import re
@@ -9,7 +8,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from unicodedata import category, normalize
+from unicodedata import normalize
 
 from swarmp2p.common.identity import (
     PEER_ID_PREFIX,
@@ -17,6 +16,7 @@ from swarmp2p.common.identity import (
     peer_id_from_public_key,
     public_key_from_peer_id,
 )
+from swarmp2p.common.pasted_tokens import CHECKSUM_BYTES, MAX_LABEL_LENGTH, find_tokens, format_token
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
@@ -37,7 +37,6 @@ TICKET_SECRET_LENGTH_BYTES = 16
 TICKET_VALIDITY_DAYS = 30
 """The number of days for which a new ticket is valid."""
 _HEADER_STRUCT = struct.Struct(f">B{TICKET_SECRET_LENGTH_BYTES}s33sH")
-_CHECKSUM_BYTES = 4
 _DAMAGED_TICKET_HINT = (
     "Copy the complete ticket from the invitation message again, or ask the inviter for a new ticket."
 )
@@ -53,7 +52,7 @@ def slugify_swarm_name(swarm_name: str) -> str:
     tickets.
     """
     letters = normalize("NFKD", swarm_name).encode("ascii", "ignore").decode().lower()
-    return "-".join(re.findall("[a-z0-9]+", letters))[:24].strip("-") or "swarm"
+    return "-".join(re.findall("[a-z0-9]+", letters))[:MAX_LABEL_LENGTH].strip("-") or "swarm"
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,27 +90,23 @@ class InvitationTicket:
             passes = [relay.to_bytes() for relay in self.relays]
             body += bytes([len(passes)]) + b"".join(len(data).to_bytes(2) + data for data in passes)
         body += encode_endpoints(self.endpoints)
-        encoded = base64.b32encode(body + _checksum(self.folder, body)).decode().rstrip("=")
-        return f"{self.folder}-{encoded.lower()}"
+        return format_token(self.folder, body, _checksum)
 
     @classmethod
     def read(cls, text: str) -> "InvitationTicket":
-        """Parse a ticket, ignoring the line breaks, quotation marks and invisible characters that email programs add.
+        """Find the ticket in a text, which may be a quoted message or a file with comments.
 
         Raises:
-            ConfigError: The text is not a ticket, or its checksum does not match.
+            ConfigError: The text has no intact ticket, or has several tickets.
         """
-        folder, _, encoded = _strip_non_ticket_characters(text).rpartition("-")
-        try:
-            decoded = base64.b32decode(encoded.upper() + "=" * (-len(encoded) % 8))
-        except ValueError:
-            decoded = b""
-        body, checksum = decoded[:-_CHECKSUM_BYTES], decoded[-_CHECKSUM_BYTES:]
-        if (
-            len(body) <= _HEADER_STRUCT.size
-            or folder != slugify_swarm_name(folder)
-            or checksum != _checksum(folder, body)
-        ):
+        tokens, damaged_labels = find_tokens(text, _checksum)
+        folder, body = tokens[0] if tokens else ("", b"")
+        if (count := len(tokens) + damaged_labels.count(folder.rpartition("-")[2])) > 1:
+            raise ConfigError(
+                f"The text has {count} tickets, but each member needs exactly one.",
+                "Pass only this member's ticket, or start the other lines with #.",
+            )
+        if len(body) <= _HEADER_STRUCT.size or folder != slugify_swarm_name(folder):
             raise ConfigError(
                 "Invalid invitation ticket: the text is incomplete, mistyped or not a ticket.",
                 _DAMAGED_TICKET_HINT,
@@ -195,20 +190,8 @@ def _read_passes(data: bytes) -> tuple[tuple[RelayPass, ...], bytes]:
     return (*passes,), rest
 
 
-def _strip_non_ticket_characters(text: str) -> str:
-    """Remove the characters that cannot occur in an encoded invitation ticket. The ticket's checksum catches whatever
-    this gets wrong.
-    """
-    dashed = "".join(
-        "-" if category(character) == "Pd" or character == "\u2212" else character
-        for character in normalize("NFKC", text)
-    )
-    command = re.sub(r"(?s)^.*?swarmp2p\s+accept\s", "", dashed.lower())
-    return re.sub(r"[^a-z0-9-]", "", command).strip("-")
-
-
 def _checksum(folder: str, body: bytes) -> bytes:
-    return hashlib.sha256(folder.encode() + body).digest()[:_CHECKSUM_BYTES]
+    return hashlib.sha256(folder.encode() + body).digest()[:CHECKSUM_BYTES]
 
 
 def ticket_possession_hmac(secret: bytes, holder: Address) -> str:

@@ -2,18 +2,28 @@
 
 import hashlib
 import hmac
+import logging
 import secrets
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.address_book import read_relays
+from swarmp2p.dataplane.network.addresses import (
+    addresses_to_announce,
+    format_host_port,
+    host_and_port,
+    is_wildcard,
+    parse_listen_address,
+)
 from swarmp2p.peer.hosting.invitation_ticket import (
     TICKET_SECRET_LENGTH_BYTES,
     TICKET_VALIDITY_DAYS,
@@ -22,8 +32,11 @@ from swarmp2p.peer.hosting.invitation_ticket import (
     slugify_swarm_name,
     ticket_possession_hmac,
 )
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 
 TICKETS_DIR = "tickets"
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +71,28 @@ class IssuedTicket:
         """
         folder, secret = slugify_swarm_name(swarm_name), bytes.fromhex(self.secret)
         relays = () if home is None else read_relays(home)
-        return InvitationTicket(folder, secret, inviter.public, self.last_day, (*endpoints,), relays=relays)
+        ticket = InvitationTicket(folder, secret, inviter.public, self.last_day, (*endpoints,), relays=relays)
+        if home is not None and not relays and _are_loopback(ticket.endpoints):
+            _warn_of_unintended_loopback(home.absolute(), ticket.endpoints_text)
+        return ticket
+
+
+def _are_loopback(endpoints: Iterable[tuple[str, int]]) -> bool:
+    return all(is_loopback_url(f"http://{format_host_port(*endpoint)}") for endpoint in endpoints)
+
+
+@cache  # A fleet issues many tickets at once.
+def _warn_of_unintended_loopback(home: Path, addresses: str) -> None:
+    """Warn if the inviter has asked for all of its interfaces, and got only the loopback interface."""
+    settings = NodeSettings.load(home)
+    listening = map(parse_listen_address, settings.listen or ["0.0.0.0:0"])
+    wildcards = [address for address in listening if is_wildcard(host_and_port(address)[0])]
+    if wildcards and not settings.announce and _are_loopback(map(host_and_port, addresses_to_announce(wildcards))):
+        _log.warning(
+            "The tickets lead to %s, so they work only on this machine, which has no other address of that kind. "
+            "Connect it to a network and listen on 0.0.0.0:PORT, or pass its address as --announce or announce=.",
+            addresses,
+        )
 
 
 TicketT = TypeVar("TicketT", bound=IssuedTicket)

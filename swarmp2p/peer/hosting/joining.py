@@ -8,7 +8,6 @@ import hashlib
 import inspect
 import logging
 import os
-import re
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
@@ -39,7 +38,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.validator.program import Genesis, require_program
 from swarmp2p.core.config import with_swarm_facts
-from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable
+from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable, contains_secret
 from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.hosting.approval import is_approved, record_approval
@@ -178,7 +177,7 @@ def _read_ticket_file(path: Path) -> str:
     try:
         return read_text(path)
     except (OSError, UnicodeError) as error:
-        if re.search("-[a-z2-7]{26}", path.name):  # Even a truncated ticket holds the secret.
+        if contains_secret(path.name):
             raise ConfigError(
                 "--ticket takes a file and not the ticket itself, because other users can see a command's arguments.",
                 "Save the ticket in a file that only you can read. In Python, you can also pass it as a string.",

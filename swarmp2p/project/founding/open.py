@@ -29,7 +29,6 @@ from swarmp2p.common.project_dir import (
     format_status_message_with_hints,
     write_file_readable_by_others,
 )
-from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
@@ -330,13 +329,7 @@ def describe_tickets(tickets: Mapping[str, InvitationTicket], folder: ProjectDir
     lines += [f"{name}:\n  swarmp2p accept {ticket}\n" for name, ticket in tickets.items()]
     if [path.is_file() for path in folder.own_data] == [True]:
         lines.append("Each partner adds `--data FILE` to the command, with the path of their own data.")
-    endpoints = {endpoint for ticket in tickets.values() for endpoint in ticket.endpoints}
-    has_relays = any(ticket.relays for ticket in tickets.values())
-    if not has_relays and all(is_loopback_url(f"http://{format_host_port(*endpoint)}") for endpoint in endpoints):
-        lines.append(
-            "These invitation tickets only work on this machine. To invite partners on other machines, pass "
-            "this machine's address with --announce HOST:PORT."
-        )
+    lines.append(f"The partners must be able to reach {next(iter(tickets.values())).endpoints_text}.")
     return "\n".join(lines)
 
 
