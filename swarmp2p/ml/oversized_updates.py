@@ -45,6 +45,17 @@ class OversizedUpdateLog:
 
     def record(self, round_: int, member: str, update: OversizedUpdate) -> None:
         """Record and log an oversized update, once per round and member. `member` is a name for messages."""
+        if update.scale == 0:
+            _log.warning(
+                "Round %d: %s withholds its update to the initial model, because its norm is %.3g, and only up to %.3g "
+                "is known to be ordinary. If the other members' updates are as large, that limit grows by itself. See %s",
+                round_,
+                member,
+                update.norm,
+                update.limit,
+                _DOCUMENTATION,
+            )
+            return
         with self._lock:
             self._senders = {key: names for key, names in self._senders.items() if key > round_ - REMEMBERED_ROUNDS}
             if update.scale is None:

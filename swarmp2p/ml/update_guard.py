@@ -23,8 +23,8 @@ MAX_MULTIPLE_OF_MODEL = {TensorRole.TRAINED: 2.0, TensorRole.RUNNING_STATISTICS:
 Twice the norm reverses every weight, so a converged model can follow any drift that keeps its scale. The model also
 gives a scale to a member that has just started. One member's variances can be many times the swarm's.
 """
-MAX_NORM_WITHOUT_HISTORY = 10.0
-"""The norm up to which an update is ordinary while little is known, because a new model may consist of zeros."""
+ASSUMED_USUAL_NORM = 1.0
+"""A guess at the usual norm while little is known, because a new model may consist of zeros. The first merges correct it."""
 MIN_HISTORY_LENGTH = 3
 MAX_HISTORY_LENGTH = 15
 """The number of recent ordinary updates whose median is the usual norm."""
@@ -34,16 +34,16 @@ SHARE_GROWTH_FACTOR = 4.0
 """The factor by which that norm grows in each round in which the other members have taken the same step."""
 MAX_RELATIVE_DISAGREEMENT = 0.3
 """The distance between the merged step and a member's own, relative to the latter, up to which they are the same."""
-MIN_AGREEMENT_AT_START = 0.5
-"""The part of its own step that the merged step must make while all of a member's updates have been oversized.
-
-If the initial model is far too small for the data, members with different data share a direction, but not the same step.
-"""
+MERGE_ROUNDING_ERROR = 1e-5
+"""The relative error up to which the mean of equal models is the same model."""
 
 
 @dataclass(frozen=True, slots=True)
 class OversizedUpdate:
-    """An update's norm, the limit that it exceeds, and the factor by which to scale it, if any."""
+    """An update's norm, the limit that it exceeds, and the factor by which to scale it, if any.
+
+    The factor is 0 while it is still unknown whether the other members' updates are as large.
+    """
 
     norm: float
     limit: float
@@ -51,29 +51,32 @@ class OversizedUpdate:
 
 
 def _find_excess(
-    norms: Mapping[TensorRole, UpdateNorms], references: Mapping[TensorRole, Sequence[float]], *, has_history: bool
+    norms: Mapping[TensorRole, UpdateNorms], references: Mapping[TensorRole, Sequence[float]], assumed: float
 ) -> OversizedUpdate | None:
-    """Return the norm that exceeds its limit the most, if any does. `references` holds the norms of other updates."""
+    """Return the norm that exceeds its limit the most, if any does.
+
+    `references` holds the norms of other updates, and `assumed` is a lower bound of the usual norm.
+    """
     found = []
     for role, own in norms.items():
-        limit = max(
-            MAX_MULTIPLE_OF_USUAL_UPDATE * median_low(references[role] or [0.0]),
-            MAX_MULTIPLE_OF_MODEL[role] * own.model,
-        )
-        if not has_history or not limit:
-            limit = max(limit, MAX_NORM_WITHOUT_HISTORY)
+        usual = max(assumed, median_low(references[role] or [0.0]))
+        limit = max(MAX_MULTIPLE_OF_USUAL_UPDATE * usual, MAX_MULTIPLE_OF_MODEL[role] * own.model)
         if own.change > limit:
             found.append(OversizedUpdate(own.change, limit))
     return max(found, key=lambda excess: excess.norm / excess.limit, default=None)
 
 
 def find_oversized_updates(updates: Sequence[Mapping[TensorRole, UpdateNorms]]) -> dict[int, OversizedUpdate]:
-    """Compare the same elements of one round's updates with each other, and return the oversized ones by position."""
+    """Compare the same elements of one round's updates with each other, and return the oversized ones by position.
+
+    An update that changes nothing, such as a withheld one, says nothing about the usual norm.
+    """
     found = {}
     for position, norms in enumerate(updates):
         others = [*updates[:position], *updates[position + 1 :]]
+        others = [other for other in others if any(norm.change for norm in other.values())]
         references = {role: [other[role].change for other in others] for role in norms}
-        if others and (excess := _find_excess(norms, references, has_history=False)):
+        if others and (excess := _find_excess(norms, references, ASSUMED_USUAL_NORM)):
             found[position] = excess
     return found
 
@@ -86,23 +89,21 @@ class _ScaledStep:
     step: TensorElementArray
     share: float
 
-    def has_led_to(self, model: TensorElementArray, *, is_at_start: bool) -> bool:
+    def has_led_to(self, model: TensorElementArray) -> bool:
         """Return whether the other members have taken this step too, judging by the next merged `model`."""
-        merged_step = model - self.base
-        length = math.hypot(*self.step)
-        if math.hypot(*(merged_step - self.step)) < MAX_RELATIVE_DISAGREEMENT * length:
-            return True
-        # A longer merged step means that some member's update was ordinary, so that the model suits the data.
-        if not is_at_start or math.hypot(*merged_step) > (1 + MAX_RELATIVE_DISAGREEMENT) * length:
-            return False
-        return math.fsum(merged_step * self.step) > MIN_AGREEMENT_AT_START * length**2
+        return math.hypot(*(model - self.base - self.step)) < MAX_RELATIVE_DISAGREEMENT * math.hypot(*self.step)
 
 
 class UpdateGuard:
     """The judge of one member's updates, which compares each with the earlier ones and with the model.
 
-    Oversized updates never count as usual, however long a fault lasts. If the data of all members really has another
-    scale, all of them take the same scaled step, and these steps grow until the model has caught up.
+    Nothing says how large a swarm's first updates should be, except those of the other members, which may be masked. An
+    oversized update to the initial model is therefore withheld. If the merge then leaves the model as it was, all members
+    have withheld theirs, and the limit grows tenfold. Of first updates with the norms 80, 90 and 5,000, round 1 thus
+    merges none, and round 2 the first two.
+
+    Later, oversized updates never count as usual, however long a fault lasts. If the data of all members really has
+    another scale, all of them take the same scaled step, and these steps grow until the model has caught up.
 
     Args:
         limits: Whether the caller scales oversized updates down. Otherwise, it only reports them, and a sample of a
@@ -113,11 +114,19 @@ class UpdateGuard:
         self._limits = limits
         self._history: dict[TensorRole, deque[float]] = defaultdict(lambda: deque(maxlen=MAX_HISTORY_LENGTH))
         self._last_scaled: _ScaledStep | None = None
-        self._is_at_start = False
-        """Whether every update since the one from the initial model has been oversized."""
+        self._assumed_norm = ASSUMED_USUAL_NORM
+        self._initial_model: TensorElementArray | None = None
+        """The initial model's norm, followed by its sketch, until a merge has changed it."""
+        self._withheld: OversizedUpdate | None = None
+        self._base_round: int | None = None
 
     def review(
-        self, weights: TensorElementReader, base: TensorElementReader, *, is_initial_model: bool
+        self,
+        weights: TensorElementReader,
+        base: TensorElementReader,
+        *,
+        is_initial_model: bool,
+        base_round: int | None = None,
     ) -> OversizedUpdate | None:
         """Return how the update from the model `base` to `weights` is oversized, or None if it is ordinary.
 
@@ -125,17 +134,22 @@ class UpdateGuard:
             weights: The trained weights.
             base: The model from which they were trained.
             is_initial_model: Whether `base` is the swarm's initial model, which says little about the data's scale.
+            base_round: The round that produced `base`, if the caller may train twice without a merge in between.
         """
         schema = weights.schema
         parts = iter_tensor_element_batches(schema) if self._limits else sample_batches(schema)
         norms = measure_update(schema, parts, weights.read, base.read)
+        trained = norms.get(TensorRole.TRAINED)
+        if self._limits and trained and (is_initial_model or not trained.model or self._initial_model is not None):
+            model = np.append(trained.model, sketch_weights(schema, base))
+            is_initial_model = self._follow_first_merges(model, base_round)
         if is_initial_model:
             norms.pop(TensorRole.RUNNING_STATISTICS, None)  # They start as placeholders.
         has_history = all(len(self._history[role]) >= MIN_HISTORY_LENGTH for role in norms)
-        excess = _find_excess(norms, self._history, has_history=has_history)
+        excess = _find_excess(norms, self._history, 0.0 if has_history else self._assumed_norm)
         last_scaled, self._last_scaled = self._last_scaled, None
-        self._is_at_start = excess is not None and (is_initial_model or self._is_at_start)
-        # A large first step is often right. That doubt justifies a few cautious rounds, but not a mere warning.
+        self._withheld = None
+        # A large first step is often right. That doubt justifies a cautious round, but not a mere warning.
         if excess is None or (is_initial_model and not self._limits):
             for role, own in norms.items():
                 if own.change:  # A learner that has finished passes the model on.
@@ -143,11 +157,26 @@ class UpdateGuard:
             return None
         if not self._limits:
             return excess
+        if is_initial_model:
+            self._withheld = OversizedUpdate(excess.norm, excess.limit, 0.0)
+            return self._withheld
         start = sketch_weights(schema, base)
         share = INITIAL_SHARE_OF_LIMIT
-        if last_scaled is not None and last_scaled.has_led_to(start, is_at_start=self._is_at_start):
+        if last_scaled is not None and last_scaled.has_led_to(start):
             share = last_scaled.share * SHARE_GROWTH_FACTOR
         scale = min(1.0, share * excess.limit / excess.norm)
         with np.errstate(all="ignore"):
             self._last_scaled = _ScaledStep(start, (sketch_weights(schema, weights) - start) * scale, share)
         return OversizedUpdate(excess.norm, excess.limit, scale)
+
+    def _follow_first_merges(self, model: TensorElementArray, base_round: int | None) -> bool:
+        """Learn the usual norm from the latest merge, and return whether `model` is still the initial one."""
+        initial = model if self._initial_model is None else self._initial_model
+        is_unchanged = bool(np.allclose(model, initial, rtol=MERGE_ROUNDING_ERROR, atol=0))
+        if not is_unchanged:  # The others' step was at least as long as the growth of the model's norm.
+            self._assumed_norm = max(self._assumed_norm, float(model[0] - initial[0]))
+        elif self._withheld is not None and (base_round is None or base_round != self._base_round):
+            self._assumed_norm = self._withheld.limit
+        self._initial_model = model if is_unchanged else None
+        self._base_round = base_round
+        return is_unchanged

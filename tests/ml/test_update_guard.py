@@ -5,7 +5,8 @@ from functools import cache
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
-from sklearn.datasets import load_diabetes
+from sklearn.datasets import load_diabetes, load_digits
+from sklearn.linear_model import SGDClassifier
 
 from swarmp2p.adapters.feature_scaler import SwarmScaler
 from swarmp2p.ml.merge.chunk_layout import iter_tensor_element_batches
@@ -144,16 +145,18 @@ def test_a_lasting_fault_never_becomes_usual():
         assert (review(guard, [500 if is_bad else 1.1], [1]) is not None) == is_bad
 
 
-def estimate_means(means, start, *, masked):
+def estimate_means(means, start, *, masked, is_new=True):
     guards, model = [UpdateGuard(limits=True) for _ in means], np.float32([start])
     for round_ in range(100):
-        model, _ = merge(guards, np.float32(means)[:, None], model, first=round_ == 0, masked=masked)
+        model, _ = merge(guards, np.float32(means)[:, None], model, first=is_new and round_ == 0, masked=masked)
         yield model[0]
 
 
 @pytest.mark.parametrize("masked", [False, True])
 def test_a_new_scale_is_learned_if_all_members_see_it_and_not_if_one_does(masked):
-    assert [*estimate_means([1400, 1450, 1500], 0, masked=masked)][9] == pytest.approx(1450)
+    assert [*estimate_means([1400, 1450, 1500], 0, masked=masked)][3] == pytest.approx(1450)
+    assert [*estimate_means([1400, 1450, 1500], 1, masked=masked, is_new=False)][9] == pytest.approx(1450)
+    assert 80 < max(estimate_means([80, 90, 5000], 0, masked=masked)) < 100
     assert max(estimate_means([20, 21, 65535], 20, masked=masked)) < 22
 
 
@@ -174,6 +177,36 @@ def test_different_sites_learn_an_unscaled_target_from_zero(column, sites, maske
         model, limited = merge(guards, [train(model, rows) for rows in parts], model, first=round_ == 0, masked=masked)
     assert not limited
     assert 1 - np.mean((x @ model - y) ** 2) / y.var() > 0.45
+
+
+@pytest.mark.parametrize("masked", [False, True])
+def test_sites_with_different_classes_and_large_first_updates_lose_only_two_rounds(masked):
+    x, y = load_digits(return_X_y=True)
+
+    def train(model, site):
+        estimator = SGDClassifier(loss="log_loss", fit_intercept=False, random_state=1)
+        estimator.partial_fit(x[:1], y[:1], classes=range(10))
+        estimator.coef_ = np.float64(model)
+        return estimator.partial_fit(x[y % 3 == site] / 16, y[y % 3 == site]).coef_
+
+    def run(guards, rounds):
+        model = np.zeros((10, 64), np.float32)
+        for round_ in range(rounds):
+            model, _ = merge(guards, [train(model, site) for site in range(3)], model, first=round_ == 0, masked=masked)
+        return model
+
+    np.testing.assert_array_equal(run([UpdateGuard(limits=True) for _ in range(3)], 5), run([None] * 3, 3))
+
+
+def test_only_a_merge_raises_the_first_limit():
+    guard = UpdateGuard(limits=True)
+    found = [guard.review(reader_of([5000]), reader_of([1]), is_initial_model=True, base_round=n) for n in (0, 0, 2, 2)]
+    assert [update.limit for update in found] == [10, 10, 100, 100]
+
+
+def test_a_member_that_joins_or_restarts_with_a_fault_stays_limited_while_the_model_rests():
+    guard = UpdateGuard(limits=True)
+    assert [review(guard, [50], [1]).limit for _ in range(10)] == [10] * 10
 
 
 def test_a_guard_that_only_warns_trusts_the_first_step():
@@ -225,7 +258,7 @@ def test_a_sample_covers_every_tensor_and_a_bounded_part_of_a_large_one():
 
 @pytest.mark.parametrize(
     ("changes", "expected"),
-    [([800], []), ([0.5, 800], [1]), ([0, 5], []), ([700, 800], []), ([900, 0.5, 800], [0, 2])],
+    [([800], []), ([0.5, 800], [1]), ([0.1, 5], []), ([0, 80, 90], []), ([700, 800], []), ([900, 0.5, 800], [0, 2])],
 )
 def test_updates_of_one_round_are_compared_with_each_other(changes, expected):
     updates = [{TensorRole.TRAINED: UpdateNorms(change, model=0)} for change in changes]

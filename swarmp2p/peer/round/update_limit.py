@@ -35,6 +35,7 @@ class UpdateSizeCheck:
         self._guard = guard
         self._base = base
         self._round = round_
+        self._base_round = context.view.head_round if base == context.view.head else round_ - 1
         self._is_reviewed = False
         self._scale: float | None = None
 
@@ -55,7 +56,9 @@ class UpdateSizeCheck:
         except (SwarmError, OSError) as error:  # The model has been superseded, or is being fetched again.
             _log.debug("Cannot measure the update for round %d: %s", self._round, error)
             return
-        oversized = self._guard.review(weights, base, is_initial_model=self._base == ctx.config.genesis)
+        oversized = self._guard.review(
+            weights, base, is_initial_model=self._base == ctx.config.genesis, base_round=self._base_round
+        )
         if oversized is not None:
             self._scale = oversized.scale
             ctx.oversized_updates.record(self._round, THIS_MEMBER, oversized)

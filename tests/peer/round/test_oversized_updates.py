@@ -77,9 +77,9 @@ def warnings_in(caplog):
     ]
 
 
-async def run(folder, faulty, *, rounds=UNLIMITED_ROUNDS, local=None, **terms):
+async def run(folder, faulty, *, healthy=Approaching, rounds=UNLIMITED_ROUNDS, local=None, **terms):
     """Let carol train with the learner `faulty`. Return alice's last score, and each peer's log of oversized updates."""
-    learners = {"alice": Approaching(), "bob": Approaching(), "carol": faulty}
+    learners = {"alice": healthy(), "bob": healthy(), "carol": faulty}
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, **local or {})
     scores, logs = {}, {}
 
@@ -95,7 +95,7 @@ async def run(folder, faulty, *, rounds=UNLIMITED_ROUNDS, local=None, **terms):
             await trio.sleep_forever()
 
     async with open_quick_swarm(
-        Approaching().weights, NAMES, rounds=rounds, folder=folder, settings=settings, grace=60, min_updates=3, **terms
+        healthy().weights, NAMES, rounds=rounds, folder=folder, settings=settings, grace=60, min_updates=3, **terms
     ) as swarm:
         for name in NAMES:
             with_names(names_file(folder / name / "swarm.toml"), {swarm.keys["carol"].address.hex(): "carol"})
@@ -127,10 +127,26 @@ async def test_an_oversized_update_reaches_neither_the_model_nor_the_next_traini
     assert max(faulty.starts) < 2
     if "rule" not in options:  # The others' first step is not diluted, because the limited update has the weight 1.
         assert faulty.starts[1] == pytest.approx(1.1, abs=1e-3)
-    (warning,) = warnings_in(caplog)
+    first, warning = warnings_in(caplog)
+    assert "withholds" in first
     assert "this member" in warning
     assert "limit_updates = false" in warning
     assert not any(log.senders(1) for log in logs.values())
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "rule", ["weighted_mean", "weighted_mean;wire=masked;range=24", "weighted_mean;wire=int8;down=int8"]
+)
+async def test_large_first_updates_of_all_members_pass_and_a_far_larger_one_does_not(tmp_path, caplog, rule):
+    def jumping(jump=20):
+        learner = Approaching(*range(10), jump=jump)
+        learner.weights = {"w": np.random.default_rng(0).normal(0, 0.1, (4, 4)).astype(np.float32)}
+        return learner
+
+    score, _ = await run(tmp_path, jumping(5000), healthy=jumping, rule=rule)
+    assert 10 < score < 60
+    assert all("this member" in warning for warning in warnings_in(caplog))
 
 
 @pytest.mark.integration
@@ -150,7 +166,7 @@ async def test_training_that_continues_from_an_oversized_update_is_dropped(tmp_p
     monkeypatch.setattr(InMemorySwarmContractClient, "finalize", finalize_later)
     caplog.set_level(logging.INFO, "swarmp2p.ml.oversized_updates")
     await run(tmp_path, faulty, local={"overlap": True}, sync_interval=2)
-    assert caplog.text.count("far larger than usual") == 1
+    assert caplog.text.count("#oversized-updates") == 1
 
 
 @pytest.mark.integration
