@@ -29,51 +29,61 @@ class ScoreComparison:
 
 
 def score_gain(score: float, reference: float, *, maximize: bool, min_delta: float = 0.0) -> float:
-    """Return how much better `score` is than `reference`, less `min_delta`. A positive result is an improvement."""
+    """Return how much better `score` is than `reference`, less `min_delta`. A positive result is an improvement.
+
+    A score that is no worse, but not better by more than `min_delta`, counts as unchanged and has the gain 0.
+    """
     change = score - reference if maximize else reference - score
-    return max(-MAX_GAIN, min(MAX_GAIN, change - min_delta))
+    return 0.0 if 0 <= change <= min_delta else max(-MAX_GAIN, min(MAX_GAIN, change - min_delta))
+
+
+def gain_sign(gain: float) -> float:
+    """Return 1, 0 or -1, which is all that a swarm that shares only votes learns of a gain."""
+    return float((gain > 0) - (gain < 0))
 
 
 def select_score_senders(weights: Mapping[int, int]) -> set[int]:
-    """Return the indices of the members that share their gains, given each member's weight by index.
+    """Return the indices of the members that always share their gains, given each member's weight by index.
 
     In a large swarm, only the members with the most data do, because the traffic would otherwise grow quadratically.
     """
     return set(sorted(weights, key=lambda index: (-weights[index], index))[: MAX_PEERS_FOR_FULL_MESH + 1])
 
 
-def vote_for_model(
-    own: float, others: Sequence[float], *, members: int, colluders: int, has_blocked: bool = False
-) -> bool:
+def needs_more_gains(gains: Sequence[float], *, colluders: int) -> bool:
+    """Return whether the selected senders' `gains` cannot decide, so that every member whose score has changed sends its own.
+
+    Such members are then few, like a small device that has just joined a converged fleet.
+    """
+    return sum(gain != 0 for gain in gains) <= colluders
+
+
+def vote_for_model(own: float, others: Sequence[float], *, colluders: int, has_blocked: bool = False) -> bool:
     """Return whether a member votes that a merged model is better than the swarm's best one.
 
     The member follows the sum of all gains, in which the `colluders` largest count only as much as the next one. It
     overrules its own gain only if more than `colluders` members found the opposite, so that one of them is honest.
-    Missing gains are left out, and without any others, the member's own decides.
+    Otherwise, its own gain decides. If that is 0, it has nothing to lose, and the plain sum of the others decides.
 
-    In a swarm of at most twice `colluders` members, the honest ones cannot outvote the rest, so a member whose score is
-    already perfect would block every model. There, a member whose score is unchanged lets the others decide.
+    With one colluder, the gains 9, 0 and 0 thus get three votes, and 9, -1 and -1 get none.
 
     Args:
         own: The member's gain, times its weight.
-        others: The other members' gains, times their weights. Up to `colluders` of them may be false.
-        members: The number of members that vote.
+        others: The known gains of the other members, times their weights. Up to `colluders` of them may be false.
         colluders: The tolerated number of dishonest members.
         has_blocked: Whether the previous model failed only for lack of this member's vote. Without `others`, this is
             the only sign that another member's score has improved.
     """
-    if own == 0 and members <= 2 * colluders:
-        return min(others) >= 0 and max(others) > 0 if others else has_blocked
     gains = [own, *others]
-    if len(gains) <= colluders:
-        return own > 0
-    limit = sorted(map(abs, gains))[-colluders - 1]
+    limit = sorted(map(abs, gains))[-colluders - 1] if len(gains) > colluders else 0.0
     total = math.fsum(max(-limit, min(limit, gain)) for gain in gains)
     if total > 0 and sum(gain > 0 for gain in gains) > colluders:
         return True
     if total < 0 and sum(gain < 0 for gain in gains) > colluders:
         return False
-    return own > 0
+    if own != 0:
+        return own > 0
+    return math.fsum(others) > 0 if others else has_blocked
 
 
 class Verdict(NamedTuple):

@@ -1,9 +1,10 @@
 """A peer's vote on the head, from the score comparisons in its local state (docs/reference/protocol.md, section 9)."""
 
-from swarmp2p.core.best_model import ScoreComparison, select_score_senders, vote_for_model
+from swarmp2p.core.best_model import ScoreComparison, needs_more_gains, select_score_senders, vote_for_model
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.round_rules import is_majority
 from swarmp2p.core.types import Address, Phase, ValidationReportFlag
 
 SCORE_TIMEOUT = 5.0
@@ -16,11 +17,27 @@ def is_current_comparison(view: View, comparison: ScoreComparison) -> bool:
 
 
 def score_senders(view: View) -> set[Address]:
-    """Return the members that send their comparisons to the others. Those that are not ACTIVE come last."""
+    """Return the members that always send their comparisons to the others. Those that are not ACTIVE come last."""
     voters = [member for member in view.members if member.status.enrolled and not member.is_observer]
     weights = {member.index: member.weight if view.active >> member.index & 1 else -1 for member in voters}
     senders = select_score_senders(weights)
     return {member.address for member in voters if member.index in senders}
+
+
+def should_send_comparison(view: View, store: LocalState, config: Config, last_sent: ScoreComparison | None) -> bool:
+    """Return whether the others need this member's comparison of the head, given the last one that it has sent."""
+    senders = score_senders(view)
+    if store.me in senders or (last_sent is not None and _promises_another(view, last_sent)):
+        return True
+    if not _weighted_gain(view, store, view.member(store.me)) or senders.intersection(awaited_comparisons(view, store)):
+        return False
+    gains = [gain for address in senders if (gain := _weighted_gain(view, store, view.member(address))) is not None]
+    return is_majority(len(gains), len(senders - store.offline)) and needs_more_gains(gains, colluders=config.f)
+
+
+def _promises_another(view: View, comparison: ScoreComparison) -> bool:
+    """A member that has sent a change against the present best model keeps sending, so the others can wait for it."""
+    return bool(comparison.gain) and comparison.best_round == view.best_round
 
 
 def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
@@ -35,14 +52,15 @@ def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
     if view.seal_at and not is_stopped:
         return []
     pending = view.active & ~view.reported if is_stopped else view.wait_for & ~view.submitted
-    reachable_senders = score_senders(view) - store.offline
+    senders = score_senders(view)
     return [
         member.address
         for member in view.members
         if pending >> member.index & 1
-        and member.address in reachable_senders
-        and member.address in store.comparisons
-        and store.comparisons[member.address].round < view.head_round
+        and member.address not in store.offline
+        and (last := store.comparisons.get(member.address)) is not None
+        and last.round < view.head_round
+        and (member.address in senders or _promises_another(view, last))
     ]
 
 
@@ -60,7 +78,6 @@ def cast_vote(view: View, store: LocalState, config: Config, flags: ValidationRe
     if vote_for_model(
         own,
         [gain for gain in others if gain is not None],
-        members=view.active.bit_count(),
         colluders=config.f,
         has_blocked=store.last_denial == (view.judged_round, view.best_round, view.stale),
     ):

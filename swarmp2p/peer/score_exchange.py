@@ -1,21 +1,23 @@
 """The exchange of validation scores between members, from which each derives its vote on the head.
 
 A member sends its comparison as soon as it has validated a merged model, and votes with its next update, so the
-messages travel while it trains (docs/reference/protocol.md, section 9). In a swarm that shares only votes, nothing is
-sent or received.
+messages travel while it trains (docs/reference/protocol.md, section 9). In a swarm that shares only votes, a message
+says no more than better, unchanged or worse, and only a member whose score is unchanged follows the others.
 """
+
+from dataclasses import replace
 
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.core.best_model import ScoreComparison
+from swarmp2p.core.best_model import ScoreComparison, gain_sign
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.model_votes import (
     SCORE_TIMEOUT,
     awaited_comparisons,
     cast_vote,
     is_current_comparison,
-    score_senders,
+    should_send_comparison,
 )
 from swarmp2p.core.types import Address, ValidationReportFlag
 from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_score_comparison
@@ -33,11 +35,11 @@ class ScoreExchange:
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
         self._delivery = delivery
+        self._last_sent: ScoreComparison | None = None
 
     async def run(self) -> None:
         """Receive the other members' comparisons until cancelled."""
-        if not self._ctx.manifest.only_votes:
-            await self._delivery.subscribe(SCORES_TOPIC, self._is_valid, self._on_comparison, wakes=False)
+        await self._delivery.subscribe(SCORES_TOPIC, self._is_valid, self._on_comparison, wakes=False)
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
         try:
@@ -48,24 +50,35 @@ class ScoreExchange:
 
     def _on_comparison(self, author: Address, data: bytes) -> None:
         if author != self._ctx.store.me:
-            self._ctx.store.comparisons[author] = decode_score_comparison(data)
+            self._record(author, decode_score_comparison(data))
             self._ctx.notify_change()
 
     def share(self, gain: float | None) -> None:
-        """Record this member's `gain` of the head over the best model, and send it if the swarm shares its metric."""
+        """Record this member's `gain` of the head over the best model, and send it if the others need it."""
         view, store = self._ctx.view, self._ctx.store
-        store.comparisons[store.me] = ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight))
-        self._send()
+        self._record(store.me, ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight)))
+
+    def _record(self, author: Address, comparison: ScoreComparison) -> None:
+        store = self._ctx.store
+        if self._ctx.manifest.only_votes:
+            comparison = replace(comparison, gain=comparison.gain and gain_sign(comparison.gain), weight=1)
+        store.comparisons[author] = comparison
+        if store.comparisons.get(store.me) != self._last_sent:
+            self._send()
 
     def _send(self) -> None:
         ctx = self._ctx
-        if not ctx.manifest.only_votes and ctx.store.me in score_senders(ctx.view):
-            message = encode_score_comparison(ctx.store.comparisons[ctx.store.me])
-            self._delivery.send(SCORES_TOPIC, message, few_senders=True)
+        own = ctx.store.comparisons.get(ctx.store.me)
+        if own is not None and should_send_comparison(ctx.view, ctx.store, ctx.config, self._last_sent):
+            self._last_sent = own
+            self._delivery.send(SCORES_TOPIC, encode_score_comparison(own), few_senders=True)
 
     async def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
         """Wait briefly for the others' comparisons, and return the `flags` of this member's report with its vote."""
         ctx = self._ctx
+        own = ctx.store.comparisons.get(ctx.store.me)
+        if ctx.manifest.only_votes and own is not None and own.gain:
+            return flags
         with trio.move_on_after(timeouts.adapt(SCORE_TIMEOUT)):
             while flags and awaited_comparisons(ctx.view, ctx.store):
                 with trio.move_on_after(timeouts.adapt(RESEND_INTERVAL)) as interval:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, infer_direction
-from swarmp2p.core.best_model import count_votes, select_score_senders, vote_for_model
+from swarmp2p.core.best_model import count_votes, gain_sign, needs_more_gains, select_score_senders, vote_for_model
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.peer.round.best_score import BestScore
 from swarmp2p.peer.score_warnings import ScoreMonitor
@@ -124,15 +124,18 @@ class BestModelSelector:
         findings = {index: self._voters[index].best_score.record(model, scores[index], best) for index in scores}
         gains = {index: gain * evaluations[index].weight for index, (_, gain) in findings.items() if gain is not None}
         weights = {index: evaluation.weight for index, evaluation in enumerate(evaluations)}
-        senders = select_score_senders(weights) & gains.keys() if self.report == "metric" else set()
+        if self.report == "votes":
+            gains = {index: gain_sign(gain) for index, gain in gains.items()}
+        senders = select_score_senders(weights) & gains.keys()
+        if needs_more_gains([gains[index] for index in senders], colluders=self._f):
+            senders = {*gains}
         votes = []
         for index, (vote, _) in findings.items():
             voter = self._voters[index]
-            if index in gains:
+            if index in gains and (self.report != "votes" or gains[index] == 0):
                 vote = vote_for_model(
                     gains[index],
                     [gains[other] for other in senders - {index}],
-                    members=self.members,
                     colluders=self._f,
                     has_blocked=voter.last_denial == (self._judged_round, self.best_round, self._stale),
                 )

@@ -13,8 +13,7 @@ LIES = st.sampled_from([-MAX_GAIN * 2**32, -50.0, -1.0, 0.0, 1.0, 50.0, MAX_GAIN
 def votes(gains, colluders=1):
     """Return each member's vote if all know all gains."""
     return [
-        vote_for_model(own, gains[:index] + gains[index + 1 :], members=len(gains), colluders=colluders)
-        for index, own in enumerate(gains)
+        vote_for_model(own, gains[:index] + gains[index + 1 :], colluders=colluders) for index, own in enumerate(gains)
     ]
 
 
@@ -29,6 +28,10 @@ def votes(gains, colluders=1):
         ([900, -1, -1, -1], 0, True),
         ([0, 0, 0], 1, False),
         ([1, 0], 1, True),
+        ([1, 0, 0], 1, True),
+        ([1] + [0] * 40, 3, True),
+        ([-1, 0, 0], 1, False),
+        ([900, 0, 0, 0, -1, -1], 1, False),
         ([0, 0], 1, False),
         ([-1, 0], 1, False),
     ],
@@ -39,23 +42,23 @@ def test_all_members_follow_the_bounded_sum(gains, colluders, is_better):
 
 def test_a_single_member_cannot_overrule_another():
     assert votes([900, -1]) == [True, False]
-    assert votes([900, 0, 0]) == [True, False, False]
+    assert votes([9, 0, -1]) == [True, True, False]
+    assert votes([1, 0, -9]) == [True, False, False]
 
 
-@pytest.mark.parametrize(("members", "has_blocked", "vote"), [(2, True, True), (2, False, False), (3, True, False)])
-def test_without_scores_one_of_two_members_does_not_block_twice_for_a_tie(members, has_blocked, vote):
-    assert vote_for_model(0, [], members=members, colluders=1, has_blocked=has_blocked) is vote
-    assert not vote_for_model(-1, [], members=members, colluders=1, has_blocked=has_blocked)
+@pytest.mark.parametrize("has_blocked", [False, True])
+def test_without_scores_a_member_does_not_block_twice_for_a_tie(has_blocked):
+    assert vote_for_model(0, [], colluders=1, has_blocked=has_blocked) is has_blocked
+    assert not vote_for_model(-1, [], colluders=1, has_blocked=has_blocked)
 
 
 @given(st.lists(GAINS, min_size=1, max_size=9), st.integers(1, 3), st.data())
 def test_an_honest_vote_has_the_support_of_an_honest_score(honest, colluders, data):
     """Each member hears from any subset of the others, and gets lies of its own."""
-    members = len(honest) + colluders
     own = honest[0]
     heard = [gain for gain in honest[1:] if data.draw(st.booleans())] + data.draw(st.lists(LIES, max_size=colluders))
-    if vote_for_model(own, heard, members=members, colluders=colluders, has_blocked=data.draw(st.booleans())):
-        assert max(honest) > 0 or (own == 0 and members <= 2 * colluders)
+    if vote_for_model(own, heard, colluders=colluders, has_blocked=data.draw(st.booleans())):
+        assert max(honest) > 0 or own == 0
     else:
         assert min(honest) <= 0
 

@@ -48,17 +48,17 @@ async def train(swarm, learners):
             return [load_file(await peer.export(swarm.folder / which, which)) for which in ("best", "latest")]
 
 
-async def choose(folder, scores, *, report="metric", patience=0, name="accuracy", **settings):
+async def choose(folder, scores, *, report="metric", patience=0, name="accuracy", min_delta=0.0, **settings):
     """Return the rounds of the best and the latest model, after checking that a simulation agrees."""
-    learners = dict(zip(NAMES, map(Scripted, scores), strict=False))
-    metric = Metric(name, name == "accuracy", None, 0.0, report)
+    learners = {f"site{index}": Scripted(own) for index, own in enumerate(scores)}
+    metric = Metric(name, name == "accuracy", None, min_delta, report)
     rounds = len(scores[0])
     settings |= {"settings": PATIENT, "sync_interval": 1, "min_updates": len(scores), "patience": patience}
     async with open_quick_swarm(START, [*learners], rounds=rounds, folder=folder, metric=metric, **settings) as swarm:
         kept = [round(float(model["mean"][0])) for model in await train(swarm, learners)]
     history = simulate(
         lambda member: Scripted(scores[member]), members=len(scores), rounds=rounds, sync_interval=1,
-        metric=name, report=report, patience=patience,
+        metric=metric, report=report, patience=patience,
     )  # fmt: skip
     assert [history.best_round, len(history.rounds)] == kept
     return kept
@@ -72,11 +72,58 @@ async def test_large_gains_outweigh_small_losses(tmp_path, settings):
     assert await choose(tmp_path, TWO_GAIN_MUCH, **settings) == [3, 3]
 
 
-async def test_with_votes_only_a_majority_decides_and_no_score_is_sent(tmp_path, monkeypatch):
-    sent = []
-    monkeypatch.setattr(score_exchange, "encode_score_comparison", sent.append)
-    assert await choose(tmp_path, TWO_GAIN_MUCH, report="votes") == [1, 3]
-    assert sent == []
+async def test_with_votes_only_each_member_counts_the_same_and_no_score_is_sent(tmp_path, monkeypatch):
+    sent = set()
+
+    def encode(comparison):
+        sent.add((comparison.gain, comparison.weight))
+        return encode_score_comparison(comparison)
+
+    monkeypatch.setattr(score_exchange, "encode_score_comparison", encode)
+    assert await choose(tmp_path, TWO_GAIN_MUCH[1:], report="votes") == [1, 3]
+    assert sent == {(None, 1), (-1, 1), (0, 1), (1, 1)}
+
+
+@pytest.mark.parametrize(
+    ("report", "min_delta", "kept"), [("metric", 0, [4, 6]), ("metric", 0.02, [3, 5]), ("votes", 0.02, [3, 5])]
+)
+async def test_unchanged_members_accept_a_better_model_for_another_and_stop_on_the_plateau(
+    tmp_path, report, min_delta, kept
+):
+    scores = [[0.97] * 7, [0.95] * 7, [0.7, 0.77, 0.88, 0.89, 0.89, 0.6, 0.99]]
+    assert await choose(tmp_path, scores, report=report, min_delta=min_delta, patience=2) == kept
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("step", "senders"), [(0, 5), (0.01, 4)])
+async def test_beyond_the_selected_senders_a_member_speaks_only_if_they_cannot_decide(
+    tmp_path, monkeypatch, step, senders
+):
+    heard, receive = set(), score_exchange.ScoreExchange._on_comparison
+
+    def note_author(exchange, author, data):
+        heard.add(author)
+        receive(exchange, author, data)
+
+    monkeypatch.setattr(score_exchange.ScoreExchange, "_on_comparison", note_author)
+    monkeypatch.setattr("swarmp2p.core.best_model.MAX_PEERS_FOR_FULL_MESH", 3)
+    monkeypatch.setattr(Scripted, "weight", property(lambda learner: int(10 * learner.scores[0])))
+    scores = [[0.9 + step * round_ for round_ in range(4)]] * 5 + [[0.5, 0.8, 0.8, 0.4]]
+    learners = {f"site{index}": Scripted(own) for index, own in enumerate(scores)}
+    async with open_quick_swarm(
+        START, [*learners], rounds=4, folder=tmp_path, settings=PATIENT, sync_interval=1, min_updates=6
+    ) as swarm:
+        await run_all(swarm, learners)
+        assert swarm.chain.model.best_round in ([4] if step else [2, 3])  # Nobody waits for its first message.
+    assert len(heard) == senders
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("report", ["metric", "votes"])
+def test_a_simulation_hears_the_last_of_twenty_members(report):
+    scores = [[0.9] * 4] * 19 + [[0.5, 0.8, 0.7, 0.9]]
+    history = simulate(lambda member: Scripted(scores[member]), members=20, rounds=4, report=report, patience=1)
+    assert (history.best_round, len(history.rounds)) == (2, 3)
 
 
 @pytest.mark.parametrize("report", ["metric", "votes"])

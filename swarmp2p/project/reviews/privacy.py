@@ -166,6 +166,13 @@ def _model_rows(terms: Manifest, has_statistics: bool, is_founder: bool, in_stud
             update_readers,
             _RECIPIENT_DATA_RETENTION_TEXT,
         )
+    if terms.only_votes:
+        yield (
+            "Whether the aggregated model is better than the best one, equal or worse on this site's test data",
+            "Every round",
+            "All members",
+            _RECIPIENT_DATA_RETENTION_TEXT,
+        )
     yield (
         "The aggregated model, which has learned from this site's data",
         "Every round",

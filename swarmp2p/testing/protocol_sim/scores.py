@@ -92,21 +92,17 @@ class BestModelChecker:
         self._best: Digest | None = None
         self._judged_round = 0
         self._stale = 0
-        self._fewest_active = len(world.plan.peers)
 
     def check(self, model: ContractModel) -> None:
         """Check the contract's verdict on the head, if a transaction has led to one."""
         world = self._world
-        if model.head_round:
-            self._fewest_active = min(self._fewest_active, model.active.bit_count())
         if model.judged_round == self._judged_round:
             return
         if self._best is not None:
             honest = [peer for peer in world.peers if peer.honest]
             gains = [true_score(peer, model.head) - true_score(peer, self._best) for peer in honest]
-            accepts_ties = self._fewest_active <= 2 * model.config.f
-            if model.best != self._best and max(gains) < (0 if accepts_ties else 1):
-                world.record_violation("Invariant 12: the best model is better for no honest member")
+            if model.best != self._best and max(gains) < 0:
+                world.record_violation("Invariant 12: the best model is worse for every honest member")
             if model.stale > self._stale and min(gains) > 0:
                 world.record_violation("Invariant 12: a model that is better for all honest members counts as stale")
             world.faults["model judged as the best"] += model.best != self._best
@@ -114,4 +110,3 @@ class BestModelChecker:
         self._best = model.best
         self._judged_round = model.judged_round
         self._stale = model.stale
-        self._fewest_active = model.active.bit_count()
