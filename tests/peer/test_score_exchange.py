@@ -102,18 +102,25 @@ async def test_beyond_the_selected_senders_a_member_speaks_only_if_they_cannot_d
     heard, receive = set(), score_exchange.ScoreExchange._on_comparison
 
     def note_author(exchange, author, data):
-        heard.add(author)
+        if decode_score_comparison(data).gain is not None:
+            heard.add(author)
         receive(exchange, author, data)
 
     monkeypatch.setattr(score_exchange.ScoreExchange, "_on_comparison", note_author)
     monkeypatch.setattr("swarmp2p.core.best_model.MAX_PEERS_FOR_FULL_MESH", 3)
-    monkeypatch.setattr(Scripted, "weight", property(lambda learner: int(10 * learner.scores[0])))
     scores = [[0.9 + step * round_ for round_ in range(4)]] * 5 + [[0.5, 0.8, 0.8, 0.4]]
     learners = {f"site{index}": Scripted(own) for index, own in enumerate(scores)}
+
+    async def take_part(name):
+        async with swarm.peer(name, learners[name], weight=1 if name == "site5" else 10) as peer:
+            await peer.run()
+
     async with open_quick_swarm(
         START, [*learners], rounds=4, folder=tmp_path, settings=PATIENT, sync_interval=1, min_updates=6
     ) as swarm:
-        await run_all(swarm, learners)
+        async with trio.open_nursery() as nursery:
+            for name in learners:
+                nursery.start_soon(take_part, name)
         assert swarm.chain.model.best_round in ([4] if step else [2, 3])  # Nobody waits for its first message.
     assert len(heard) == senders
 
