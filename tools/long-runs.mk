@@ -189,6 +189,10 @@ accept-chaos: $(VENV) ## Kill, suspend, disconnect, move and restore the hosts o
 accept-slow: $(VENV) ## Train with a slow link and a slow learner, in about half an hour
 	$(BIN)/python -m interop.acceptance.slow_members $(ARGS)
 
+accept-sites: $(VENV) $(NODE) ## Train a CNN with a large, slow site, and mix slow sites with 0.4.0; takes about 25 minutes
+	@tools/system-packages fashion-mnist
+	$(BIN)/python -m pytest interop/acceptance/sites/accept_unequal_sites.py -s -o faulthandler_timeout=3600 $(ARGS)
+
 accept-far: $(VENV) ## Train with latencies of 300 ms and, in scaled time, 40 minutes; takes about ten minutes
 	$(BIN)/python -m interop.acceptance.high_latency $(ARGS)
 

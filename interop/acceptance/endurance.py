@@ -185,6 +185,7 @@ def main(arguments: list[str]) -> int:
         "leaders": leaders,
         "simulator": partial(simulator, swarms),
         "scores": partial(simulator, swarms // 2, "--scores"),
+        "waiting": partial(simulator, swarms // 4, "--scores", "--waiting"),
         "kills": partial(kills, seeds),
     }
     if unknown := [name for name in options.checks if name not in checks]:

@@ -63,7 +63,8 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     spent. If its training script runs as a cluster job, the output says whether that job is queued or running. If it is
     connected to members that run another version of swarmp2p, the output names them. If it runs a validator, the output
     says which validators vote. Each member to which it is connected is marked as direct or relayed. One line gives the
-    time that it spent training, transferring and waiting in its last round. The exit code is 1 if the peer
+    time that it spent training, transferring and waiting in its last round, and another names the member that sets the
+    pace. The exit code is 1 if the peer
     waits in vain for the blockchain or for a block.
 
     The --wait-* options, which are meant for scripts, first wait for a condition. The exit code is 1 if it is not met.
@@ -77,7 +78,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     from swarmp2p.peer.member_versions import describe_version_differences
     from swarmp2p.peer.role_file import KnownRoles
     from swarmp2p.peer.status_file import read_connection_paths, wait_for_fresh_status
-    from swarmp2p.peer.status_text import describe_round_seconds
+    from swarmp2p.peer.status_text import describe_pace_setter, describe_round_seconds
     from swarmp2p.reporting.missing_members import MissingMembers
 
     condition = _WaitCondition(**wait_options)
@@ -108,9 +109,12 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     status["versions"] = versions = peer_status.get("versions", {}) if peer_status.get("running") else {}
     status["round_seconds"] = round_seconds = peer_status.get("round_seconds") if peer_status.get("running") else None
     status["lack_of_mergers"] = peer_status.get("lack_of_mergers") if peer_status.get("running") else None
+    status["pace_setter"] = pace_setter = peer_status.get("pace_setter")
+    work = peer_status.get("work", {}) if peer_status.get("running") else {}
     paths = read_connection_paths(peer_status)
     for member in status["members"]:
         member["path"] = paths.get(member["address"])
+        member["work"] = work.get(member["address"])
     health = read_chain_health(expand_user(home))
     if health is not None:
         status["validator"] = asdict(health)
@@ -125,11 +129,14 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         *([f"best model   {status['best']}"] if status["is_best_judged"] else []),
         *([best_note] if best_note and view.merged_rounds else []),
         *([describe_round_seconds(round_seconds)] if round_seconds else []),
+        *([describe_pace_setter(pace_setter)] if pace_setter else []),
         describe_update_visibility(terms),
         *filter(None, [describe_privacy_budget(terms)]),
     ]
     for member in status["members"]:
         mark = "submitted" if member["submitted"] else "update pending" if member["waited_for"] else ""
+        if member["work"] not in (None, "ready") or mark == "update pending":
+            mark = member["work"] or mark
         mark = f"expired at {format_timestamp(member['expires'])}" if member["expires"] < time.time() else mark
         owner = "" if member["owner"] == member["address"] else f"  owner {member['owner']}"
         mark = ", ".join(filter(None, [mark, member["path"] and f"{member['path']} connection"]))

@@ -16,6 +16,7 @@ from swarmp2p.core.chain_view import Member, View, find_member_by_index
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.mask_groups import SecureAggregationGroup, groups_with_all_members_present
 from swarmp2p.core.messages import Attestation, Claim, Objection, RoundMessage, Signed
+from swarmp2p.core.progress import WaitRecord
 from swarmp2p.core.types import (
     NO_DIGEST,
     Address,
@@ -326,7 +327,8 @@ class LocalState:
     offline: frozenset[Address] = frozenset()
     """The members to which this peer has had no connection for some seconds."""
     max_submission_delay: int = 0
-    """The part of the agreed grace period, in seconds, that members grant by delaying their submissions."""
+    """The seconds by which members may extend the contract's grace period, by delaying their submissions."""
+    wait: WaitRecord = field(default_factory=WaitRecord)
     ready_rounds: dict[Address, int] = field(default_factory=dict)
     """The latest round for which each member has announced that its update is ready."""
     head_missing: tuple[Digest, float] | None = None

@@ -11,7 +11,7 @@ from swarmp2p.core.local_state import LocalState, MergedModelSignatureQuorum, Ro
 from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.messages import Attestation, Signed
 from swarmp2p.core.model_slices import choose_members_covering_slices
-from swarmp2p.core.pacing import record_submission_quorum_time
+from swarmp2p.core.pacing import record_submission_quorum_time, record_waiting_time
 from swarmp2p.core.round_rules import min_updates_in_merge
 from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Digest, Phase, UpdateObjectionReason, bitmap_of, iter_bits
 
@@ -29,6 +29,7 @@ def update_state_from_contract(view: View, store: LocalState, config: Config, no
     elif store.head_missing is None or store.head_missing[0] != view.head:
         store.head_missing = (view.head, now)
     record_submission_quorum_time(view, store, config, now)
+    record_waiting_time(view, store, config, now)
     if view.phase is not Phase.MERGING:
         return
     current = store.round

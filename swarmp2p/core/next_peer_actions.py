@@ -19,7 +19,7 @@ MERGING     this member is in the roster                see decide_aggregation_a
             no update from the model to train from      Train                                   5
             IDLE, and too late for this round           SendReady                               4
             an offline member has missed enough rounds  SendAdvance                             4
-both        a contract deadline has passed              SendAdvance                             4
+both        a deadline has passed, and nobody works     SendAdvance                             4
 COLLECTING  nothing was merged for abandonAfter         SendStop                                4
 both        this member's update is in the round        TrainOn, if overlap is enabled          5
 STOPPED     no report on the final head was sent        SendReport                              9
@@ -47,7 +47,15 @@ from swarmp2p.core.model_slices import (
     count_recomputations_per_slice,
     shuffle_members,
 )
-from swarmp2p.core.pacing import failover_timer_start, offline_members, ready_members
+from swarmp2p.core.pacing import (
+    FINAL_REPORT_TIMEOUT,
+    failover_timer_start,
+    holders_of_final_model,
+    offline_members,
+    ready_members,
+    working_members,
+)
+from swarmp2p.core.progress import BUSY_PHASES
 from swarmp2p.core.round_rules import (
     count_consecutive_missed_rounds,
     min_updates_in_merge,
@@ -564,8 +572,8 @@ def decide_peer_actions(
         else:
             actions += decide_aggregation_actions(view, store, config, settings, me, now, keccak)
             actions += _decide_training(view, store, config, me, model)
-            actions += _decide_idle_member_reactivation(view, store, me)
             actions += _decide_idling_of_offline_members(view, store, config, settings, me, now, keccak)
+        actions += _decide_idle_member_reactivation(view, store, me)
         actions += _decide_training_during_merge(view, store, settings, me, model)
     actions += _decide_round_advance(view, store, config, settings, me, now, keccak)
     actions += _decide_stop_abandoned_swarm(view, store, config, settings, me, now, keccak)
@@ -678,10 +686,14 @@ def _decide_idle_member_reactivation(view: View, store: LocalState, me: Member) 
     """Return the action that makes the next round wait for an IDLE member that was too late for this one.
 
     Otherwise the member could be left out forever while the others abort and restart rounds with their existing
-    updates.
+    updates. Where rounds wait for working members, it asks as soon as it works, because its download or validation may
+    take longer than a round without it.
     """
-    late = me.status is Status.IDLE and not view.submitted >> me.index & 1 and store.applied == view.head
-    return [act.SendReady(view.round)] if late else []
+    if me.status is not Status.IDLE or view.submitted >> me.index & 1:
+        return []
+    is_late = view.phase is Phase.MERGING and store.applied == view.head
+    is_working = store.wait.limit and store.wait.own_phase in BUSY_PHASES
+    return [act.SendReady(view.round)] if is_late or is_working else []
 
 
 def _decide_idling_of_offline_members(
@@ -806,6 +818,10 @@ def _decide_round_advance(
         # This member is slow, or it refuses the roster, which only a new round can change.
         due = max(due, view.opened_at + config.collect_timeout)
     due -= store.unix_offset
+    if store.wait.limit and view.phase is Phase.COLLECTING and not view.closed:
+        if store.wait.own_phase in BUSY_PHASES or working_members(view, store, now):
+            return []
+        due = max(due, store.wait.busy_until + config.grace)  # The last member to finish still has to submit.
     current = store.round
     if view.phase is Phase.MERGING and current is not None and current.inputs == view.inputs and current.covers:
         # A round that can be finalized is not aborted until every member has had a turn to finalize it.
@@ -857,14 +873,9 @@ def _transaction_stagger_delay(
     return settings.slack + _turn_of(me, order, _skipped_members(view, store)) * settings.stagger
 
 
-def _holders_of_final_model(view: View, store: LocalState) -> Bitmap:
-    confirmed_head, holders = store.final_head_holders or (view.head, 0)
-    return view.reported | (holders if confirmed_head == view.head else 0)
-
-
 def members_without_final_model(view: View, store: LocalState, unix_time: float) -> list[Member]:
     """Return the members of a stopped swarm that have neither reported on its final model nor said that they have it."""
-    holders = _holders_of_final_model(view, store)
+    holders = holders_of_final_model(view, store)
     return [m for m in view.members if m.is_authorized(unix_time) and not holders >> m.index & 1]
 
 
@@ -878,14 +889,15 @@ def _decide_after_swarm_stopped(
 
     IDLE members that are not connected are usually offline, so the peer waits only a quarter of that time for them. It
     also waits that long if it was started after the swarm stopped, perhaps to serve a member that lacks the model. A
-    download in progress extends the wait.
+    download in progress extends the wait, and so does a member that is still validating.
     """
     if store.applied != view.head or store.loaded != view.head:
         return []
     since = store.stop_seen_at if store.stop_seen_at is not None else now
     ends = since + settings.linger
+    reports_due = store.wait.busy_until + min(settings.linger, FINAL_REPORT_TIMEOUT)
     report = store.report
-    have_head = _holders_of_final_model(view, store)
+    have_head = holders_of_final_model(view, store)
     missing = members_without_final_model(view, store, now + store.unix_offset)
     # Block times are whole seconds, so a stop within the last second before startup does not count as earlier.
     started_after_stop = 0 < view.quiet_since < store.started_at + store.unix_offset - 1
@@ -901,9 +913,13 @@ def _decide_after_swarm_stopped(
     ):
         wanted.append(act.SendReport(view.head, report.metric, report.flags))
         # A report that does not get through delays the exit only for a limited time, because nothing depends on it.
-        ends += settings.linger
+        ends = max(ends + settings.linger, reports_due)
     elif have_head and not any(m.status is Status.ACTIVE or m.address in store.connected for m in missing):
         ends = since + settings.linger / 4 if missing or started_after_stop else now
+    elif store.wait.limit and any(m.address in store.connected and m.address in store.wait.notices for m in missing):
+        ends = max(ends, reports_due)  # Their delayed reports are about to follow.
+    if working_members(view, store, now):
+        return wanted
     if missing or started_after_stop:
         ends = max(ends, _content_serving_deadline(store, config, settings, since))
     return [*wanted, act.Wake(ends)] if now < ends else [act.Finish()]

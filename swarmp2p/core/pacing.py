@@ -1,15 +1,16 @@
 """Pacing of members that are slower than the others (docs/reference/protocol.md, sections 4, 5 and 9).
 
-This module decides how much of its interval a slow member trains, when it leaves merging to others, and how long
-members wait for each other.
+This module decides how long members wait for each other, how much of its interval a slow member trains before a deadline,
+and when it leaves merging to others.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
-from swarmp2p.core.chain_view import View
+from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState, RoundMergeState, SlowAggregationRecord, SubmissionQuorumReachedTime
+from swarmp2p.core.progress import BUSY_PHASES, MemberWait, Progress, WorkPhase
 from swarmp2p.core.round_rules import count_consecutive_missed_rounds, min_updates_to_start_straggler_wait
 from swarmp2p.core.types import Address, Bitmap, Phase, bitmap_of
 
@@ -22,6 +23,11 @@ It also allows for a batch that takes longer than the previous one.
 MERGE_TIMEOUT_SHARE_FOR_TRANSFERS = 0.5
 """The fraction of `merge_timeout`, counted from the seal, during which an update may arrive however slowly (section 6)."""
 
+FINAL_REPORT_TIMEOUT = 60.0
+"""Seconds that the reports on the final model may take after the last member has validated it."""
+FIRST_NOTICE_TIMEOUT = 5.0
+"""Seconds after the stop for which a member is awaited without any notice. It may be one that never validates."""
+
 
 def offline_members(view: View, store: LocalState) -> Bitmap:
     """Return the members that this peer cannot reach."""
@@ -30,15 +36,151 @@ def offline_members(view: View, store: LocalState) -> Bitmap:
 
 def ready_members(view: View, store: LocalState) -> Bitmap:
     """Return the members that have submitted to the current round, or have announced that they could."""
-    announced = (member.index for member in view.members if store.ready_rounds.get(member.address) == view.round)
-    return view.submitted | bitmap_of(announced)
+    return view.submitted | bitmap_of(
+        member.index
+        for member in view.members
+        if store.ready_rounds.get(member.address) == view.round
+        and ((notice := store.wait.notices.get(member.address)) is None or notice.phase is not WorkPhase.UNAVAILABLE)
+    )
 
 
-def is_waiting_for_straggler(view: View, store: LocalState) -> bool:
-    """Return whether a submission could start the contract's grace period while a connected member still trains."""
-    if view.seal_at or view.threshold >= view.wait_for.bit_count():
+def holders_of_final_model(view: View, store: LocalState) -> Bitmap:
+    """Return the members that have reported on a stopped swarm's last model, or have said that they have it."""
+    confirmed_head, holders = store.final_head_holders or (view.head, 0)
+    return view.reported | (holders if confirmed_head == view.head else 0)
+
+
+def current_stage(view: View) -> tuple[int, bool]:
+    """Identify the current wait: there is one in each round, and one for the votes on the final model."""
+    return view.round, view.phase is Phase.STOPPED
+
+
+def own_work_phase(view: View, store: LocalState) -> WorkPhase:
+    """Return what this member does for the current round, or for the vote on the final model."""
+    me = view.member(store.me)
+    is_stopped = view.phase is Phase.STOPPED
+    if me is None:
+        return WorkPhase.UNAVAILABLE
+    if not is_stopped:
+        if store.ready_rounds.get(store.me) == view.round or me.last_round >= view.round - view.closed:
+            return WorkPhase.READY
+        if store.sits_out_until is not None or (store.draft is not None and not store.draft.trained):
+            return WorkPhase.UNAVAILABLE
+    if store.applied == view.head:
+        return WorkPhase.DONE if is_stopped else WorkPhase.TRAINING
+    return WorkPhase.VALIDATING if view.head in store.held else WorkPhase.DOWNLOADING
+
+
+def record_progress(store: LocalState, author: Address, notice: Progress, now: float) -> None:
+    """Store another member's notice. It also replaces a lost `ready` hint, and withdraws one from before a restart."""
+    store.wait.notices[author] = notice
+    store.wait.received_at[author] = now
+    if notice.round >= store.ready_rounds.get(author, 0):
+        store.ready_rounds[author] = notice.round if notice.phase is WorkPhase.READY else 0
+
+
+def record_offline_members(store: LocalState, offline: Iterable[Address]) -> None:
+    """Store the members without a connection. A lost member's notice is void, but a later one shows that it is alive."""
+    addresses = frozenset(offline)
+    for address in addresses - store.offline:
+        store.wait.notices.pop(address, None)
+    store.offline = addresses
+
+
+def _reports_work(view: View, store: LocalState, member: Member, now: float) -> bool:
+    notice = store.wait.notices.get(member.address)
+    if notice is None:
+        is_silent = view.phase is Phase.STOPPED and now > (store.stop_seen_at or now) + FIRST_NOTICE_TIMEOUT
+        return member.address not in store.offline and not is_silent
+    is_done = notice.phase is WorkPhase.DONE and notice.round == view.round
+    is_valid = now < store.wait.received_at[member.address] + notice.lifetime
+    return is_valid and not is_done and notice.phase is not WorkPhase.UNAVAILABLE
+
+
+def is_overdue(store: LocalState, member: Member, now: float) -> bool:
+    """Return whether `member` has kept this peer waiting for the whole limit since its last submission."""
+    wait = store.wait
+    used = wait.by_owner.get(member.owner)
+    if not wait.limit or used is None or used.last_round != member.last_round:
         return False
-    return bool(view.wait_for & ~ready_members(view, store) & ~offline_members(view, store))
+    return used.seconds + (now - wait.checked_at if member.owner in wait.awaited_owners else 0) >= wait.limit
+
+
+def working_members(view: View, store: LocalState, now: float) -> Bitmap:
+    """Return the other members whose update, or whose vote on the final model, is still worth waiting for.
+
+    Working is a member's own claim, so two limits apply. This peer waits at most `max_submission_delay` in one round, for
+    all members together. It also waits at most `WaitRecord.limit` for one member between two of its submissions.
+
+    For example, with a limit of 24 hours, a member that needs 6 hours is awaited in every round. One that hangs in round 3
+    delays that round by 24 hours, and no later one.
+    """
+    wait = store.wait
+    waited = 0.0
+    if wait.stage == current_stage(view):
+        waited = wait.stage_seconds + (now - wait.checked_at if wait.awaited_owners else 0)
+    if waited >= store.max_submission_delay:
+        return 0
+    if view.phase is Phase.COLLECTING and not view.closed:
+        pending = view.wait_for & ~ready_members(view, store)
+    elif view.phase is Phase.STOPPED and wait.limit:
+        pending = view.active & ~holders_of_final_model(view, store)
+    else:
+        return 0
+    return bitmap_of(
+        member.index
+        for member in view.members
+        if pending >> member.index & 1
+        and member.address != store.me
+        and member.is_authorized(now + store.unix_offset)
+        and _reports_work(view, store, member, now)
+        and not is_overdue(store, member, now)
+    )
+
+
+def record_waiting_time(view: View, store: LocalState, config: Config, now: float) -> None:
+    """Charge the time since the last call to the members for which this peer was waiting then.
+
+    An overdue member that stops reporting work gets one second chance. Otherwise, a slow member could never return after
+    its operator has restarted it.
+    """
+    wait = store.wait
+    wait.charge(now - wait.checked_at)
+    if wait.was_busy or wait.awaited_owners:
+        wait.busy_until = now
+    wait.checked_at = now
+    wait.was_busy = wait.own_phase in BUSY_PHASES
+    if wait.stage != current_stage(view):
+        wait.stage = current_stage(view)
+        wait.stage_seconds = 0.0
+    if not store.max_submission_delay:
+        return
+    for member in view.members:
+        used = wait.by_owner.get(member.owner)
+        if not member.status.enrolled:
+            continue
+        if used is None or used.last_round != member.last_round:
+            wait.by_owner[member.owner] = MemberWait(member.last_round)
+        elif is_overdue(store, member, now) and not (used.is_second_chance or _reports_work(view, store, member, now)):
+            wait.by_owner[member.owner] = MemberWait(member.last_round, is_second_chance=True)
+    working = 0 if wait.was_busy else working_members(view, store, now)
+    wait.awaited_owners = tuple(member.owner for member in view.members if working >> member.index & 1)
+    if wait.limit and wait.stage_seconds:
+        # After each wait, the peer allows some time for transactions. A member that resumes its work pays for that too.
+        wait.charge(min(now - wait.busy_until, max(config.grace, FINAL_REPORT_TIMEOUT)))
+
+
+def is_waiting_for_straggler(view: View, store: LocalState, now: float) -> bool:
+    """Return whether to delay a submission or a final report, because another member is still working.
+
+    A submission could start the contract's grace period. Even if it cannot, its vote should consider that member's score.
+    """
+    if view.phase is Phase.STOPPED:
+        is_too_early = view.judged_round != view.head_round
+    else:
+        has_vote = bool(store.wait.limit and store.report is not None and store.report.flags)
+        is_too_early = not view.seal_at and (has_vote or view.threshold < view.wait_for.bit_count())
+    return is_too_early and bool(working_members(view, store, now))
 
 
 def straggler_grace(store: LocalState, config: Config) -> int:
@@ -118,14 +260,6 @@ def batches_until_next_deadline_check(
     if trained and batches_that_fit < 1:
         return 0
     return max(1, min(remaining, int(batches_that_fit), int(reserve / batch_time)))
-
-
-def prorated_update_weight(weight: int, trained: int, interval: int) -> int:
-    """Return an update's aggregation `weight`, scaled by the fraction of the round's batches that were trained.
-
-    The result is at least 1.
-    """
-    return max(1, weight * min(trained, interval) // interval)
 
 
 def training_start_time(view: View, store: LocalState) -> float:

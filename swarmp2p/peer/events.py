@@ -190,6 +190,12 @@ class Status(_CidReprMixin, _JsonMixin):
     """Whom or what the round waits for, such as "1 more update, because too few members are active", or None."""
     pending_orders: tuple[str, ...] = ()
     """A sentence for each of the founder's orders that has not taken effect, which says what it waits for."""
+    pace_setter: Mapping[str, Any] | None = field(default=None, hash=False)
+    """The member that was clearly the slowest in the last round, or None. Swarms with a deadline have none.
+
+    The keys are "name", "address", "seconds" and "phase". The seconds are those that it reports for "downloading",
+    "validating" and "training", and the phase is the longest of the three.
+    """
 
     @property
     def actions(self) -> tuple[str, ...]:

@@ -5,7 +5,7 @@ import math
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.core.pacing import training_start_time
+from swarmp2p.core.pacing import ready_members, training_start_time
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
 
@@ -36,7 +36,9 @@ async def idle_between_rounds(ctx: Context) -> None:
         in_pause = pause_left() > delay + lead
         if await is_woken_within(delay if in_pause else timeouts.adapt(IDLE_DELAY) + 2 * ctx.manifest.interval_seconds):
             continue
-        if ctx.view.phase in (Phase.MERGING, Phase.STOPPED) or (ctx.view.submitted and not ctx.store.pace):
+        if ctx.view.phase in (Phase.MERGING, Phase.STOPPED) or (
+            ready_members(ctx.view, ctx.store) and not ctx.store.pace
+        ):
             continue
         activity.become_idle()
         if not await is_woken_within(pause_left() - lead if in_pause else math.inf):

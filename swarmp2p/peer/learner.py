@@ -111,7 +111,7 @@ class Learner(Protocol):
     def train(self, interval: int) -> PartialTrainingResult | None:
         """Train the model on local data.
 
-        If this member is slower than the others, the method is called several times with fewer batches each before the
+        If this member would miss a deadline, the method is called several times with fewer batches each before the
         weights are requested.
 
         Args:
@@ -279,6 +279,16 @@ class LearnerThread:
         """Return the total seconds spent in all calls, such as training and validation, including a running one."""
         seconds, started_at = self._busy
         return seconds if started_at is None else seconds + time.monotonic() - started_at
+
+    @property
+    def is_training(self) -> bool:
+        """Whether a call of `train` is running, even if its caller was cancelled."""
+        return self._current_training is not None
+
+    @property
+    def call_started_at(self) -> float | None:
+        """The start of the running call, which identifies it, or None if the learner is not being called."""
+        return self._busy[1]
 
     def privacy_spent(self) -> Mapping[str, Any] | None:
         """Return how much of the learner's privacy budget is spent, or None if it has none. This may take a second."""

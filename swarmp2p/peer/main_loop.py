@@ -17,6 +17,7 @@ from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.errors import LearnerFailed, NotAMember, SchemaMismatch, SwarmError
 from swarmp2p.core.messages import Hint
+from swarmp2p.core.next_peer_actions import MIN_TIMER_INTERVAL
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.capacity_exchange import CapacityExchange
 from swarmp2p.peer.chain_watcher import ChainWatcher, keep_verifying_invitations, update_network_allowlist
@@ -29,6 +30,7 @@ from swarmp2p.peer.load_timers import lengthen_round_timers
 from swarmp2p.peer.message_delivery import MessageDelivery
 from swarmp2p.peer.model_announcements import ModelAnnouncer
 from swarmp2p.peer.model_files import MergedChunkSourceTracker
+from swarmp2p.peer.pace import PaceMonitor
 from swarmp2p.peer.prefetch import ModelSliceStreamer, ModelUpdatePrefetcher
 from swarmp2p.peer.proposals import ProposalService
 from swarmp2p.peer.role_exchange import RoleExchange
@@ -47,6 +49,7 @@ from swarmp2p.peer.score_exchange import ScoreExchange
 from swarmp2p.peer.stragglers import StragglerTracker
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
 from swarmp2p.peer.update_forwarding import forward_updates
+from swarmp2p.peer.work_timer import WorkTimer
 
 
 class TrioActionTaskManager(ActionTaskReconciler):
@@ -135,7 +138,9 @@ class PeerMainLoop:
         self._roles = RoleExchange(ctx, self._delivery)
         self.contributions = ContributionTracker(ctx, self._roles.known)
         self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals, self._roles)
-        self._stragglers = StragglerTracker(ctx, self._delivery)
+        self._work_timer = WorkTimer(ctx)
+        self._stragglers = StragglerTracker(ctx, self._delivery, self._work_timer)
+        self.pace = PaceMonitor(ctx, self._work_timer)
         self._capacities = CapacityExchange(ctx, self._delivery)
         self._scores = ScoreExchange(ctx, self._delivery)
         loader = ModelLoader(ctx, self._overlap_trainer, self._scores, applied, self._training.step_ahead_residual)
@@ -189,7 +194,7 @@ class PeerMainLoop:
             nursery.start_soon(self._roles.run)
             nursery.start_soon(keep_verifying_invitations, self._ctx)
             nursery.start_soon(self._watch_clock_jumps)
-            nursery.start_soon(log_round_outcomes, self._ctx, self._current_error)
+            nursery.start_soon(log_round_outcomes, self._ctx, self._current_error, self._work_timer)
             nursery.start_soon(self._delivery.run)
             nursery.start_soon(self._messages.run)
             nursery.start_soon(self.proposals.run)
@@ -230,6 +235,8 @@ class PeerMainLoop:
     async def _reconcile_once(self, tasks: TrioActionTaskManager) -> None:
         """Decide on the next actions, start and cancel tasks to match, and wait for a change."""
         ctx = self._ctx
+        refresh_after = self._stragglers.refresh()
+        self.pace.update()
         changed = ctx.next_change_event()
         ctx.store.unix_offset, ctx.store.last_served_at = (
             ctx.clock.unix_offset,
@@ -240,7 +247,6 @@ class PeerMainLoop:
         settings = lengthen_round_timers(
             ctx.settings, self._load_factor, len(ctx.view.members), ctx.config.merge_timeout
         )
-        self._stragglers.check_connections()
         wanted = update_state_and_decide_actions(ctx, self._messages.inbox, settings=settings)
         if not ctx.may_train:
             wanted = tuple(action for action in wanted if not isinstance(action, act.TRAINING_ACTIONS))
@@ -248,7 +254,10 @@ class PeerMainLoop:
             tasks.allow_repeat(act.Keep)
         next_decision_at = tasks.reconcile(wanted, after_keep=self._retention.actions_awaiting_space())
         with trio.move_on_after(max(0.0, next_decision_at - ctx.monotonic_time())):
-            await changed.wait()
+            while True:
+                with trio.move_on_after(max(refresh_after, MIN_TIMER_INTERVAL)):
+                    return await changed.wait()
+                refresh_after = self._stragglers.refresh()
 
     async def _execute(self, action: act.Action) -> None:
         handler, wrapper = partial(self._handlers[type(action)], action), self._ctx.action_wrapper
@@ -257,7 +266,9 @@ class PeerMainLoop:
                 await (handler() if wrapper is None else wrapper(action, handler))
         except SwarmError as error:
             self._ctx.emit("trouble", self._ctx.view.round, action=type(action).__name__, error=str(error))
+            self._work_timer.record_result(action, has_failed=True)
             raise
+        self._work_timer.record_result(action, has_failed=False)
 
     async def _submit(self, action: act.SendUpdate) -> None:
         if not self._ctx.view.closed:
@@ -266,6 +277,7 @@ class PeerMainLoop:
         await self._transactions.submit(replace(action, flags=await self._scores.vote(action.flags)))
 
     async def _report(self, action: act.SendReport) -> None:
+        await self._stragglers.wait_for_stragglers()
         await self._transactions.report(replace(action, flags=await self._scores.vote(action.flags)))
 
     async def _finish(self, action: act.Finish) -> None:

@@ -97,9 +97,11 @@ class MessageDelivery:
             )
         )
 
-    def send_transient(self, topic: str, data: bytes) -> None:
+    def send_transient(self, topic: str, data: bytes, *, few_senders: bool = True) -> None:
         """Queue a message that is useful only now for all members, even those that already have it."""
-        self._send.send_nowait(_OutgoingMessage(topic, data, _DeliveryProgress(), stays_valid=False, few_senders=True))
+        self._send.send_nowait(
+            _OutgoingMessage(topic, data, _DeliveryProgress(), stays_valid=False, few_senders=few_senders)
+        )
 
     def send_direct(self, topic: str, data: bytes, recipients: Iterable[Address] | None = None) -> None:
         """Queue a transient message for those `recipients` (by default all members) that can be dialed, without

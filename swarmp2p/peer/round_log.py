@@ -5,7 +5,7 @@ is about to end.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import trio
 
@@ -14,11 +14,19 @@ from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state import LocalState, RoundMergeState
+from swarmp2p.core.progress import WorkPhase
 from swarmp2p.core.types import Bitmap, Phase, UpdateObjectionReason, bitmap_of
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.status_text import describe_lack_of_mergers, format_duration, format_members
+from swarmp2p.peer.work_timer import WorkTimer
 
 _log = logging.getLogger(__name__)
+
+_REMEDIES = {
+    WorkPhase.DOWNLOADING: "Use a faster network connection",
+    WorkPhase.VALIDATING: "Use fewer validation rows",
+    WorkPhase.TRAINING: "Use smaller batches",
+}
 
 
 class MissedRoundTracker:
@@ -33,7 +41,7 @@ class MissedRoundTracker:
         """The number of consecutive rounds that were merged without this member's update although it was submitted."""
 
     def check(
-        self, view: View, store: LocalState, seconds_per_batch: float | None, now: float, hindered: bool = False
+        self, view: View, store: LocalState, seconds: Mapping[WorkPhase, int], now: float, hindered: bool = False
     ) -> str:
         """Process the contract's latest state, and return a warning on the 2nd, 4th, 8th, ... consecutive round without
         this member's update, or else "".
@@ -41,7 +49,7 @@ class MissedRoundTracker:
         Args:
             view: The state of the contract.
             store: The peer's local state.
-            seconds_per_batch: The time per batch on this machine, or None if no batch has finished.
+            seconds: The time that this member has spent on each phase of the current round.
             now: The Unix time.
             hindered: Whether a separately reported problem, such as a full disk, kept this member from submitting.
         """
@@ -56,7 +64,7 @@ class MissedRoundTracker:
             elif not hindered and store.started_at + store.unix_offset <= view.opened_at:
                 self._missed += 1
                 if _should_warn_of_missed_rounds(self._missed):
-                    return _late_update_warning(self._missed, store, seconds_per_batch)
+                    return _late_update_warning(self._missed, store, seconds)
         if view.head_round != self._last_merged_round:
             self._last_merged_round = view.head_round
             if view.included >> me.index & 1:
@@ -72,22 +80,16 @@ def _should_warn_of_missed_rounds(count: int) -> bool:
     return count > 1 and count.bit_count() == 1
 
 
-def _late_update_warning(count: int, store: LocalState, seconds_per_batch: float | None) -> str:
+def _late_update_warning(count: int, store: LocalState, seconds: Mapping[WorkPhase, int]) -> str:
     others_seconds = 0.0 if store.others_ready is None else store.others_ready.elapsed
     summary = (
         f"This member's update was too late for {count} rounds in a row. The other members are ready after "
         f"{format_duration(others_seconds)}"
     )
-    if seconds_per_batch is None or 2 * seconds_per_batch > others_seconds:
-        local_speed = (
-            "this member has not finished its first batches"
-            if seconds_per_batch is None
-            else f"one batch takes {format_duration(seconds_per_batch)} on this machine"
-        )
-        return f"{summary}, but {local_speed}. Use smaller batches, or a longer timing.grace in the next swarm"
+    phase = max(seconds, key=seconds.__getitem__)
     return (
-        f"{summary}, but this member downloads models slowly. Use a faster network connection, or a longer "
-        f"timing.grace in the next swarm. With a launcher, the cause can also be a job that waits in the queue"
+        f"{summary}, but this member spent {format_duration(seconds[phase])} {phase.name.lower()}. {_REMEDIES[phase]}, or "
+        f"a longer timing.grace in the next swarm. With a launcher, the cause can also be a job that waits in the queue"
     )
 
 
@@ -252,7 +254,9 @@ def lack_of_mergers_message(ctx: Context) -> str | None:
     return describe_lack_of_mergers(ctx.view, ctx.merge_plan()) or None
 
 
-async def log_round_outcomes(context: Context, current_error: Callable[[], SwarmError | None]) -> None:
+async def log_round_outcomes(
+    context: Context, current_error: Callable[[], SwarmError | None], timer: WorkTimer
+) -> None:
     """Log the outcome of each round, and warnings about missed rounds and expiry, until cancelled.
 
     `current_error` returns the unresolved error of the peer's latest action, if any.
@@ -271,9 +275,7 @@ async def log_round_outcomes(context: Context, current_error: Callable[[], Swarm
             hindered = not isinstance(error, ContentUnavailable | None) or bool(
                 _explain_skipped_submission(ctx.view, ctx.store)
             )
-            warnings.append(
-                missed_rounds.check(ctx.view, ctx.store, ctx.learner.seconds_per_batch, ctx.clock(), hindered)
-            )
+            warnings.append(missed_rounds.check(ctx.view, ctx.store, timer.seconds, ctx.clock(), hindered))
         for warning in filter(None, warnings):
             _log.warning("%s", warning)
         with trio.move_on_after(LOG_MESSAGE_POLL_INTERVAL):

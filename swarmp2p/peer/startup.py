@@ -43,6 +43,7 @@ from swarmp2p.core.errors import (
     WrongChain,
 )
 from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.progress import WaitRecord
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer, Fetcher
@@ -283,7 +284,8 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
                 weight=_declared_weight(options) or 1,
                 started_at=clock(),
                 pace=manifest.every or 0,
-                max_submission_delay=manifest.grace - manifest.contract_grace,
+                max_submission_delay=manifest.wait_limit or manifest.grace - manifest.contract_grace,
+                wait=WaitRecord(manifest.wait_limit),
             ),
             view=view,
             weight=AggregationWeightProvider(options.weight or 1, is_paced=manifest.every is not None),

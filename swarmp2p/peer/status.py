@@ -14,12 +14,14 @@ from swarmp2p.common.liveness import mark_running
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim
 from swarmp2p.core.pacing import ready_members, training_start_time
+from swarmp2p.core.progress import BUSY_PHASES
 from swarmp2p.core.round_rules import best_model, count_awaited_members
 from swarmp2p.core.types import Address, Phase, iter_bits
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
 from swarmp2p.peer.member_versions import MemberVersions
+from swarmp2p.peer.pace import name_of_member, phases_of_members
 from swarmp2p.peer.round_log import lack_of_mergers_message, membership_expiry_message
 from swarmp2p.peer.round_times import RoundTimes
 from swarmp2p.peer.status_file import (
@@ -29,7 +31,7 @@ from swarmp2p.peer.status_file import (
     wait_for_fresh_status,
     write_status_file,
 )
-from swarmp2p.peer.status_text import describe_awaited_members
+from swarmp2p.peer.status_text import describe_awaited_members, list_first_names
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler
 
 
@@ -50,6 +52,7 @@ def build_status(
     reconciler: ActionTaskReconciler | None,
     isolation_reasons: tuple[str, ...],
     last_round: RoundTimes | None,
+    pace_setter: Mapping[str, Any] | None,
 ) -> Status:
     """Return a snapshot of what a peer is doing and which members the round is waiting for.
 
@@ -89,6 +92,7 @@ def build_status(
         round_seconds=None if last_round is None else last_round.to_dict(),
         wait_reason=describe_wait(ctx) or None,
         pending_orders=tuple(ctx.pending_orders()),
+        pace_setter=pace_setter,
     )
 
 
@@ -96,6 +100,11 @@ def describe_wait(ctx: Context) -> str:
     """Describe whom the round waits for, or return "" if it waits for nobody, for the pace or for this member's training."""
     if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
         return ""  # Members that are off or have no new data are normal in such a swarm.
+    busy = {address: phase for address, phase in phases_of_members(ctx).items() if phase in BUSY_PHASES}
+    if busy and ctx.store.me not in busy and not count_awaited_members(ctx.view, ctx.config):
+        return list_first_names(
+            [f"{name_of_member(ctx, address)} ({phase.name.lower()})" for address, phase in busy.items()]
+        )
     ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
     view = replace(ctx.view, submitted=ready, count=ready.bit_count())
     connected, tickets = ctx.host.connected(), ctx.unused_tickets()
@@ -156,6 +165,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
             "listens": context.host.multiaddrs(),
             "versions": versions.to_json(),
             "lack_of_mergers": lack_of_mergers_message(context),
+            "work": {f"0x{address.hex()}": phase.name.lower() for address, phase in phases_of_members(context).items()},
         }
         if context.view.phase is Phase.MERGING:
             plan = context.merge_plan()

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import trio
 
@@ -157,7 +158,9 @@ class LogReminderSchedule:
 
 
 async def log_long_waits(
-    describe_wait: Callable[[], tuple[int, str]], check_isolation: Callable[[float], bool] = lambda now: False
+    describe_wait: Callable[[], tuple[int, str]],
+    check_isolation: Callable[[float], bool] = lambda now: False,
+    is_usual: Callable[[], bool] = lambda: False,
 ) -> None:
     """Log reminders while a round keeps waiting for members, until cancelled.
 
@@ -165,13 +168,15 @@ async def log_long_waits(
         describe_wait: A function that returns the round number and a description of the awaited members.
         check_isolation: A function of the trio time that returns whether no member is reachable. In that case, no other
             reason is logged.
+        is_usual: A function that returns whether the wait is part of a healthy round, and so deserves no warning.
     """
     schedule = LogReminderSchedule()
     while True:
         (round_, awaited), now = describe_wait(), trio.current_time()
         elapsed = schedule.check(round_ if awaited else None, now)
         if not check_isolation(now) and elapsed is not None:
-            _log.warning("Round %d is still waiting for %s (%s so far)", round_, awaited, format_duration(elapsed))
+            level = logging.INFO if is_usual() else logging.WARNING
+            _log.log(level, "Round %d is still waiting for %s (%s so far)", round_, awaited, format_duration(elapsed))
         await trio.sleep(timeouts.scale_for_load(FIRST_WAIT_REMINDER_DELAY / 4))
 
 
@@ -179,6 +184,16 @@ def describe_round_seconds(seconds: Mapping[str, float]) -> str:
     """Format `Status.round_seconds` as a line of `swarmp2p status`."""
     return "this member's last round: " + ", ".join(
         f"{name} {format_duration(value)}" for name, value in seconds.items()
+    )
+
+
+def describe_pace_setter(pace_setter: Mapping[str, Any]) -> str:
+    """Format `Status.pace_setter` as a line of the log or of `swarmp2p status`."""
+    seconds = pace_setter["seconds"]
+    phase = pace_setter["phase"]
+    return (
+        f"{pace_setter['name']} sets the pace: it needed {format_duration(sum(seconds.values()))} for the last round, "
+        f"and spent {format_duration(seconds[phase])} of that {phase}"
     )
 
 

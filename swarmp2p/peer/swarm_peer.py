@@ -272,7 +272,8 @@ class SwarmPeer:
             min_updates (int): The smallest number of updates in a merge. Defaults to `colluders` + 1, or to
                 `colluders` + 2 with secure aggregation. The default is at least 2, but never more than `members`.
             grace (int): The seconds for which a round that has enough updates still waits for the remaining members.
-                Defaults to 60. With `every`, it defaults to a tenth of that pause, between 5 and 60 seconds.
+                By default, a swarm with a round limit waits up to a day for members that are working. Otherwise, the
+                default is 60, or with `every` a tenth of that pause, between 5 and 60 seconds.
             public (bool): Whether members may give the merged models to anyone, for example by publishing them on IPFS.
                 By default, each member decides for itself.
             epsilon (float): The largest differential privacy budget that each member's training may spend
@@ -425,7 +426,9 @@ class SwarmPeer:
         peer = cls(context)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(peer._drive)
-            nursery.start_soon(log_long_waits, peer._describe_wait, peer._connectivity.check)
+            nursery.start_soon(
+                log_long_waits, peer._describe_wait, peer._connectivity.check, peer._driver.pace.is_wait_usual
+            )
             nursery.start_soon(publish_own_multiaddr_changes, context.contract, context.host, peer._members)
             nursery.start_soon(maintain_status_file, context, peer.status)
             try:
@@ -796,7 +799,13 @@ class SwarmPeer:
         """
         if bridge := bridge_for_caller(self):
             return bridge.snapshot.status
-        return build_status(self._ctx, self._driver.reconciler, self._connectivity.reasons, self._timer.last_round)
+        return build_status(
+            self._ctx,
+            self._driver.reconciler,
+            self._connectivity.reasons,
+            self._timer.last_round,
+            self._driver.pace.pace_setter,
+        )
 
     def proposals(self) -> dict[str, Ballot | Invitation]:
         """List the pending proposals: ballots (proposed governance decisions) and invitations that await signatures or

@@ -18,7 +18,7 @@ from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contributions import Contribution, describe_shortfall
 from swarmp2p.core.model_slices import aggregator_count_per_slice, shuffle_members, slice_aggregator_at_rank
 from swarmp2p.core.round_rules import best_model
-from swarmp2p.core.types import Address, Digest, Phase, Status, StopReason
+from swarmp2p.core.types import Address, Bitmap, Digest, Phase, Status, StopReason, bitmap_of
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.money.contribution_metering import recover_merge_signers
 from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS
@@ -135,8 +135,17 @@ def _swarm_stop_details_json(state: DashboardState, view: View) -> JsonObject:
     }
 
 
+def _ready_members(state: DashboardState, view: View) -> Bitmap:
+    """Return the members that have submitted, or of which the local peer knows that they only wait for a slower one."""
+    own = state.own or {}
+    work = own.get("work", {}) if own.get("running") and own.get("round") == view.round else {}
+    ready = (member.index for member in view.members if work.get(to_hex(member.address)) == "ready")
+    return view.submitted | (bitmap_of(ready) if work and view.phase is Phase.COLLECTING else 0)
+
+
 def _current_round_json(state: DashboardState, view: View) -> JsonObject:
-    waited = view.wait_for & ~view.submitted if view.phase is Phase.COLLECTING else 0
+    ready = _ready_members(state, view)
+    waited = view.wait_for & ~ready if view.phase is Phase.COLLECTING else 0
     absent = state.manifest.initial_members - view.active.bit_count() if view.round == 1 else 0
     record = state.past.rounds.get(view.round)
     return {
@@ -145,7 +154,7 @@ def _current_round_json(state: DashboardState, view: View) -> JsonObject:
         "opened_at": view.opened_at,
         "sealed_at": view.sealed_at,
         "seal_at": view.seal_at,
-        "submitted": view.count,
+        "submitted": view.count + (ready & ~view.submitted).bit_count(),
         "threshold": view.threshold,
         "last_update_at": max(record.submitted.values(), default=0) if record is not None else 0,
         "waits_for": [to_hex(member.owner) for member in view.members if waited >> member.index & 1],
@@ -224,13 +233,18 @@ def _members_json(state: DashboardState, view: View, contributions: Mapping[Addr
 
 
 def _member_json(
-    state: DashboardState, view: View, member: Member | None, owner: Address, round_record: RoundRecord | None, contribution: Contribution
+    state: DashboardState,
+    view: View,
+    member: Member | None,
+    owner: Address,
+    round_record: RoundRecord | None,
+    contribution: Contribution,
 ) -> JsonObject:
     record = state.past.people[owner]
     status = _member_status(view, member, record.departure)
     doing = "gone" if status in ("left", "expelled") else "resting"
     if member is not None and doing != "gone" and view.phase is not Phase.STOPPED:
-        if view.submitted >> member.index & 1:
+        if _ready_members(state, view) >> member.index & 1:
             doing = "merging" if view.phase is Phase.MERGING else "submitted"
         elif view.phase is Phase.COLLECTING and view.wait_for >> member.index & 1:
             doing = "waited"

@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from swarmp2p.simulation import simulate
 from swarmp2p import ConfigError, SchemaMismatch
 from swarmp2p.adapters.numpy import NumpyLearner
+from swarmp2p.simulation import simulate
 
 
 def test_set_weights_updates_the_callers_arrays_in_place() -> None:

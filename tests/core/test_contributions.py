@@ -64,7 +64,9 @@ def test_a_large_site_in_one_merge_of_four_is_mostly_missing():
 
 
 def test_all_rules_that_ignore_weights_are_known():
-    assert {name for name, rule in BUILTIN_RULES.items() if issubclass(rule, MeanOfSelectedValuesRule)} == UNWEIGHTED_RULES
+    assert {
+        name for name, rule in BUILTIN_RULES.items() if issubclass(rule, MeanOfSelectedValuesRule)
+    } == UNWEIGHTED_RULES
 
 
 def test_a_member_is_expected_only_during_its_membership():

@@ -11,7 +11,6 @@ from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.pacing import (
     batches_until_next_deadline_check,
     deadline_for_submitting_update,
-    prorated_update_weight,
 )
 from tests.core.builders import CONFIG, T0, a_store, collecting, merging
 
@@ -40,17 +39,12 @@ def test_an_update_has_one_batch_at_least() -> None:
 
 @given(
     interval=st.integers(1, 1000), batch=st.floats(0, 1e4), patience=st.floats(0, 1e4), grace=st.floats(0, 1e3),
-    weight=st.integers(1, 2**32 - 1),
 )  # fmt: skip
-def test_pacing_terminates_with_a_valid_prorated_weight(
-    interval: int, batch: float, patience: float, grace: float, weight: int
-) -> None:
+def test_pacing_terminates_within_the_interval(interval: int, batch: float, patience: float, grace: float) -> None:
     now, trained = T0, 0
     while count := batches_until_next_deadline_check(interval - trained, trained, batch, T0 + patience, grace, now):
         trained, now = trained + count, now + count * batch
     assert 1 <= trained <= interval
-    assert 1 <= prorated_update_weight(weight, trained, interval) <= weight
-    assert prorated_update_weight(weight, interval, interval) == weight
 
 
 def test_deadline_is_one_grace_period_after_the_others_are_ready() -> None:

@@ -44,4 +44,4 @@ def test_status_reports_an_expired_membership() -> None:
 def test_expired_member_gets_no_missed_round_warning() -> None:
     late = MissedRoundTracker()
     views = [replace(merging(), round=i, head_round=i - 1, submitted=0b1110, members=(ME,)) for i in range(3, 14)]
-    assert not [text for view in views if (text := late.check(view, a_store(), 30.0, END + 1))]
+    assert not [text for view in views if (text := late.check(view, a_store(), {}, END + 1))]

@@ -6,13 +6,20 @@ import pytest
 
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import LocalState, SubmissionQuorumReachedTime
+from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
 from swarmp2p.peer.round_log import MissedRoundTracker
 from tests.core.builders import T0, a_store, collecting, member, merging
 
 
-def warnings_for(views: list[View], store: LocalState, batch: float | None = 30.0, hindered: bool = False) -> list[str]:
+def warnings_for(
+    views: list[View], store: LocalState, phase: WorkPhase = WorkPhase.TRAINING, hindered: bool = False
+) -> list[str]:
     late = MissedRoundTracker()
-    return [text for view in views if (text := late.check(view, store, batch, T0, hindered))]
+    return [
+        text
+        for view in views
+        if (text := late.check(view, store, dict.fromkeys(BUSY_PHASES, 1) | {phase: 80}, T0, hindered))
+    ]
 
 
 def without_me(rounds: range) -> list[View]:
@@ -21,16 +28,16 @@ def without_me(rounds: range) -> list[View]:
 
 
 @pytest.mark.parametrize(
-    ("batch", "reason"),
+    ("phase", "reason"),
     [
-        (30.0, "one batch takes 30 s on this machine. Use smaller batches"),
-        (None, "this member has not finished its first batches. Use smaller batches"),
-        (0.1, "this member downloads models slowly. Use a faster network connection"),
+        (WorkPhase.TRAINING, "80 s training. Use smaller batches"),
+        (WorkPhase.VALIDATING, "80 s validating. Use fewer validation rows"),
+        (WorkPhase.DOWNLOADING, "80 s downloading. Use a faster network connection"),
     ],
 )
-def test_repeatedly_late_member_is_warned_with_the_cause(batch: float | None, reason: str) -> None:
+def test_repeatedly_late_member_is_warned_with_the_cause(phase: WorkPhase, reason: str) -> None:
     store = a_store(others_ready=SubmissionQuorumReachedTime(3, T0, 12.0))
-    texts = warnings_for(without_me(range(3, 14)), store, batch)
+    texts = warnings_for(without_me(range(3, 14)), store, phase)
     assert [text.split("late for ")[1].split(" rounds in a row")[0] for text in texts] == ["2", "4", "8"]
     assert all("The other members are ready after 12 s" in text and reason in text for text in texts)
 

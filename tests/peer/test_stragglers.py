@@ -1,14 +1,12 @@
 """A round waits `grace` for a slow member, but only `offline_grace` for a lost one. Peers run on a virtual clock."""
 
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 import trio
 
 from swarmp2p import PeerSettings
-from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.peer.round.train import LocalUpdateTrainer
 from tests.peer.virtual_swarm import Buffered, draft_of, merges_of
 from tests.quick_swarm import open_quick_swarm
@@ -23,7 +21,7 @@ class Steady(Buffered):
 def run_swarm(tmp_path, monkeypatch):
     """Run a member for each of `seconds`, its time per round. Return each later round's duration and updates."""
 
-    async def run(seconds, rounds, lost=False):
+    async def run(seconds, rounds, lost=False, **arguments):
         names = "abcde"
         train = LocalUpdateTrainer.train
 
@@ -33,7 +31,7 @@ def run_swarm(tmp_path, monkeypatch):
 
         monkeypatch.setattr(LocalUpdateTrainer, "train", train_slowly)
         keys = "grace", "offline_grace", "collect_timeout", "fraction", "min_updates", "max_missed"
-        settings = {key: getattr(draft_of(members=5), key) for key in keys}
+        settings = {key: getattr(draft_of(members=5, **arguments), key) for key in keys}
         async with (
             open_quick_swarm(
                 Steady().get_weights(), names, rounds=rounds, folder=tmp_path, settings=PeerSettings(), **settings
@@ -58,7 +56,7 @@ def run_swarm(tmp_path, monkeypatch):
     [([2, 2, 2, 2, 2], 2, 5), ([2, 2, 2, 30, 55], 55, 5), ([2, 2, 100, 120, 150], 150, 5), ([2, 2, 2, 40, 90], 64, 4)],
 )
 async def test_connected_members_get_the_whole_grace_period(virtual_time, run_swarm, seconds, duration, included):
-    assert await run_swarm(seconds, rounds=2) == [(pytest.approx(duration, abs=2), included)]
+    assert await run_swarm(seconds, rounds=2, grace=60) == [(pytest.approx(duration, abs=2), included)]
 
 
 @pytest.mark.integration
@@ -66,30 +64,3 @@ async def test_a_lost_member_costs_three_short_waits(virtual_time, run_swarm):
     durations, included = zip(*await run_swarm([2] * 5, rounds=6, lost=True), strict=True)
     assert included == (4,) * 5
     assert durations == pytest.approx([14, 12, 12, 2, 2], abs=2)
-
-
-@pytest.mark.parametrize(
-    ("arguments", "seconds"),
-    [
-        ({}, 8),
-        ({"draft": {"timing": {"interval": 50}}}, 25),
-        ({"draft": {"timing": {"interval": 200}}}, 60),
-        ({"draft": {"timing": {"offline_grace": 20}}}, 20),
-        ({"draft": {"local": {"round_trip": 1}}}, 24),
-        ({"grace": 3}, 3),
-        ({"members": 18}, 60),
-        ({"every": 3600}, 60),
-        ({"rule": "weighted_mean;wire=masked"}, 60),
-        ({"rpc": "http://127.0.0.1:1"}, 60),
-    ],
-)
-def test_the_contracts_grace_period_follows_from_the_settings(arguments, seconds):
-    draft = draft_of(**arguments)
-    assert draft.contract_grace == parse_manifest(render(draft)).contract_grace == seconds
-    assert "offline_grace" not in render(replace(draft, offline_grace=None))
-
-
-@pytest.mark.parametrize(("line", "seconds"), [("", None), ('offline_grace = "auto"', 8)])
-def test_a_draft_file_has_an_offline_grace_only_if_it_sets_one(tmp_path, line, seconds):
-    (tmp_path / "draft.toml").write_text(f"[timing]\n{line}")
-    assert draft_of(draft=tmp_path / "draft.toml").offline_grace == seconds

@@ -48,6 +48,7 @@ from swarmp2p.control.terms.invitation import (
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, compute_data_dictionary_bundle_cid
 from swarmp2p.control.terms.summary import log_draft_manifest_warnings
+from swarmp2p.control.terms.timeouts import derive_timeouts, with_earlier_timeouts
 from swarmp2p.core.errors import (
     AgreementMissing,
     ConfigError,
@@ -172,7 +173,7 @@ def complete_draft_manifest(manifest: Manifest, model: Path) -> Manifest:
         apply=parse_model_adoption_rule(manifest.apply, complete=False).id,
         k_max=min(manifest.k_max, rule.max_leaders),
     )
-    return manifest.with_genesis(hashed.digest, hashed.size, schema.digest, update.size, update.digest)
+    return derive_timeouts(manifest.with_genesis(hashed.digest, hashed.size, schema.digest, update.size, update.digest))
 
 
 LINE_ENDING_MISMATCH_HINT = (
@@ -276,8 +277,8 @@ def _rebuild_manifest_founders_signed(draft: Manifest, model: Path, agreements: 
     """Fill in a swarm's draft configuration (the manifest) so that it matches the version that the other founders
     signed.
 
-    That manifest uses an earlier version of the aggregation rule, its update codec or the contracts if they signed
-    before the newer one existed.
+    That manifest uses an earlier version of the aggregation rule, its update codec, the timeouts or the contracts if they
+    signed before the newer one existed.
     """
     newest = complete_draft_manifest(draft, model)
     document = draft.purpose_file
@@ -290,9 +291,10 @@ def _rebuild_manifest_founders_signed(draft: Manifest, model: Path, agreements: 
     other_signed_cids = {item.manifest for item in agreements} - {str(newest.cid)}
     for rule in (newest.rule, *legacy_rules_for_unversioned_id(draft.rule)) if other_signed_cids else ():
         manifest = newest if rule == newest.rule else complete_draft_manifest(replace(draft, rule=rule), model)
+        earlier = with_earlier_timeouts(manifest)
         rewards = None if manifest.rewards is None else replace(manifest.rewards, notice=0)
-        version_1 = replace(manifest, contracts=1, rewards=rewards)
-        for candidate in (manifest, replace(manifest, contracts=2), version_1):
+        version_1 = replace(earlier, contracts=1, rewards=rewards)
+        for candidate in (manifest, earlier, replace(earlier, contracts=2), version_1):
             if str(candidate.cid) in other_signed_cids:
                 return candidate
     return newest

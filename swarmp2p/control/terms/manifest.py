@@ -8,6 +8,7 @@ nobody can change them later. Each member chooses its own RPC URLs, bootstrap ad
 import hashlib
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
 from typing import Any, Literal, TypeAlias
@@ -27,6 +28,8 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
 ModelValidationDisclosureMode: TypeAlias = Literal["metric", "votes"]
+WORK_WAIT_LIMIT = SECONDS_PER_DAY
+"""The seconds for which a swarm without a deadline waits for a member that is working."""
 
 
 def default_validation_disclosure_mode(epsilon: float | None) -> ModelValidationDisclosureMode:
@@ -202,6 +205,8 @@ class Manifest:
     """The shortest time in seconds from a merge to the next round's training, or None for rounds without a pause."""
     offline_grace: int | None = None
     """The seconds that replace `grace` if all missing members are offline, or None to wait equally long for them."""
+    open_timeouts: Mapping[str, tuple[int | None, int | None]] = field(default_factory=dict, compare=False, repr=False)
+    """The timeouts that a draft does not state, each with its plain default and the value that was derived for it."""
 
     @property
     def needs_release_0_3(self) -> bool:
@@ -209,15 +214,31 @@ class Manifest:
         return bool(self.every or self.offline_grace)
 
     @property
-    def contract_grace(self) -> int:
-        """The grace period that the contract enforces. Members grant the rest of `grace` themselves.
+    def can_shorten_grace(self) -> bool:
+        """Whether the contract is deployed with `offline_grace`, if that is shorter than `grace`.
 
-        It stays whole with secure aggregation, where it is also the time for masking, and in a large swarm, whose
+        It is not with secure aggregation, where its grace period is also the time for masking, or in a large swarm, whose
         submissions take long to process.
         """
-        if secure_aggregation_group_size(self.rule) or self.initial_members > MAX_PEERS_FOR_FULL_MESH + 1:
-            return self.grace
-        return min(self.grace, self.offline_grace or self.grace)
+        return not self.masked and self.initial_members <= MAX_PEERS_FOR_FULL_MESH + 1
+
+    @property
+    def contract_grace(self) -> int:
+        """The grace period that the contract enforces. Members grant any longer wait themselves."""
+        return min(self.grace, self.offline_grace or self.grace) if self.can_shorten_grace else self.grace
+
+    @property
+    def wait_limit(self) -> int:
+        """The seconds for which a round waits for working members, or 0 if `grace` is a deadline for them.
+
+        Where the contract enforces all of `grace`, an equal `offline_grace` states that only offline members are bound by
+        it. A key of its own would shut out members on earlier releases.
+        """
+        if self.every:
+            return 0
+        if not self.can_shorten_grace:
+            return WORK_WAIT_LIMIT if self.offline_grace == self.grace else 0
+        return self.grace if self.grace >= WORK_WAIT_LIMIT and self.contract_grace < self.grace else 0
 
     @property
     def min_stake(self) -> int:

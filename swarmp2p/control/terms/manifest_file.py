@@ -25,6 +25,7 @@ from swarmp2p.control.terms.manifest import (
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY_SENTINEL, TomlKeySpec
 from swarmp2p.control.terms.metric_direction import infer_direction
 from swarmp2p.control.terms.rpc_override import resolve_rpc_endpoints
+from swarmp2p.control.terms.timeouts import DERIVED_TIMEOUTS, leave_timeouts_open
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
@@ -118,7 +119,11 @@ def template_text(founder: bytes, others: Sequence[str] = ()) -> str:
         rounds.sync_interval = 20
         timing.interval = 60
     """
-    text = render(parse_manifest(example))
+    draft = parse_manifest(example)
+    # The timeouts stay open, because the right values depend on what the founder fills in.
+    text = render(draft).removeprefix(f"{VERSION_MARKER_KEY} = true\n")
+    for key in draft.open_timeouts:
+        text = text.replace(f"\n{key} = ", f"\n# {key} = ")
     for address, placeholder in placeholders.items():
         text = text.replace(address, placeholder)
     return text
@@ -223,7 +228,8 @@ def _build_draft_manifest(values: dict[str, Any], name: str) -> Manifest:
             f"{name}: the [program] section sets both `data` and `folder`, but only one is allowed.",
             "Remove `data`, and put data.toml in the training script's directory.",
         )
-    manifest = _build_manifest(values, name)
+    unstated = [key for key in DERIVED_TIMEOUTS if values[key] is None or callable(values[key])]
+    manifest = leave_timeouts_open(_build_manifest(values, name), unstated)
     validate_manifest(manifest, name)
     return manifest
 

@@ -212,7 +212,7 @@ def _parse_round_limit(value: Any) -> Any:
 
 
 DEFAULT_TIMEOUTS = {"collect_timeout": 600, "grace": 60, "merge_timeout": 600, "abandon_after": 30 * SECONDS_PER_DAY}
-"""The timeouts in seconds of a swarm with limited rounds and no pace."""
+"""The plain defaults in seconds, from which `control.terms.timeouts` derives those of a new swarm."""
 
 
 def _derive_grace(manifest: Any) -> int:
@@ -475,14 +475,16 @@ admit anyone and therefore controls the swarm, which is suitable only for trials
     "timing": {
         "interval": TomlKeySpec(make_float_value_format(0, 1e9), "interval_seconds", comment="""\
 Times are in seconds. `interval` is the time that a slow member needs to train sync_interval batches.
-collect_timeout, the time that a round waits for updates, must be at least three times as long."""),
+Timeouts that a draft leaves out are derived from its other settings and the model's size. Without `grace`, a swarm
+with a round limit waits up to a day for members that are working."""),
         "every": TomlKeySpec(make_integer_value_format(1, 366 * SECONDS_PER_DAY), "every", None, signed=True,
             omit_default=True),
         "collect_timeout": TomlKeySpec(_SECONDS_FORMAT, "collect_timeout", _derive_collect_timeout, signed=True),
         "grace": TomlKeySpec(_SECONDS_FORMAT, "grace", _derive_grace, signed=True),
         "offline_grace": TomlKeySpec(ManifestValueFormat(_parse_offline_grace), "offline_grace", None, signed=True,
             omit_default=True),
-        "merge_timeout": TomlKeySpec(_SECONDS_FORMAT, "merge_timeout", DEFAULT_TIMEOUTS["merge_timeout"], signed=True),
+        "merge_timeout": TomlKeySpec(_SECONDS_FORMAT, "merge_timeout", lambda m: DEFAULT_TIMEOUTS["merge_timeout"],
+            signed=True),
         "abandon_after": TomlKeySpec(_SECONDS_FORMAT, "abandon_after", _derive_abandon_after,
             "After this long without an aggregation, anyone may stop the swarm so that funds can be refunded.", signed=True),
     },

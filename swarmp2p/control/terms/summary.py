@@ -7,14 +7,19 @@ from collections.abc import Iterator, Mapping, Sequence
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.manifest import (
     SECONDS_PER_DAY,
+    WORK_WAIT_LIMIT,
     Manifest,
     Rewards,
     min_updates_per_masked_sum,
     secure_aggregation_group_size,
 )
 from swarmp2p.control.terms.metric_direction import describe_reversed_direction
+from swarmp2p.control.terms.timeouts import (
+    ADVISED_GRACE_TO_TRAINING_TIME_RATIO,
+    ASSUMED_LINK_BITS_PER_SECOND,
+    needed_merge_timeout,
+)
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS
-from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS
 from swarmp2p.core.types import Address
 
 _MODEL_SHARING_POLICY_TEXTS = {
@@ -85,11 +90,12 @@ def _describe_agreed_swarm_settings(manifest: Manifest, names: Mapping[Address, 
     )
     yield (
         f"  timeouts    {_format_duration(manifest.collect_timeout)} to collect updates, "
-        f"{_format_duration(manifest.grace)} more for stragglers, {_format_duration(manifest.merge_timeout)} to aggregate"
+        f"{_format_duration(manifest.wait_limit or manifest.grace)} more for stragglers, "
+        f"{_format_duration(manifest.merge_timeout)} to aggregate"
     )
     yield from _indent_notes(
         f"A round waits only {_format_duration(manifest.contract_grace)} for members that are offline."
-        if manifest.contract_grace < manifest.grace
+        if manifest.wait_limit or manifest.contract_grace < manifest.grace
         else "",
         f"Anyone may stop the swarm after {_format_duration(manifest.abandon_after)} without an aggregation.",
     )
@@ -290,10 +296,8 @@ def _describe_rewards(rewards: Rewards | None) -> Iterator[str]:
 
 _log = logging.getLogger(__name__)
 
-MIN_GRACE_TO_TRAINING_TIME_RATIO, ADVISED_GRACE_TO_TRAINING_TIME_RATIO = 0.25, 0.5
-"""The minimum and the recommended grace period, as fractions of the declared training interval."""
-ASSUMED_LINK_BITS_PER_SECOND = 10e6
-"""The bandwidth that every member's network link is assumed to have."""
+MIN_GRACE_TO_TRAINING_TIME_RATIO = 0.25
+"""The shortest advisable deadline for stragglers, as a fraction of the declared training interval."""
 SWARM_PURPOSE_PLACEHOLDER_PREFIX = "Say here what the members train together"
 """The beginning of the purpose in a draft that nobody has filled in."""
 DEMO_SWARM_PURPOSE_TEXT = "Trying out swarmp2p, on made-up data."
@@ -315,17 +319,19 @@ def draft_manifest_warnings(manifest: Manifest) -> list[str]:
             "`purpose` in the draft configuration is still the placeholder text. Describe what the swarm is "
             "for, because the purpose cannot be changed later."
         )
-    if manifest.grace < MIN_GRACE_TO_TRAINING_TIME_RATIO * interval:
+    if manifest.contract_grace >= WORK_WAIT_LIMIT and manifest.offline_grace and not manifest.wait_limit:
+        warnings.append(
+            f"every round waits [timing] grace = {manifest.grace} s even for a member that is offline. Remove grace and "
+            "offline_grace to wait that long only for members that are working."
+        )
+    if not manifest.wait_limit and manifest.grace < MIN_GRACE_TO_TRAINING_TIME_RATIO * interval:
         warnings.append(
             f"[timing] grace = {manifest.grace} s is short for a training interval of {interval:g} s: a member "
             f"that lags behind most others by more than that can submit only part of its training. Set [timing] "
             f"grace to {math.ceil(ADVISED_GRACE_TO_TRAINING_TIME_RATIO * interval)}."
         )
-    # Every member that computes a slice fetches it from the author of the update.
-    bits = 8 * (manifest.update_size or manifest.size) * manifest.q
-    needed = math.ceil(bits / ASSUMED_LINK_BITS_PER_SECOND / MERGE_TIMEOUT_SHARE_FOR_TRANSFERS)
-    if manifest.merge_timeout < needed:
-        rate = bits / (MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * manifest.merge_timeout) / 1e6
+    if manifest.merge_timeout < (needed := needed_merge_timeout(manifest)):
+        rate = ASSUMED_LINK_BITS_PER_SECOND * needed / manifest.merge_timeout / 1e6
         warnings.append(
             f"with [timing] merge_timeout = {manifest.merge_timeout} s, members need an upload speed of "
             f"{rate:.0f} Mbit/s to deliver their updates in time. Set merge_timeout to {needed} if some members "

@@ -11,6 +11,7 @@ from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison
 from swarmp2p.core.capacity import MAX_RATE_CLASS, Capacity, CapacityAnnouncement
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
+from swarmp2p.core.progress import BUSY_PHASES, Progress, WorkPhase
 from swarmp2p.core.types import NO_DIGEST, Digest, UpdateObjectionReason, VoteKind
 from swarmp2p.dataplane.network.interface import MAX_MESSAGE, PREFIX, Stream
 from swarmp2p.dataplane.network.streams import (
@@ -277,6 +278,25 @@ def decode_score_comparison(data: bytes) -> ScoreComparison:
                 rounds = _ROUND_NUMBER_CODEC.read(round_), _ROUND_NUMBER_CODEC.read(best_round)
                 return ScoreComparison(*rounds, gain, _WEIGHT_CODEC.read(weight))
     raise MessageRefused("The peer's message is not a valid comparison of validation scores.")
+
+
+def encode_progress(notice: Progress) -> bytes:
+    """Encode a member's notice about its work on a round."""
+    seconds = [notice.seconds.get(phase, 0) for phase in BUSY_PHASES]
+    return encode_cbor_list(["progress", notice.round, int(notice.phase), notice.lifetime, seconds])
+
+
+def decode_progress(data: bytes) -> Progress:
+    """Decode a member's notice about its work on a round. Raise `MessageRefused` for any other data."""
+    match decode_cbor_list(data):
+        case ["progress", round_, phase, lifetime, [_, _, _] as seconds]:
+            return Progress(
+                _ROUND_NUMBER_CODEC.read(round_),
+                _int_field_codec(max(WorkPhase), WorkPhase).read(phase),
+                _TIMESTAMP_CODEC.read(lifetime),
+                dict(zip(BUSY_PHASES, map(_TIMESTAMP_CODEC.read, seconds), strict=True)),
+            )
+    raise MessageRefused("The peer's message is not a valid notice about its progress.")
 
 
 def encode_capacity_announcement(announcement: CapacityAnnouncement) -> bytes:

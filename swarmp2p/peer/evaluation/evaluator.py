@@ -17,6 +17,7 @@ from swarmp2p.common.files import write_atomically
 from swarmp2p.common.home import LOCAL_MODEL_FILE, MODEL_TO_CROSS_EVALUATE_DIGEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
+from swarmp2p.core.pacing import is_waiting_for_straggler
 from swarmp2p.core.round_rules import best_model, round_of_best_model
 from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.content.interface import remove_file_from_store
@@ -295,6 +296,8 @@ class _FinalEvaluation:
         Members report on the last model only after the swarm has stopped, and their reports can make it the best one.
         """
         ctx = self._ctx
+        while is_waiting_for_straggler(ctx.view, ctx.store, ctx.monotonic_time()):
+            await ctx.wait_for_change()
         with trio.move_on_after(ctx.settings.linger * FINAL_REPORTS_TIMEOUT_AS_FRACTION_OF_LINGER):
             while ctx.view.judged_round != ctx.view.head_round and any(
                 member.status is Status.ACTIVE and not ctx.view.reported >> member.index & 1

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.core.pacing import working_members
 from swarmp2p.core.types import Digest, Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
@@ -67,7 +68,12 @@ class EvaluationService:
 
     def _may_keep_waiting(self) -> bool:
         ctx, now = self._ctx, trio.current_time()
-        waited = min(now - self._waiting_since, ctx.monotonic_time() - (ctx.store.stop_seen_at or 0.0))
+        wait = ctx.store.wait
+        if working_members(ctx.view, ctx.store, ctx.monotonic_time()):
+            return True
+        # A member that was slow to validate the last model needs about as long again for the best one and for its own.
+        allowance = min(3 * wait.stage_seconds, wait.limit)
+        waited = min(now - self._waiting_since, ctx.monotonic_time() - (ctx.store.stop_seen_at or 0.0) - allowance)
         quiet = min(waited, now - self.statement_sync.last_change_at, ctx.live.idle_time())
         timeout = max(ctx.settings.linger, timeouts.scale_for_latency(EVALUATION_IDLE_TIMEOUT))
         return quiet < timeout and waited < MAX_TOTAL_WAIT_IN_IDLE_TIMEOUTS * timeout

@@ -26,7 +26,6 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.pacing import (
     batches_until_next_deadline_check,
     deadline_for_submitting_update,
-    prorated_update_weight,
     straggler_grace,
 )
 from swarmp2p.core.tensor_schema import ModelFileSchema
@@ -337,7 +336,7 @@ class LocalUpdateTrainer:
             # The learner's own weights are still oversized, so they must not be mixed into the next model.
             ctx.learner.state.on_update_written(0 if size_check.is_limited else trained)
             ctx.report_step("publish", round_)
-            weight = prorated_update_weight(ctx.store.weight, trained or ctx.interval, ctx.interval)
+            weight = ctx.store.weight
             if size_check.is_limited and not ctx.rule.wire.masked:  # In a masked sum, it helps to hide the others.
                 weight = 1
             await self._publish(written, PublishedModelUpdate(action.base, b"", weight, trained > 0))
@@ -397,13 +396,12 @@ class LocalUpdateTrainer:
         batches = self._interval.batches
         _log.log(
             logging.WARNING if self._cut_count in (1, 10, 100, 1000) else logging.INFO,
-            "Round %d ran out of time after %d of %d batches, so this site's update gets only %.0f%% of its "
-            "aggregation weight. Rounds affected so far: %d. Training all batches takes about %.1f s on this "
-            "machine. Use a faster machine, or agree on a longer timing.interval or timing.grace.",
+            "Round %d ran out of time after %d of %d batches. This site's update keeps its aggregation weight, but "
+            "has learned less. Rounds affected so far: %d. Training all batches takes about %.1f s on this "
+            "machine. Use a faster machine, or agree on a longer timing.grace.",
             round_,
             trained,
             batches,
-            100 * trained / batches,
             self._cut_count,
             batches * (self._ctx.learner.seconds_per_batch or 0),
         )

@@ -20,9 +20,11 @@ from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.common.study_run import STUDY_FILE
 from swarmp2p.common.toml_output import format_toml, toml_value
 from swarmp2p.control.terms.draft import warn_of_unused
-from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
+from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, WORK_WAIT_LIMIT, Manifest
 from swarmp2p.control.terms.manifest_file import VERSION_MARKER_KEY, parse_manifest, render
+from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.control.terms.timeouts import DERIVED_TIMEOUTS, derive_timeouts
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
@@ -158,11 +160,13 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
             f"`min_sites` in {STUDY_FILE} must be a majority of the {training_count} sites that train in a run.",
             f"Choose a number from {majority} to {training_count}.",
         )
-    terms = {str(training_count): proposed_terms_text(folder, training_count)}
     warn_of_unproposed_settings(folder, training_count)
+    full = derive_timeouts(replace(_load_terms(folder, training_count), size=model_size))
+    timing = {name: getattr(full, name) for name in DERIVED_TIMEOUTS}
+    terms = {str(training_count): terms_text(full)}
     for count in range(min_sites, training_count):
         with suppress(ConfigError):  # Secure aggregation and some aggregation rules need more sites.
-            terms[str(count)] = proposed_terms_text(folder, count)
+            terms[str(count)] = terms_text(replace(_load_terms(folder, count), **timing))
     tell = None if settings.share_results == "nothing" else settings.share_results
     runs = _plan_runs(settings, parameters, {site: store.names()[site] for site in sites}, now)
     last_start = max(now, runs[-1].not_before)
@@ -318,6 +322,9 @@ def short_draft_text(terms: Manifest, name: str) -> str:
     document.get("chain", {}).pop("contracts", None)
     for key in ("initial", "invite_signatures"):
         document["members"].pop(key, None)
+    if terms.wait_limit == WORK_WAIT_LIMIT or terms.grace == DEFAULT_TIMEOUTS["grace"]:  # Nobody has chosen these.
+        for key in ("grace", "offline_grace"):
+            document["timing"].pop(key, None)
     expected = parse_manifest(format_toml(document))
     for table in (value for value in document.values() if isinstance(value, dict)):
         for key in [key for key in reversed(table) if key not in _ESSENTIAL_DRAFT_KEYS]:

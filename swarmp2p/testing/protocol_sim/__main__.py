@@ -12,8 +12,9 @@ from swarmp2p.core.contract_model import MAX_MEMBERS
 from swarmp2p.testing.protocol_sim.capacities import planned_scenario
 from swarmp2p.testing.protocol_sim.masking_invariants import SECURE_AGGREGATION_MUTANTS
 from swarmp2p.testing.protocol_sim.mutants import MUTANTS
-from swarmp2p.testing.protocol_sim.scenario import Outcome, make_scenario_with_member_count
+from swarmp2p.testing.protocol_sim.scenario import Outcome, make_scenario_with_member_count, random_scenario
 from swarmp2p.testing.protocol_sim.scores import scored_scenario
+from swarmp2p.testing.protocol_sim.waiting import waiting_scenario
 from swarmp2p.testing.protocol_sim.world import (
     MIN_FINALIZED_ROUND_FRACTION,
     Totals,
@@ -36,6 +37,8 @@ def main(arguments: list[str] | None = None) -> int:
         make_scenario = partial(
             make_scenario_with_member_count, members=options.members, rounds=options.rounds, **conditions
         )
+    if options.waiting:
+        make_scenario = partial(waiting_scenario, base=make_scenario or partial(random_scenario, masked=options.masked))
     if options.seed_only is not None:
         outcome = run_simulation_for_seed(
             options.seed_only,
@@ -82,6 +85,9 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     exchanges.add_argument("--scores", action="store_true", help="let members exchange scores, and some lie about them")
     exchanges.add_argument(
         "--capacities", action="store_true", help="let members plan merges by capacity, and some attack the plan"
+    )
+    parser.add_argument(
+        "--waiting", action="store_true", help="let members wait for each other, and some hang or feign work"
     )
     parser.add_argument("--masked", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(

@@ -19,10 +19,9 @@ from swarmp2p.core.local_state import (
 from swarmp2p.core.mask_groups import groups_with_all_members_present
 from swarmp2p.core.messages import Signed
 from swarmp2p.core.model_slices import chunk_range_of_slice, slice_of_chunk
-from swarmp2p.core.pacing import prorated_update_weight
 from swarmp2p.core.types import Bitmap, Digest, ValidationReportFlag, bitmap_of
 from swarmp2p.peer.round.masking import masking_group_public_keys, require_enough_owners_in_masking_group
-from swarmp2p.testing.protocol_sim import byzantine, capacities, scores
+from swarmp2p.testing.protocol_sim import byzantine, capacities, scores, waiting
 from swarmp2p.testing.protocol_sim.chain import ContractCall, SimulatedSleep, Transaction
 from swarmp2p.testing.protocol_sim.content import (
     ContentPieceId,
@@ -41,7 +40,7 @@ from swarmp2p.testing.protocol_sim.masking_model import (
     modular_sum,
 )
 from swarmp2p.testing.protocol_sim.peer import ActionHandler, SimPeer
-from swarmp2p.testing.protocol_sim.scenario import TRAINING_BATCHES_PER_ROUND, fake_digest
+from swarmp2p.testing.protocol_sim.scenario import fake_digest
 
 PEERS_QUERIED_PER_MESSAGE_SYNC = 2
 MAX_SEQUENTIAL_FETCHES = 16
@@ -60,15 +59,13 @@ async def simulate_local_training(peer: SimPeer, action: act.Train) -> None:
     """Simulate one round's local training, and then publish the model update, or keep it to be masked later under
     secure aggregation.
     """
-    await peer.learner.wait_until_idle()
+    await (PAUSE_FOREVER if peer.is_hung else peer.learner.wait_until_idle())
     trained = 0
     while count := peer.interval.next_part_size(trained, peer.learner.batch_time):
         await peer.learner.train(count)
         trained += count
     peer.trained += 1
-    update = PublishedModelUpdate(
-        action.base, b"", prorated_update_weight(peer.store.weight, trained, TRAINING_BATCHES_PER_ROUND)
-    )
+    update = PublishedModelUpdate(action.base, b"", peer.store.weight)
     await (hold_update_until_masking(peer, update) if peer.config.mask_group else publish_update(peer, update))
 
 
@@ -147,6 +144,8 @@ async def send_transaction(peer: SimPeer, action: ContractCall) -> None:
     while isinstance(action, act.SendUpdate) and not peer.honest and byzantine.withholds_update(peer):
         await SimulatedSleep(1.0)
     if isinstance(action, act.SendUpdate | act.SendReport):
+        if peer.world.plan.wait_limit:
+            await waiting.wait_for_stragglers(peer, has_update=isinstance(action, act.SendUpdate))
         action = replace(action, flags=await scores.vote(peer, action.flags))
     if peer.chain_latency:
         await SimulatedSleep(2 * ROUND_TRIPS_PER_TRANSACTION * peer.chain_latency)
@@ -343,9 +342,9 @@ async def simulate_model_loading(peer: SimPeer, action: act.Apply) -> None:
     store, world = peer.store, peer.world
     if store.loaded != action.digest:
         peer.record_outcome(peer_action_outcomes.record_model_loading_started, peer.store)
-        await peer.learner.wait_until_idle()
+        await (PAUSE_FOREVER if peer.is_hung else peer.learner.wait_until_idle())
         world.faults["model given up"] += store.applied == action.digest
-        await SimulatedSleep(peer.rng.uniform(0.02, 0.2))
+        await SimulatedSleep(peer.rng.uniform(0.02, 0.2) + peer.plan.validation_time)
         world.faults["model taken over early"] += peer.view.head != action.digest
     if action.digest == peer.view.head and action.digest != store.applied:
         reports = action.round > 0 and (store.report is None or store.report.head != action.digest)

@@ -409,6 +409,7 @@ class InvariantChecker:
         stall_limit = (
             2 * max(UPDATE_COLLECTION_TIMEOUT, self._config.collect_timeout)
             + self._config.merge_timeout
+            + self._world.plan.wait_limit
             + STALL_DETECTION_MARGIN_SECONDS
         )
         stall_limit += max(peer.plan.slow_link_time for peer in self._world.peers)

@@ -20,9 +20,12 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.messages import RoundMessage, Signed
+from swarmp2p.core.pacing import current_stage, record_offline_members
+from swarmp2p.core.progress import Progress
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.peer.round.attestations import RoundMessageInbox
 from swarmp2p.peer.round.train import TrainingIntervalPlanner
+from swarmp2p.peer.stragglers import OFFLINE_AFTER
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
 from swarmp2p.testing.protocol_sim.chain import DiscreteEventLoop, SimChain, SimulatedSleep, Transaction
 from swarmp2p.testing.protocol_sim.content import (
@@ -254,6 +257,8 @@ class SimPeer:
         self.finished = False
         self.live_since = float("inf")
         """The time since which the peer has been running and online without interruption, or infinity if it is not."""
+        self.lost_at = world.loop.now
+        """The time of the latest crash or loss of the network."""
         self.trained = 0
         self._clock_ahead = 0.0
         self._outages = list(plan.outages)
@@ -261,6 +266,9 @@ class SimPeer:
 
     def _reset(self) -> None:
         self.store = LocalState(self.address, weight=self.id + 1, unix_offset=self._clock_ahead)
+        self.store.max_submission_delay = self.store.wait.limit = self.world.plan.wait_limit
+        self.last_notice: Progress | None = None
+        self.last_notice_at = 0.0
         self.view: View = self.world.chain.state()
         self._has_read_chain = False
         """Whether this run of the process has read the chain's state yet."""
@@ -285,6 +293,10 @@ class SimPeer:
     @property
     def honest(self) -> bool:
         return not self.plan.misbehaviors
+
+    @property
+    def is_hung(self) -> bool:
+        return sum(current_stage(self.view)) >= self.plan.hangs_in_round
 
     @property
     def live(self) -> bool:
@@ -319,6 +331,7 @@ class SimPeer:
         """Lose all in-memory state, and restart after `duration` seconds unless that is infinite."""
         self.up = False
         self.live_since = float("inf")
+        self.lost_at = self.world.loop.now
         self.tasks.close_all()
         self.world.trace("crash", self.id, duration)
         self.world.faults["crash"] += 1
@@ -340,6 +353,7 @@ class SimPeer:
         """Take the peer offline for `duration` seconds while its process keeps running."""
         self.online = False
         self.live_since = float("inf")
+        self.lost_at = self.world.loop.now
         self.world.trace("disconnect", self.id, duration)
         self.world.faults["partition"] += 1
         self.world.loop.call_later(duration, self._reconnect)
@@ -531,10 +545,7 @@ class SimPeer:
         if self.view.phase is Phase.STOPPED:
             others = [peer.address for peer in self.world.peers if peer is not self and self.live and peer.live]
             self.store.connected = frozenset(others)
-        if self.world.plan.seed % 2:  # In the other swarms, no peer notices an outage, and only the timeouts help.
-            self.store.offline = frozenset(
-                peer.address for peer in self.world.peers if peer is not self and not peer.live
-            )
+        self.notice_outages()
         self.world.on_deciding(self)
         wanted = update_state_and_decide_actions(self, self.inbox, hash_with_sha256_instead_of_keccak)
         self.decisions += 1
@@ -547,6 +558,14 @@ class SimPeer:
             )
         self._wake_later(self.tasks.reconcile(wanted))
         self.misbehave()
+
+    def notice_outages(self) -> None:
+        """Record which members are offline. In half of the swarms with a deadline, only the timeouts help."""
+        world = self.world
+        if world.plan.seed % 2 or world.plan.wait_limit:
+            cutoff = world.loop.now - (OFFLINE_AFTER if world.plan.wait_limit else 0)
+            lost = (peer for peer in world.peers if peer is not self and not peer.live and peer.lost_at <= cutoff)
+            record_offline_members(self.store, (peer.address for peer in lost))
 
     def misbehave(self) -> None:
         """Perform the attacks that a Byzantine peer starts by itself. An honest peer does nothing."""

@@ -135,6 +135,11 @@ class PeerScenario:
     """False if the peer only trains."""
     capacities: tuple[Capacity, ...] = ()
     """The capacities that the peer has in turn, one per round. Without any, it announces nothing."""
+    validation_time: float = 0.0
+    hangs_in_round: float = math.inf
+    """The round from which the peer's learner never returns. One more than the last round is the final validation."""
+    feigns_work: bool = False
+    """Whether the peer then sends the false notices that keep the others waiting longest."""
 
 
 @dataclass(slots=True)
@@ -171,6 +176,8 @@ class Scenario:
     """How far the members' scores of one model differ, or None if members exchange no scores."""
     announcement_trouble: float = 0.0
     """The fraction of capacity announcements that are lost, and the fraction of the others that are late."""
+    wait_limit: int = 0
+    """The seconds for which members wait for one that is working, or 0 if the grace period is a deadline."""
 
 
 def fake_digest(*parts: object) -> Digest:

@@ -32,6 +32,7 @@ from swarmp2p.testing.protocol_sim.scenario import (
     random_scenario,
 )
 from swarmp2p.testing.protocol_sim.scores import BestModelChecker
+from swarmp2p.testing.protocol_sim.waiting import keep_reporting_progress, report_progress
 
 
 class SwarmSimulation(SimEnvironment):
@@ -70,7 +71,9 @@ class SwarmSimulation(SimEnvironment):
         return outcome
 
     def _is_over(self) -> bool:
-        return self.chain.model.phase is Phase.STOPPED and all(peer.finished or not peer.up for peer in self.peers)
+        return self.chain.model.phase is Phase.STOPPED and all(
+            peer.finished or not peer.up or peer.is_hung for peer in self.peers
+        )
 
     def _schedule_peer(self, peer: SimPeer) -> None:
         plan = peer.plan
@@ -80,6 +83,8 @@ class SwarmSimulation(SimEnvironment):
         joins = self.start + plan.joins_at
         self.loop.call_at(joins + peer.chain_latency, self.chain.submit, Transaction(peer.address, invite))
         self.loop.call_at(joins + 2 * peer.chain_latency + plan.starts_at, peer.start)
+        if self.plan.wait_limit:
+            self.loop.call_at(joins, keep_reporting_progress, peer)
         for jump in plan.jumps:
             self.loop.call_at(self.start + jump.at_time, peer.set_clock_error, jump.ahead)
             self.loop.call_at(self.start + jump.at_time + jump.duration, peer.set_clock_error, 0.0)
@@ -108,6 +113,8 @@ class SwarmSimulation(SimEnvironment):
 
     def on_deciding(self, peer: SimPeer) -> None:
         announce(peer)
+        if self.plan.wait_limit:
+            report_progress(peer)
 
     def on_signing(self, peer: SimPeer, body: RoundMessage) -> None:
         self.checker.check_signing(peer, body)

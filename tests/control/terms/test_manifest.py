@@ -22,6 +22,7 @@ from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founde
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest, Rewards, colluders_by_default, validate_manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest, render, template_text
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
+from swarmp2p.control.terms.timeouts import with_earlier_timeouts
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import AgreementMissing, ConfigError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
@@ -109,7 +110,7 @@ def test_defaults_are_those_of_the_specification() -> None:
     assert (m.f, m.q, m.min_updates, m.fraction, m.k_max, m.k_invite) == (1, 2, 2, 0.5, 16, 1)
     assert (m.collect_timeout, m.grace, m.merge_timeout, m.max_missed, m.max_rounds, m.patience) == (
         600,
-        60,
+        86_400,
         600,
         3,
         100,
@@ -257,7 +258,7 @@ def test_update_size_and_schema_may_differ_from_the_models() -> None:
 
 def test_digest_matches_released_values() -> None:
     # Founded swarms are bound to it: a change of the canonical form needs a new version in it.
-    founded = _founded(parse_manifest(MINIMAL))
+    founded = _founded(with_earlier_timeouts(parse_manifest(MINIMAL)))
     assert str(founded.cid) == "bafkreif67rzsitf7mhuuwzombs7ahqadnj65votxhscjrpbnpp32dbdcwa"
     second = parse_manifest(render(founded).replace("contracts = 3\n", "contracts = 2\n"))
     assert str(second.cid) == "bafkreieslncyuhdomj5rahriulorsgp4ymufztd22o7mkas23obv2xeodu"
@@ -289,14 +290,15 @@ RELEASED = {
 
 
 def test_keys_unknown_to_earlier_releases_are_omitted_unless_set() -> None:
-    plain = _founded(parse_manifest(MINIMAL))
+    with_deadline = MINIMAL.replace("interval = 30", "interval = 30\ngrace = 60")
+    plain = _founded(parse_manifest(with_deadline))
     written = tomllib.loads(render(plain))
     for section, keys in MANIFEST_SCHEMA.items():
         for key in keys.keys() - {*RELEASED.get(section, "").split()}:
             assert key not in (written.get(section, {}) if section else written), f"{key}: left_out=True"
     assert "epsilon" not in render(plain)
     assert "report" not in render(plain)
-    said = _founded(parse_manifest(f"metric.report = 'metric'\n{MINIMAL}"))
+    said = _founded(parse_manifest(f"metric.report = 'metric'\n{with_deadline}"))
     assert (said, said.digest) == (plain, plain.digest)
 
 
@@ -431,7 +433,7 @@ def test_deployed_manifest_round_trips(
         ('name = "digits"', 'name = ""', "string of 1 to 64"),
         ("interval = 30", "interval = -1", "number from 0"),
         ("interval = 30", "interval = nan", "number from 0"),
-        ("interval = 30", "interval = 201", "three times the training interval"),
+        ("interval = 30", "interval = 201\ncollect_timeout = 600", "three times the training interval"),
         ("initial = 4", "initial = true", "must be an integer"),
         ("initial = 4", "initial = 0", "from 1 to 256"),
         ("initial = 4", "initial = 4\ncolluders = 4", "at least 5 members must compute"),
@@ -588,7 +590,7 @@ def test_any_text_gives_a_usable_manifest_or_a_short_config_error() -> None:
     originals = []
     for manifest in (draft, _founded(draft).with_treasury(b"\x04" * 20)):
         document = tomllib.loads(render(manifest))
-        values = {key: document.pop(key) for key in ("name", "purpose")}
+        values = {key: document.pop(key) for key in ("needs_swarmp2p_0_3", "name", "purpose")}
         values |= {f"{section}.{key}": value for section, table in document.items() for key, value in table.items()}
         originals.append({key: json.dumps(value) for key, value in values.items()})
     for key, value in itertools.product(keys, HOSTILE_VALUES):

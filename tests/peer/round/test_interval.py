@@ -1,4 +1,4 @@
-"""A learner that is slower than the others is called with fewer batches, and its update weighs less."""
+"""A learner that is slower than the others is called with fewer batches, and keeps its weight."""
 
 from pathlib import Path
 
@@ -27,7 +27,7 @@ async def test_fast_learner_gets_one_train_call_per_interval(tmp_path: Path, cap
 
 
 @pytest.mark.integration
-async def test_update_weight_is_scaled_by_the_fraction_of_batches_trained(
+async def test_an_update_that_a_deadline_cuts_short_keeps_its_weight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(own_update, "batches_until_next_deadline_check", lambda left, trained, *_: min(3, 4 - trained))
@@ -41,13 +41,9 @@ async def test_update_weight_is_scaled_by_the_fraction_of_batches_trained(
             await run_all(swarm, learners)
         weights = [member.weight for member in swarm.chain.model.state().members]
     assert learners["alice"].calls == [1, 3, 3, 1], "the first batch shows how long one takes"
-    assert weights == [5, 5], "4 of 8 batches, of a weight of 10"
+    assert weights == [10, 10]
     cuts = [message for message in caplog.messages if "ran out of time after 4 of 8 batches" in message]
-    assert (
-        sum("50% of its aggregation weight. Rounds affected so far: 1." in message for message in cuts)
-        == len(cuts)
-        == 2
-    )
+    assert sum("Rounds affected so far: 1." in message for message in cuts) == len(cuts) == 2
 
 
 async def test_batches_of_a_cancelled_train_call_are_counted(tmp_path: Path) -> None:

@@ -1,0 +1,1 @@
+"""Sites of unequal size and speed as real processes: `make accept-sites`."""

@@ -1,0 +1,83 @@
+"""The timeouts of a new swarm that its founder has left open, derived from the other terms and the model's size."""
+
+import math
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+from swarmp2p.control.terms.manifest import WORK_WAIT_LIMIT, Manifest
+from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS
+from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS
+
+DERIVED_TIMEOUTS = ("collect_timeout", "grace", "offline_grace", "merge_timeout", "abandon_after")
+ASSUMED_LINK_BITS_PER_SECOND = 10e6
+"""The bandwidth that every member's network link is assumed to have."""
+ASSUMED_MASK_BYTES_PER_SECOND = 50e6
+"""The rate at which a slow machine adds one other member's mask to its update."""
+QUICK_SUBMISSION_SECONDS = 8
+SLOW_SUBMISSION_SECONDS = 50
+"""The time for all members' submissions on an outside chain, with secure aggregation, or in a large swarm."""
+ADVISED_GRACE_TO_TRAINING_TIME_RATIO = 0.5
+_MAX_TIMEOUT = 2**32 - 1
+
+
+def leave_timeouts_open(draft: Manifest, names: Collection[str]) -> Manifest:
+    """Derive the named timeouts of a draft, and let `derive_timeouts` revise them once more is known."""
+    open_timeouts = {name: (getattr(draft, name), getattr(draft, name)) for name in names}
+    return derive_timeouts(replace(draft, open_timeouts=open_timeouts))
+
+
+def derive_timeouts(draft: Manifest) -> Manifest:
+    """Give a draft's open timeouts the values that it needs. One that has been replaced since is no longer open."""
+    names = _still_open(draft)
+    needed = {
+        name: math.ceil(trips * draft.settings.round_trip) for name, trips in MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS.items()
+    }
+    values: dict[str, Any] = _derive_grace_periods(draft, names, needed["grace"])
+    values["collect_timeout"] = max(
+        draft.collect_timeout, needed["collect_timeout"], math.ceil(3 * draft.interval_seconds)
+    )
+    values["merge_timeout"] = max(draft.merge_timeout, needed["merge_timeout"], needed_merge_timeout(draft))
+    longest_round = values["grace"] + values["collect_timeout"] + values["merge_timeout"]
+    values["abandon_after"] = max(draft.abandon_after, needed["abandon_after"], 2 * longest_round)
+    derived: dict[str, Any] = {name: values[name] and min(values[name], _MAX_TIMEOUT) for name in names}
+    open_timeouts = {name: (draft.open_timeouts[name][0], value) for name, value in derived.items()}
+    return replace(draft, **derived, open_timeouts=open_timeouts)
+
+
+def with_earlier_timeouts(draft: Manifest) -> Manifest:
+    """Give a draft's open timeouts the values with which founders on 0.4.0 or earlier sign the same file."""
+    earlier: dict[str, Any] = {name: draft.open_timeouts[name][0] for name in _still_open(draft)}
+    return replace(draft, **earlier, open_timeouts={})
+
+
+def needed_merge_timeout(terms: Manifest) -> int:
+    """Return the `merge_timeout` in which a member can send its update to every member that merges a slice of it."""
+    bits = 8 * (terms.update_size or terms.size) * terms.q
+    return math.ceil(bits / ASSUMED_LINK_BITS_PER_SECOND / MERGE_TIMEOUT_SHARE_FOR_TRANSFERS)
+
+
+def _still_open(draft: Manifest) -> list[str]:
+    return [name for name, (_, value) in draft.open_timeouts.items() if getattr(draft, name) == value]
+
+
+def _derive_grace_periods(draft: Manifest, names: Collection[str], shortest: int) -> dict[str, int | None]:
+    earlier = with_earlier_timeouts(draft)
+    if draft.masked:
+        masks = (draft.update_size or draft.size) * draft.initial_members
+        shortest = max(shortest, math.ceil(masks / ASSUMED_MASK_BYTES_PER_SECOND))
+    may_wait = "grace" in names and ("offline_grace" in names or draft.offline_grace)
+    if not may_wait or draft.every or draft.max_rounds == UNLIMITED_ROUNDS:
+        download = 8 * draft.size / ASSUMED_LINK_BITS_PER_SECOND
+        lag = math.ceil(max(download, ADVISED_GRACE_TO_TRAINING_TIME_RATIO * draft.interval_seconds))
+        return {"grace": max(earlier.grace, shortest, lag), "offline_grace": earlier.offline_grace}
+    if not draft.can_shorten_grace:
+        grace = max(shortest, SLOW_SUBMISSION_SECONDS)
+        grace = grace if "offline_grace" in names else max(grace, draft.offline_grace or 0)
+        return {"grace": grace, "offline_grace": grace}
+    # A hosted chain gets its URL only after the first derivation, and is no outside chain.
+    has_own_chain = not draft.rpc or (draft.wait_limit and draft.contract_grace < SLOW_SUBMISSION_SECONDS)
+    submission = QUICK_SUBMISSION_SECONDS if has_own_chain else SLOW_SUBMISSION_SECONDS
+    offline_grace = max(shortest, submission)
+    grace = max(WORK_WAIT_LIMIT, 2 * offline_grace, math.ceil(3 * draft.interval_seconds))
+    return {"grace": grace, "offline_grace": offline_grace}

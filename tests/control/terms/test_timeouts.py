@@ -1,0 +1,89 @@
+"""The timeouts that a new swarm signs."""
+
+from dataclasses import replace
+
+import pytest
+
+from swarmp2p.control.terms.manifest_file import parse_manifest, render, template_text
+from swarmp2p.control.terms.summary import draft_manifest_warnings
+from swarmp2p.control.terms.timeouts import derive_timeouts, with_earlier_timeouts
+from swarmp2p.studies.proposals.study_file import short_draft_text
+from tests.peer.virtual_swarm import draft_of
+
+DAY = 86_400
+MASKED = "weighted_mean;wire=masked"
+
+
+def with_model(draft, size):
+    return derive_timeouts(draft.with_genesis(bytes(32), size, bytes(32)))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "for_lost", "for_working"),
+    [
+        ({}, 8, DAY),
+        ({"members": 18}, 50, DAY),
+        ({"rule": MASKED}, 50, DAY),
+        ({"rpc": "http://127.0.0.1:1"}, 50, DAY),
+        ({"draft": {"timing": {"interval": DAY}}}, 8, 3 * DAY),
+        ({"draft": {"timing": {"offline_grace": 20}}}, 20, DAY),
+        ({"draft": {"local": {"round_trip": 1}}}, 24, DAY),
+        ({"grace": 3}, 3, 0),
+        ({"grace": 60}, 8, 0),
+        ({"grace": 60, "draft": {"timing": {"interval": 50}}}, 25, 0),
+        ({"grace": 50, "rule": MASKED}, 50, 0),
+        ({"grace": 8, "rule": MASKED}, 8, 0),
+        ({"every": 3600}, 60, 0),
+        ({"rounds": None}, 8, 0),
+    ],
+)
+def test_the_waits_follow_from_the_settings_and_reach_the_other_members(arguments, for_lost, for_working):
+    draft = draft_of(**arguments)
+    for terms in (draft, parse_manifest(render(draft)), with_model(draft, 1000)):
+        assert (terms.contract_grace, terms.wait_limit) == (for_lost, for_working)
+
+
+@pytest.mark.parametrize(("line", "seconds"), [("", 8), ('offline_grace = "auto"', 8), ("grace = 60", None)])
+def test_a_draft_file_with_a_deadline_has_no_offline_grace(tmp_path, line, seconds):
+    (tmp_path / "draft.toml").write_text(f"[timing]\n{line}")
+    assert draft_of(draft=tmp_path / "draft.toml").offline_grace == seconds
+
+
+@pytest.mark.parametrize("arguments", [{}, {"rounds": None}, {"rule": MASKED}])
+def test_a_large_model_gets_the_time_for_two_uploads_at_10_mbit(arguments):
+    terms = with_model(draft_of(**arguments), 328_000_000)
+    assert terms.merge_timeout == 1050
+    assert draft_manifest_warnings(terms) == []
+
+
+def test_a_stated_timeout_is_kept_with_a_warning():
+    stated = draft_of(draft={"timing": {"merge_timeout": 600}})
+    received = parse_manifest(render(draft_of()))
+    for draft in (stated, received, replace(draft_of(), merge_timeout=601)):
+        terms = with_model(draft, 328_000_000)
+        assert terms.merge_timeout == draft.merge_timeout
+        assert "1050" in draft_manifest_warnings(terms)[0]
+
+
+def test_distant_members_need_only_the_round_trip():
+    assert draft_manifest_warnings(with_model(draft_of(draft={"local": {"round_trip": 4800}}), 1000)) == []
+
+
+def test_a_hosted_chain_is_no_outside_chain():
+    assert with_model(replace(draft_of(), rpc=("http://127.0.0.1:1",)), 1000).contract_grace == 8
+
+
+def test_adding_secure_aggregation_later_does_not_make_the_contract_wait_a_day():
+    template = parse_manifest(template_text(bytes(20)).replace('"weighted_mean/1"', f'"{MASKED}"'))
+    for draft in (template, replace(draft_of(), rule=MASKED)):
+        terms = with_model(draft, 1000)
+        assert (terms.contract_grace, terms.wait_limit) == (50, DAY)
+
+
+def test_a_study_inherits_a_chosen_deadline_but_no_default():
+    def study_draft(terms):
+        return short_draft_text(replace(terms, founders=tuple(bytes([n]) * 20 for n in (1, 2, 3))), "study")
+
+    for terms in (draft_of(), draft_of(rule=MASKED), with_earlier_timeouts(draft_of())):
+        assert "grace" not in study_draft(terms)
+    assert "grace = 90" in study_draft(draft_of(grace=90))
