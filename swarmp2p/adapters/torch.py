@@ -25,7 +25,7 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
 from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none, resolve_privacy_budget
-from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
+from swarmp2p.sandbox.script_api import lasting_output_path, load_swarm_manifest_for_script
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks
@@ -284,6 +284,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         path = Path(path)
         if path.suffix not in TORCH_PICKLE_SUFFIXES:
             return super().save(path, which)
+        path = lasting_output_path(path)
         if self._torch_model.has_unshared_shards():
             raise ConfigError(
                 f"Cannot save a complete state dict to {path.name}, because the model has sharded tensors that the "

@@ -206,6 +206,22 @@ def get_script_context() -> TrainingScriptContext | None:
     return TrainingScriptContext(folder, settings)
 
 
+def lasting_output_path(path: str | Path) -> Path:
+    """Return the path to which a model is saved, which for a file in a script's working directory is in `results/`.
+
+    If swarmp2p has started the script, that directory is read-only, or without a sandbox, temporary.
+    """
+    path = Path(path)
+    context = get_script_context()
+    if context is None or not context.peer_settings or path.absolute().parent != context.folder.path or path.is_dir():
+        return path
+    lasting = context.folder / RESULTS_DIR / path.name
+    with suppress(OSError):  # Without a sandbox, the script may read the file back under its own name.
+        path.unlink(missing_ok=True)
+        path.symlink_to(lasting)
+    return lasting
+
+
 def _require_script_context() -> TrainingScriptContext:
     context = get_script_context()
     if context is None:
@@ -432,7 +448,7 @@ class ScriptSidePeerProxy:
     def export(self, path: str | Path, which: str = "best") -> Path:
         """Write the `"best"` or the `"latest"` model as a safetensors file, and return its path."""
         kind = parse_model_kind(which)
-        connection, destination = self._context.connection, validate_model_output_path(path)
+        connection, destination = self._context.connection, validate_model_output_path(lasting_output_path(path))
         connection.request(messages.ExportModel("best" if kind == "best" else "head"), messages.Done)
         with (connection.input_dir / EXPORTED_MODEL_FILE).open("rb") as source, open_atomic_write(destination) as copy:
             shutil.copyfileobj(source, copy)

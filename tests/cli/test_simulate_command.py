@@ -178,6 +178,6 @@ def test_a_script_saves_the_latest_model_as_an_app_does(tmp_path: Path) -> None:
     assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
     project = tmp_path / "project"
     with (project / "program/train.py").open("a") as script:
-        script.write('callback.save("results/last.safetensors", "latest")\n')
+        script.write('callback.save("last.safetensors", "latest")\n')
     assert swarmp2p(project, "simulate", "--members=1", "--rounds=2", "--no-sandbox", "--export=final") == 0
     np.testing.assert_equal(load_file(project / "simulated/0/last.safetensors"), load_file(project / "final"))
