@@ -6,7 +6,7 @@ Models are files in a directory, and are merged by the same code that real peers
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -156,6 +156,8 @@ class ModelMergeSettings:
     max_abs: float
     schema: ModelFileSchema
     """The schema of the swarm's model files."""
+    limits_updates: bool = False
+    """Whether members scale down their oversized updates."""
 
     @property
     def weights_schema(self) -> ModelFileSchema:
@@ -219,6 +221,8 @@ class MergedModelSequence:
         )
         self._merge_count += 1
         groups = self._mask_groups(len(updates))
+        if isinstance(rule.wire, MaskedCodec):
+            updates = _cap_masked_weights(updates, groups, rule.wire)
         with ExitStack() as stack:
             files = [stack.enter_context(path.open("rb")) for path in self._encode_updates(updates, groups)]
             heads = [stack.enter_context(head.open("rb")) for head in self._heads[: rule.heads]]
@@ -275,6 +279,19 @@ class MergedModelSequence:
                         codec, weights, self.head, (terms.weights_schema, terms.schema), paths[position], contribution
                     )
         return paths
+
+
+def _cap_masked_weights(
+    updates: Sequence[SimulatedModelUpdate], groups: Sequence[Sequence[int]], codec: MaskedCodec
+) -> list[SimulatedModelUpdate]:
+    """Let no member outweigh the rest of its group, as `SecureAggregationMasker` ensures among real peers."""
+    weights = [min(update.weight, codec.weight_cap) for update in updates]
+    for group in groups:
+        total = sum(weights[position] for position in group)
+        for position in group:
+            if others := total - weights[position]:
+                weights[position] = min(weights[position], others)
+    return [replace(update, weight=weight) for update, weight in zip(updates, weights, strict=True)]
 
 
 def _file_cid(path: Path) -> str:

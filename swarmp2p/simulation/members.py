@@ -26,6 +26,7 @@ from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.ml.update_guard import UpdateGuard
+from swarmp2p.ml.update_size import scale_update
 from swarmp2p.peer.learner import (
     Learner,
     extract_per_case_results,
@@ -121,8 +122,8 @@ class SimulatedMember:
         self._overlap_weights = folder / "later.safetensors"
         self._overlap_batches = 0
         """The number of batches trained since the last update, which produced `_overlap_weights`."""
-        self._unchanged_training = UnchangedTrainingDetector(self.name)
-        self._guard = UpdateGuard(limits=False)
+        self._unchanged_training = UnchangedTrainingDetector(f"member {self.name}")
+        self._guard: UpdateGuard | None = None
         self._oversized_updates = OversizedUpdateLog()
         self._update_count = 0
 
@@ -245,10 +246,17 @@ class SimulatedMember:
             learner
         )  # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
         write_validated_weights(learner.get_weights(), self._weights, terms.weights_schema, terms.max_abs, hashed=False)
-        self._warn_if_oversized(learner, head)
+        self._update_count += 1
         if trains and remaining:
             tensors = LearnerCapabilities(learner).trained_tensors
             self._unchanged_training.review(memory_map_model_file(self._weights), self._update_count, tensors)
+        is_limited = self._limit_if_oversized(learner, head, terms)
+        if is_limited:
+            # The learner's own weights are still oversized, so nothing may build on them.
+            self._has_stepped_ahead = False
+            overlap_batches = 0
+            if not terms.rule.wire.masked:
+                weight = 1
         path = self._weights
         if not (terms.rule.wire.plain or terms.rule.wire.masked):
             path, new_residual = self._update, self._spare
@@ -258,21 +266,30 @@ class SimulatedMember:
             encoder.encode(self._weights, head, residual, path, new_residual, again=resends)
             validate_model_update_file(path, terms.update_schema, terms.max_abs)
             replace_nonatomic(new_residual, self._residual)
-        self._trained = trains
+        self._trained = trains and not is_limited
         if overlap_batches and trains and not has_finished_training(learner):
             learner.train(overlap_batches)
             write_weights(learner.get_weights(), self._overlap_weights, terms.weights_schema)
             self._overlap_batches = overlap_batches
         return SimulatedModelUpdate(path, weight, trains)
 
-    def _warn_if_oversized(self, learner: Learner, head: Path) -> None:
-        """Check the saved weights as a peer does in a swarm with a round limit, which every simulation has."""
-        self._update_count += 1
+    def _limit_if_oversized(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
+        """Check the size of the saved update as a peer does, and return whether it was scaled down."""
         if LearnerCapabilities(learner).shares_statistics:
-            return
-        weights, base = memory_map_model_file(self._weights), memory_map_model_file(head)
-        if oversized := self._guard.review(weights, base, is_initial_model=self._update_count == 1):
-            self._oversized_updates.record(self._update_count, self.name, oversized)
+            return False
+        if self._guard is None:
+            self._guard = UpdateGuard(limits=terms.limits_updates)
+        weights = memory_map_model_file(self._weights)
+        base = memory_map_model_file(head)
+        oversized = self._guard.review(weights, base, is_initial_model=self._update_count == 1)
+        if oversized is None:
+            return False
+        self._oversized_updates.record(self._update_count, self.name, oversized)
+        if oversized.scale is None:
+            return False
+        with self._weights.open("r+b") as file:
+            scale_update(file, terms.weights_schema, base, oversized.scale)
+        return True
 
 
 def training_method_of(learner: object) -> TrainingMethod:

@@ -48,6 +48,7 @@ from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
 from swarmp2p.peer.options import parse_integer_option, require_known_keywords
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
+from swarmp2p.peer.round.update_limit import should_limit_updates
 from swarmp2p.simulation.best_model import BestModelSelector
 from swarmp2p.simulation.data import (
     MergedModelSequence,
@@ -945,7 +946,8 @@ def _create_swarm(
         write_initial_model(first_weights, model, untrained, keeps_aliases=True)
     genesis = stack.enter_context(initial_model_file(rule, model))
     schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
-    terms = ModelMergeSettings(rule, apply_rule, manifest.max_abs, schema)
+    limits = should_limit_updates(manifest.settings, manifest.max_rounds)
+    terms = ModelMergeSettings(rule, apply_rule, manifest.max_abs, schema, limits)
     return SimulatedSwarm(
         members, factory.fresh_member, manifest, terms, genesis, evaluator, out_of_process, method=method
     ), detect_array_framework(learner_weights)

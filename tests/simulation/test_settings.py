@@ -47,6 +47,47 @@ def test_the_same_settings_give_the_same_models(settings, reason, caplog):
     assert history.rounds[history.best_round - 1].merged == str(result.best)
 
 
+@pytest.mark.integration
+def test_a_dominant_site_counts_the_same_under_secure_aggregation():
+    def make(member):
+        learner = Climber(member)
+        learner.weight = (3000, 300, 100, 20)[member]
+        return learner
+
+    settings = {"members": 4, "rounds": 1, "rule": "weighted_mean;codec=masked", "colluders": 0, "min_updates": 4}
+    result = run_memory_swarm({str(member): make(member) for member in range(4)}, **settings)
+    assert simulate(make, **settings).rounds[-1].merged == str(result.head)
+
+
+class Spiking(Climber):
+    """The larger member has a faulty reading in round 4."""
+
+    def __init__(self, member):
+        super().__init__(member)
+        self.values += 5
+        self.rounds = 0
+
+    def train(self, interval):
+        self.rounds += 1
+        self.values = self.values + self.step * (1e6 if (self.rounds, self.weight) == (4, 3) else 1)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"rounds": None, "target": 1.0, "apply": "elastic"},
+        {"rounds": 5, "codec": "topk", "settings": PeerSettings(limit_updates=True)},
+    ],
+)
+def test_an_oversized_update_is_limited_as_among_real_peers(settings, caplog):
+    history = simulate(Spiking, members=2, metric="accuracy", **settings)
+    assert "scaled down" in caplog.text
+    assert history.final["values"].max() < 100
+    result = run_memory_swarm({"small": Spiking(0), "large": Spiking(1)}, **settings)
+    assert history.rounds[-1].merged == str(result.head)
+
+
 def test_another_default_metric_is_mentioned_only_if_it_changes_the_model(caplog):
     assert simulate(Climber, members=2, rounds=2).best_round == 2
     assert caplog.messages == []

@@ -5,7 +5,7 @@ updates").
 import logging
 from typing import IO
 
-from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.config import UNLIMITED_ROUNDS, PeerSettings
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest
@@ -21,10 +21,12 @@ _log = logging.getLogger(__name__)
 
 def create_update_guard(ctx: Context) -> UpdateGuard:
     """Return the guard for a peer's updates, which limits them if its settings and its swarm call for that."""
-    limits = ctx.settings.limit_updates
-    if limits is None:
-        limits = ctx.config.max_rounds == UNLIMITED_ROUNDS
-    return UpdateGuard(limits=limits)
+    return UpdateGuard(limits=should_limit_updates(ctx.settings, ctx.config.max_rounds))
+
+
+def should_limit_updates(settings: PeerSettings, max_rounds: int) -> bool:
+    """Return whether a member scales down its oversized updates in a swarm that was founded with `max_rounds`."""
+    return max_rounds == UNLIMITED_ROUNDS if settings.limit_updates is None else settings.limit_updates
 
 
 class UpdateSizeCheck:
