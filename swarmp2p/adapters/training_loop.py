@@ -84,6 +84,7 @@ class TrainingThreadProxyLearner:
     def __init__(self, model: LoopModel, evaluate: EvaluateFunction | None, names: Mapping[str, Any]) -> None:
         self._model, self._description = model, WeightsWithMetadata({}, **names)
         self._evaluate = evaluate
+        self.trained_tensors = LearnerCapabilities(model).trained_tensors
         self._requests: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._pending_interval: Future[PartialTrainingResult | None] | None = None
         self._error: BaseException | None = None

@@ -78,6 +78,9 @@ class Learner(Protocol):
     An update that is far larger than usual causes a warning, and is scaled down in a swarm without an end. A learner
     whose weights are sums or counts is exempt if it has `shares_statistics = True` or `manages_rounds = True`.
 
+    Training that changes no weight also causes a warning, except for those learners. One that deliberately trains on
+    nothing declares `only_evaluates = True`, and should have a weight of 1.
+
     A learner may have a method `privacy_spent`, which can be called from any thread. It returns the budget information
     that `swarmp2p status` shows, or None. If the swarm has a privacy budget and the learner lacks this method, the peer
     warns that compliance cannot be verified.

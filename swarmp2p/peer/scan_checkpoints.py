@@ -8,7 +8,6 @@ from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.peer.context import Context
 
-SCAN_CHECKPOINTS_FOLDER = "scans"
 CHECKPOINT_INTERVAL_ROUNDS, CHECKPOINT_INTERVAL_BLOCKS = 50, 10_000
 """The rounds or else blocks after which the checkpoints advance, and thus the most history that a start reads."""
 

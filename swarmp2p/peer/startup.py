@@ -12,7 +12,12 @@ from typing import Any, TypeAlias
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.home import MODEL_TO_CROSS_EVALUATE_DIGEST_FILE, Home, shared_evaluations_folder
+from swarmp2p.common.home import (
+    MODEL_TO_CROSS_EVALUATE_DIGEST_FILE,
+    SCAN_CHECKPOINTS_FOLDER,
+    Home,
+    shared_evaluations_folder,
+)
 from swarmp2p.common.identity import address_from_public_key, public_key_from_multiaddr
 from swarmp2p.control.chain.accounts import build_not_a_member_error
 from swarmp2p.control.chain.contract import SwarmContract
@@ -78,7 +83,6 @@ from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enabl
 from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.peer.round_log import describe_membership_expiry
-from swarmp2p.peer.scan_checkpoints import SCAN_CHECKPOINTS_FOLDER
 from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManager, open_tls_connection_manager
 
 _log = logging.getLogger(__name__)

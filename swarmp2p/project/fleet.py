@@ -226,8 +226,9 @@ class FleetNodeServices:
     async def on_stopped(self, peer: SwarmPeer) -> bool:
         """Export the best model, and keep serving the devices. Return True once they have reopened the swarm."""
         await peer.export(self._folder / BEST_MODEL_FILE)
+        label = "best" if peer.result.is_best_judged else "latest"
         self._report(
-            f"Saved the best model to {BEST_MODEL_FILE}. Devices that are late can still fetch it from this node "
+            f"Saved the {label} model to {BEST_MODEL_FILE}. Devices that are late can still fetch it from this node "
             f"until you press Ctrl-C."
         )
         while peer.context.view.phase is Phase.STOPPED:

@@ -2,7 +2,7 @@
 
 import copy
 import pickle
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import httpx
 import numpy as np
@@ -54,6 +54,8 @@ def test_to_dict_gives_cids_and_paths_as_strings(records):
     result, _, best, *_ = records
     head = str(result.head)
     assert result.to_dict() == {
+        "contributions": [asdict(each) for each in result.contributions],
+        "is_best_judged": result.is_best_judged,
         "reason": "max_rounds",
         "head": head,
         "best": head,
