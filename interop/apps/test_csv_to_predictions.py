@@ -125,6 +125,8 @@ def test_a_partner_with_few_events_only_evaluates_unless_it_consents(consents: b
             (partner.folder / "data/own.toml").write_text(re.findall(r"send_small_groups = \[.*\]", said)[0])
         output = partner("run")
         opened.until(BEST)
+        assert bool(re.search("south: .*only evaluates", founder("status"))) != consents
+        assert "changed no" not in output
         print(said, output, partner("sites"))
     assert ("only evaluates" in output) != consents
     assert "its AUC is 0." in output or "its AUC is 1" in output

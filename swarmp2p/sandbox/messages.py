@@ -52,7 +52,6 @@ class Hello(NamedTuple):
     manages_rounds: bool | Absent = Absent.KEY
     shares_statistics: bool | Absent = Absent.KEY
     only_evaluates: bool | Absent = Absent.KEY
-    trained_tensors: list[str] | Absent = Absent.KEY
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +98,8 @@ class BatchesTrained(NamedTuple):
     """The number of batches that were actually trained."""
 
     batches: int
+    trained_tensors: list[str] | None = None
+    """The tensors that these batches should have changed, if the learner knows them."""
 
 
 class GetUpdateWeight(NamedTuple):

@@ -445,7 +445,6 @@ class TrainingScriptProxyLearner:
         self.manages_rounds = hello.manages_rounds is True
         self.shares_statistics = hello.shares_statistics is True
         self.only_evaluates = hello.only_evaluates is True
-        self.trained_tensors = frozenset(() if hello.trained_tensors is messages.Absent.KEY else hello.trained_tensors)
         self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)
         if (budget := hello.budget) is not messages.Absent.KEY:
             try:
@@ -477,6 +476,7 @@ class TrainingScriptProxyLearner:
 
     def _request_training(self, channel: TrainingScriptIpcChannel, batches: int) -> int:
         answer = self._send_request(channel, messages.TrainBatches(batches, self._plan), messages.BatchesTrained)
+        self.trained_tensors = frozenset(answer.trained_tensors or ())
         return _require_int_in_range(answer.batches, 0, batches)
 
     def _fetch_weights(self, channel: TrainingScriptIpcChannel) -> None:

@@ -321,6 +321,8 @@ class ScriptSidePeerProxy:
             hello = hello._replace(manages_rounds=True)
         elif self._capabilities.shares_statistics:
             hello = hello._replace(shares_statistics=True)
+        if self._capabilities.only_evaluates:
+            hello = hello._replace(only_evaluates=True)
         self._context.has_joined = True
         try:
             self._context.connection.incoming.send(encode_message(hello))
@@ -368,7 +370,7 @@ class ScriptSidePeerProxy:
                     use_plan(plan or TrainingPlan(0, self._progress.max_rounds * self._progress.interval))
                 if isinstance(trained := learner.train(batches), PartialTrainingResult):
                     batches = int(trained.batches)
-                return messages.BatchesTrained(batches)
+                return messages.BatchesTrained(batches, sorted(self._capabilities.trained_tensors) or None)
             case messages.GetUpdateWeight():
                 weight = self._weight() if callable(self._weight) else self._weight
                 return messages.UpdateWeight(parse_integer_option("weight", weight))

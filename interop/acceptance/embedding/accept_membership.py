@@ -124,6 +124,6 @@ def test_seats_are_restored_from_backups_and_move_to_the_next_experiment(tmp_pat
             fleet.start(name, "--experiment", "short", "--export", "best.safetensors")
         for device in fleet.devices.values():
             device.ends()
-        node.until("Saved the best model")
+        node.until("Saved the (best|latest) model")
     assert load_file(press.folder / "best.safetensors")["rounds"] == 2
     assert load_weights(press.folder / ".swarmp2p", experiment="default")["rounds"] > 4
