@@ -119,7 +119,9 @@ def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, 
             for round_ in range(KILLED_IN + 1, 13):  # On a busy machine, these rounds do not fit in one timeout.
                 browser.until(lambda round_=round_: f"Round {round_}" in browser.text("#models-rows"))
             browser.until(lambda: "All planned rounds are complete." in browser.text("#ended"))
-            counts = {victim in row: int(row.split()[-1]) for row in rows(browser, "#members-rows tr")}
+            counts = {
+                victim in row: int(row.removesuffix("of 12").split()[-1]) for row in rows(browser, "#members-rows tr")
+            }
             assert counts[False] == 12 > counts[True], "rounds that its update is in"
             models = rows(browser, "#models-rows tr")
             browser.run("document.querySelector('#models-pages [data-key=older]').click()")

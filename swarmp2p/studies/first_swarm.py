@@ -51,7 +51,7 @@ async def run_while_chain_lasts(ctx: ServiceContext, train: Callable[[], Awaitab
     if not model.exists() and await trio.to_thread.run_sync(
         export_best_stored_model, site.home, site.first_swarm, model
     ):
-        ctx.report(f"Saved the best model so far to {model}.")
+        ctx.report(f"Saved the unfinished model to {model}.")
     return False
 
 

@@ -81,12 +81,14 @@ def test_all_sites_are_warned_if_none_changes_the_model(caplog):
 
 @pytest.mark.integration
 def test_secure_aggregation_keeps_an_unchanged_update_private(caplog):
-    sites = {"a": Site(), "b": Site(), "broken": Site(moves=0), "small": Site(rounds=1)}
+    sites = {"a": Site(9700), "b": Site(), "broken": Site(moves=0), "small": Site(rounds=1)}
     result = run_memory_swarm(
-        sites, rounds=3, sync_interval=1, rule="weighted_mean;wire=masked;range=1;top=100", min_updates=3, grace=1
+        sites, rounds=3, sync_interval=1, rule="weighted_mean;wire=masked;range=1;top=10000", min_updates=3, grace=1
     )
     assert [(each.merges, each.role) for each in result.contributions] == [(3, "trains")] * 3 + [(1, "finished")]
     assert count_warnings(caplog, "this member has changed no weight") == 1
+    assert result.contributions[0].data_share == 0.97
+    assert result.contributions[0].merge_share < 0.95, "a dominant weight is capped in the masked sum"
     assert count_warnings(caplog, "broken") == count_warnings(caplog, "mostly missing") == 0
     assert count_warnings(caplog, "Too few members") == 0
 

@@ -43,7 +43,7 @@ def test_move_during_an_outage_fails_check_and_a_new_chain_ends_the_swarm(stack,
     south("study", "validators", "approve", given="y\n")
     for site in (north, south):
         site.service.until("(?s)no longer runs its blockchain.*Only north validates")
-        site.service.until("Saved the best model so far")
+        site.service.until("Saved the unfinished model")
         assert load_file(site.folder / "best_model.safetensors")["weight"].any()
     assert gets_block(south)
 
@@ -107,7 +107,7 @@ def test_single_validator_is_restored_and_leaves_the_chain_and_joins_it_again(st
     wait_for_rounds(swarm, folder := north.study("cut").runs[0].directory, 2)
     assert "study decline cut" in north("study", "validators", "leave", code=1)
     north("study", "decline", "cut", given="y\n")
-    north.service.until("Saved the best model so far")
+    north.service.until("Saved the unfinished model")
     assert load_file(folder / "unfinished_model.safetensors")["weight"].any()
 
     north("study", "validators", "leave")

@@ -70,7 +70,7 @@ async def _keep_unfinished_model(ctx: ServiceContext, attempt: Attempt) -> None:
             and folder.exists
             and await trio.to_thread.run_sync(export_best_stored_model, folder.home, deployed_manifest(attempt), path)
         ):
-            ctx.report(f"{attempt.run.title}: Saved the best model so far to {path}.")
+            ctx.report(f"{attempt.run.title}: Saved the unfinished model to {path}.")
 
 
 async def _collect_results(ctx: ServiceContext, attempt: Attempt) -> Record:
