@@ -6,11 +6,10 @@ from contextlib import closing
 import ipfshttpclient
 import pytest
 
-from swarmp2p.cli.signing import read_ipfs_auth
 from swarmp2p.common.identity import Key
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
-from swarmp2p.dataplane.content.kubo import KuboStore
+from swarmp2p.dataplane.content.kubo import KuboStore, read_ipfs_auth
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.peer.ipfs import run_bitswap_service

@@ -13,6 +13,7 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.home_chain import use_chain
 from swarmp2p.cli.run import exit_for_restart_on_error, open_peer_and_train_until_stopped
 from swarmp2p.cli.run_output import create_run_output
+from swarmp2p.cli.swarm_selection import choose_manifest
 from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError, HomeLocked
@@ -132,7 +133,8 @@ def fleet_command(
     while the node is running.
 
     --revoke, --replace, --extend, --stop, --rollback and --continue give an order to the running node. All but --replace
-    wait for its effect.
+    wait for its effect. With --home, they and --members work from any directory, and for an app that calls
+    SwarmPeer.create.
     """
     from swarmp2p.common.open_file_limit import raise_open_file_limit
     from swarmp2p.peer import SwarmPeer
@@ -149,6 +151,7 @@ def fleet_command(
             raise click.UsageError("Orders and --members cannot be combined with devices or other options.")
         if stop + rollback + (more_rounds is not None) > 1:
             raise click.UsageError("Pass only one of --stop, --rollback and --continue.")
+        manifest = choose_manifest(click.get_current_context())
         with unwrapped():
             fleet = FleetOrders(manifest, home, echo)
             if orders != OrderRequest():

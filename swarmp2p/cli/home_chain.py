@@ -65,7 +65,8 @@ def add_home_hint(error: ChainUnreachable, home: Path, manifest: Path) -> ChainU
 
 def _describe_chain_host(home: Path, manifest: Path) -> str | None:
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.peer.hosting.home_description import Role, describe_home
+    from swarmp2p.peer.hosting.home_description import describe_home
+    from swarmp2p.peer.hosting.stored_role import Role
 
     description = describe_home(home, manifest)
     nodes = load_manifest(manifest).rpc

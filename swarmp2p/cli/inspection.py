@@ -10,7 +10,7 @@ from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.dashboard_state import dashboard_display_options, load_dashboard_state
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH, HistorySource, offline_option
-from swarmp2p.cli.signing import print_result, print_table, read_ipfs_auth
+from swarmp2p.cli.signing import print_result, print_table
 from swarmp2p.cli.swarm_selection import require_existing_home_if_given
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError, SwarmError
@@ -122,6 +122,7 @@ def audit_command(
             archive = StoreDirectoryReader(content)
         else:
             # Imported here because its client is slow to import.
+            from swarmp2p.dataplane.content.kubo import read_ipfs_auth
             from swarmp2p.dataplane.content.read_only_store import KuboStoreReader
 
             archive = KuboStoreReader(content, ipfs, auth=read_ipfs_auth())

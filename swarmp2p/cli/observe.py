@@ -66,7 +66,7 @@ def observe_command(manifest: Path, home: Path, **overrides: Any) -> None:
 
 def _serve_partners(peer: "SwarmPeer", home: "HomeDescription", nursery: trio.Nursery) -> None:
     """Answer a project's tickets and pass on changes of its script, as `swarmp2p run` does."""
-    from swarmp2p.peer.hosting.home_description import Role
+    from swarmp2p.peer.hosting.stored_role import Role
 
     if home.role is Role.PARTNER and (folder := ProjectDir.detect(home.manifest.parent)):
         from swarmp2p.project.member_background_tasks import MemberNodeServices

@@ -19,7 +19,7 @@ from swarmp2p.cli.gc_tuning import restore_gc_frequency
 from swarmp2p.cli.learner_loader import get_learner_sample_count, load_learner
 from swarmp2p.cli.pending_votes import announce_pending_votes
 from swarmp2p.cli.run_output import PlainTextRunOutput, create_run_output
-from swarmp2p.cli.signing import read_ipfs_auth, with_max_gas_price
+from swarmp2p.cli.signing import with_max_gas_price
 from swarmp2p.cli.stdin_watcher import stop_when_stdin_closes
 from swarmp2p.common.experiment_names import EXPERIMENT_FILE
 from swarmp2p.common.files import expand_user
@@ -353,7 +353,6 @@ def execute_run_command(
     ticket: Path | None = None,
     experiment: str | None = None,
     weight: int | None = None,
-    ipfs: str | None = None,
     export: Path | None = None,
     keep_best: Path | None = None,
     dashboard: bool = False,
@@ -411,10 +410,6 @@ def execute_run_command(
             output.shows_hashes = log == "plain"
         if max_gas_price is not None:
             open_kwargs["settings"] = with_max_gas_price(terms, max_gas_price).settings
-        if ipfs is not None:
-            from swarmp2p.dataplane.content.kubo import KuboStore
-
-            open_kwargs["content"] = partial(KuboStore, api=ipfs, auth=read_ipfs_auth())
         if dashboard:
             from swarmp2p.reporting.server import run_dashboard_process
 

@@ -6,7 +6,6 @@ counts as new.
 """
 
 import json
-import os
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
@@ -36,15 +35,6 @@ if TYPE_CHECKING:
 
 SignableDocumentT = TypeVar("SignableDocumentT", bound="SignedDocument[Any]")
 TableT = TypeVar("TableT")
-
-
-def read_ipfs_auth() -> tuple[str, str] | None:
-    """Return the user and password for the IPFS node's API from `SWARMP2P_IPFS_AUTH`, or None if it has none.
-
-    They come from the environment because other users of the machine can see the command line.
-    """
-    user, colon, password = os.environ.get("SWARMP2P_IPFS_AUTH", "").partition(":")
-    return (user, password) if colon else None
 
 
 def check_optional_home_directory(home: Path) -> Path:

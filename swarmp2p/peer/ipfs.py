@@ -105,16 +105,21 @@ def are_models_public(manifest: Manifest, max_ipfs_peers: int, ipfs: str | None 
         raise ConfigError(
             "Cannot publish to the node in `ipfs`, because this swarm's models are not public, and an IPFS node gives "
             "its files to anyone.",
-            "Omit `ipfs`, or create a swarm with public = true under [model].",
+            "Omit `ipfs` (--ipfs), or create a swarm with public = true under [model].",
         )
     return public
 
 
 def kubo_store_factory(api: str) -> OpenStore:
     """Return a function that opens a store which publishes to the Kubo node at `api`, even if that node is down now."""
-    from swarmp2p.dataplane.content.kubo import KuboStore  # Its HTTP client is slow to import.
+    from swarmp2p.dataplane.content.kubo import (  # Its HTTP client is slow to import.
+        KuboStore,
+        parse_api_address,
+        read_ipfs_auth,
+    )
 
-    return partial(KuboStore, api=api, patience=REQUEST_RETRY_TIMEOUT, lazy=True)
+    _, _, auth = parse_api_address(api)
+    return partial(KuboStore, api=api, auth=auth or read_ipfs_auth(), patience=REQUEST_RETRY_TIMEOUT, lazy=True)
 
 
 @asynccontextmanager

@@ -2,6 +2,7 @@
 
 import logging
 import math
+import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -12,7 +13,9 @@ from typing import Any, TypeAlias
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import (
+    CONTENT_STORE_FOLDER,
     MODEL_TO_CROSS_EVALUATE_DIGEST_FILE,
     SCAN_CHECKPOINTS_FOLDER,
     Home,
@@ -265,7 +268,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
     disclosure = options.disclosure(manifest)
     if options.learner is not None and not is_subprocess_learner(options.learner):
         await trio.to_thread.run_sync(require_table_read_with_agreed_schema, manifest)
-    public = are_models_public(manifest, options.max_ipfs_peers, options.ipfs)
+    public = are_models_public(manifest, options.max_ipfs_peers)
     content = options.content if options.ipfs is None else kubo_store_factory(options.ipfs)
     # Open the store first, so that a failure here does not waste a transaction.
     async with open_content_store(content, home) as store:
@@ -349,7 +352,9 @@ def require_options_fit_terms(options: PeerOptions, manifest: Manifest) -> None:
         parse_model_adoption_rule(manifest.apply), speculative=settings.speculative, overlap=bool(settings.overlap)
     )
     options.disclosure(manifest)
-    are_models_public(manifest, options.max_ipfs_peers, options.ipfs)
+    # A member that resumes is only warned that nothing is published, and can still take its files back from the node.
+    has_run = os.path.exists(expand_user(options.home) / CONTENT_STORE_FOLDER)
+    are_models_public(manifest, options.max_ipfs_peers, None if has_run else options.ipfs)
     capabilities = LearnerCapabilities(options.learner)
     if manifest.epsilon is not None and capabilities.supports_privacy_budget:
         resolve_privacy_budget(capabilities.privacy_budget, manifest.epsilon)

@@ -17,13 +17,15 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
 from swarmp2p.peer.hosting.creating import load_own_swarm
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
+from swarmp2p.peer.hosting.stored_role import Role
 from swarmp2p.project.fleet_tickets import FleetTickets
 
 CONFIRMATION_TIMEOUT = 120.0
 """Seconds for which the command waits for the devices. The order stands afterward too."""
 _POLL_INTERVAL = 0.5
-_START_NODE_HINT = "Start the founder's node with `swarmp2p fleet`"
+_START_NODE_HINT = "Start the founder's node with `swarmp2p fleet` or its app"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,11 @@ class FleetOrders:
             raise ConfigError(
                 f"The home directory {home} has no key, so it is not that of a fleet's founder.",
                 "Pass the --home with which you started `swarmp2p fleet`.",
+            )
+        if describe_home(home, path).role is Role.TICKET_HOLDER:
+            raise ConfigError(
+                f"The member in {home} has joined with a ticket, and only the founder manages the members.",
+                "Run the command with the founder's --home.",
             )
         key = key_of(home)
         if (manifest := load_own_swarm(path, home, key.address)) is None:

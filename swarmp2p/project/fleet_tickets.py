@@ -126,7 +126,7 @@ class FleetTickets:
         addresses = [format_host_port(*endpoint) for endpoint in endpoints]
         days_left = min(tickets[name].last_day for name in usable) - current_unix_day()
         self._report(
-            f"The tickets of {_list_names(usable)} are in {TICKET_FILES_DIR}/. Use them within {days_left} days. Copy "
+            f"The tickets of {_list_names(usable)} are in {self._files}/. Use them within {days_left} days. Copy "
             f"each file to its device over a trusted channel, and run there: swarmp2p run MODULE:LEARNER --ticket FILE"
         )
         if relays := read_relays(self._home):

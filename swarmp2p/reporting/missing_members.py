@@ -26,7 +26,8 @@ class MissingMembers:
         if not count:
             return cls()
 
-        from swarmp2p.peer.hosting.home_description import Role, describe_home  # Slow to import.
+        from swarmp2p.peer.hosting.home_description import describe_home  # Slow to import.
+        from swarmp2p.peer.hosting.stored_role import Role
         from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
         from swarmp2p.peer.roster_file import RosterFile
 

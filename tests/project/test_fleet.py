@@ -198,6 +198,7 @@ def test_a_ticket_of_the_wrong_kind_is_refused_before_it_is_used(tmp_path, capsy
 
 
 def test_an_order_with_the_wrong_home_asks_for_the_founders(tmp_path, capsys):
+    (tmp_path / "elsewhere").mkdir()
     assert swarmp2p(tmp_path, "fleet", "--stop", "--home", "elsewhere") == 1
     error = capsys.readouterr().err
     assert "elsewhere" in error

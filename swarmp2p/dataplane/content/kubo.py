@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import logging
+import os
 import re
 import shutil
 import socket
@@ -76,6 +77,15 @@ _NODE_NOT_READY_ERROR_PATTERN = re.compile(
 """A pattern for the error messages of a node that is starting or stopping."""
 _NOT_FOUND_ERROR_PATTERN = re.compile(r"not found|could not find", re.IGNORECASE)
 _DISK_FULL_ERROR_PATTERN = re.compile(r"no space left|quota|storage limit", re.IGNORECASE)
+
+
+def read_ipfs_auth() -> tuple[str, str] | None:
+    """Return the user and password for the IPFS node's API from `SWARMP2P_IPFS_AUTH`, or None if it has none.
+
+    They come from the environment because other users of the machine can see the command line.
+    """
+    user, colon, password = os.environ.get("SWARMP2P_IPFS_AUTH", "").partition(":")
+    return (user, password) if colon else None
 
 
 def parse_api_address(api: str) -> tuple[str, str, tuple[str, str] | None]:

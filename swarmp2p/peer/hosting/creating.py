@@ -38,17 +38,18 @@ from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.hosting.experiments import other_experiments, select_experiment
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.local_chain import begin_validator_chain
 from swarmp2p.peer.hosting.node_settings import (
     DEFAULT_LISTEN_ADDRESSES,
     INVITATION_FILE,
-    NODE_SETTINGS_FILE,
     NodeSettings,
     open_or_create_home,
 )
 from swarmp2p.peer.hosting.seats import Seats
+from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT, MAX_MEMBERSHIP_DAYS
 from swarmp2p.peer.learner import Learner, LearnerThread
@@ -138,6 +139,7 @@ def _find_other_chain(
 
 def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | None:
     """Return the swarm that was created with a home, or None. Raise `ConfigError` if either path has another use."""
+    require_no_lost_file(home)
     if not manifest.exists():
         if (home / INVITATION_FILE).exists():
             raise ConfigError(
@@ -146,7 +148,7 @@ def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | Non
             )
         return None
     terms = load_manifest(manifest)
-    if not (home / NODE_SETTINGS_FILE).exists() or terms.founders != (founder,):
+    if terms.founders != (founder,) or describe_home(home, manifest).role is not Role.FOUNDER:
         raise ConfigError(
             f"The swarm in {manifest} was not created with the home directory {home}.",
             "A member that has joined resumes by joining again. To create a swarm, use a new directory.",

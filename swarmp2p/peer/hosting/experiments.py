@@ -27,6 +27,7 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE
+from swarmp2p.peer.hosting.stored_role import lost_file_error
 from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_BACKUP_FILE, COMPRESSION_RESIDUAL_FILE
 from swarmp2p.peer.status_file import STATUS_FILE
 
@@ -68,6 +69,8 @@ def select_experiment(home: Path, manifest: Path, name: str | None) -> None:
     _finish_switch(home, manifest)
     state = read_saved_command_state(home / EXPERIMENT_FILE)
     current = current_experiment(home)
+    if "previous" in state and not manifest.exists() and (home / INVITATION_FILE).exists():
+        raise lost_file_error(manifest)  # An experiment that was never founded has no invitation.
     previous = current if manifest.exists() else state.get("previous")
     target = previous if name is None else require_valid_experiment_name(name)
     if target is None or target == current:

@@ -1,21 +1,25 @@
 """What a home directory says about its member: which swarm it belongs to, and what it runs for that swarm.
 
-This module only reads files, so commands can use it while a peer is running, and without the member's key.
+Describing a home only reads files, so commands can do it while a peer is running, and without the member's key.
 """
 
 import os
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from enum import Enum
 from pathlib import Path
 
+from swarmp2p.common.experiment_names import EXPERIMENT_FILE
 from swarmp2p.common.files import expand_user
+from swarmp2p.common.home import KEY_FILE, SEATS_FILE
+from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    BUILTIN_BLOCKCHAIN_DIR,
     MANIFEST_FILE,
     read_saved_command_state,
     save_command_state,
+    update_command_state,
 )
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.terms.invitation import Invitation
@@ -24,22 +28,21 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE, INVITATION_FILE, NODE_SETTINGS_FILE, NodeSettings
+from swarmp2p.peer.hosting.stored_role import ROLE_FILE, Role, lost_file_error, read_role, write_role
+from swarmp2p.peer.roster_file import ROSTER_FILE
 
 MANIFEST_LOCATION_FILE = "manifest.json"
 """A file in a home that records where its `swarm.toml` was at the last start, unless that is in the home itself."""
-
-
-class Role(Enum):
-    """How a home was prepared for a swarm."""
-
-    FOUNDER = "founder"
-    """By `SwarmPeer.create` or `swarmp2p fleet`."""
-    TICKET_HOLDER = "ticket holder"
-    """By `SwarmPeer.join` or `swarmp2p run --ticket`."""
-    PARTNER = "partner"
-    """By `swarmp2p open` or `swarmp2p accept`."""
-    MANUAL = "manual"
-    """Not at all. The home supplies only a key, which may be a member of several swarms."""
+_FILES_WITH_DUTIES = (
+    KEY_FILE,
+    NODE_SETTINGS_FILE,
+    DEVICE_STATE_FILE,
+    ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    ROSTER_FILE,
+    SEATS_FILE,
+    EXPERIMENT_FILE,
+)
+"""The files whose absence would otherwise mean a default, such as no chain, no revocation or no limit on the rounds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,35 +87,75 @@ def describe_home(home: str | Path, manifest: str | Path) -> HomeDescription:
     """Read what a home runs for the swarm in `manifest`. Neither has to exist.
 
     Raises:
-        SwarmError: If the manifest, or a file that decides the member's duties, is damaged.
+        SwarmError: If the manifest, or a file that decides the member's duties, is damaged or lost.
     """
     path = expand_user(home).absolute()
     manifest = expand_user(manifest).absolute()
     terms = load_manifest(manifest) if os.path.exists(manifest) else None
     invitation = _read_invitation(path)
-    settings = NodeSettings.load(path) if os.path.exists(path / NODE_SETTINGS_FILE) else NodeSettings()
-    has_joined = os.path.exists(path / DEVICE_STATE_FILE)
-    is_founder = bool(settings.listen) and not settings.partners and _has_sole_founder(terms, invitation)
+    settings = NodeSettings.load(path)
+    role = (None if terms is None else read_role(path, terms)) or _infer_role(
+        path, manifest, terms, settings, invitation
+    )
     if terms is not None and invitation is not None and not _invites_to(invitation, terms):
-        # A later ticket has replaced the invitation, or the key was invited manually. Only the first leaves duties.
         invitation = None
-        has_taken_part = record_path(path, terms).exists() and len(terms.founders) == 1
-        if not (has_joined and has_taken_part):
-            return HomeDescription(path, manifest, Role.MANUAL, NodeSettings(), None)
-    if is_founder and not os.path.exists(path / ACCEPTED_MEMBERSHIP_OFFER_FILE):
-        role = Role.FOUNDER
-    elif has_joined:
-        role = Role.TICKET_HOLDER
+        if role is Role.MANUAL:
+            settings = NodeSettings()
+    if role is Role.TICKET_HOLDER:
         is_own_chain = settings.genesis and (
             terms is None or Genesis.parse(settings.genesis).chain_id == terms.chain_id
         )
         seat = NodeSettings(genesis=settings.genesis, validator_port=settings.validator_port)
         settings = seat if is_own_chain else NodeSettings()  # Any other settings are those of a swarm that it founded.
-    elif settings.partners or os.path.exists(path / ACCEPTED_MEMBERSHIP_OFFER_FILE):
-        role = Role.PARTNER
-    else:
-        role = Role.MANUAL
     return HomeDescription(path, manifest, role, settings, invitation)
+
+
+def remember_role(home: Path, terms: Manifest, role: Role) -> None:
+    """Store the role of a complete home, so that it no longer depends on which other files exist."""
+    if role is Role.MANUAL:
+        return
+    if role is not Role.PARTNER and not (home / ROSTER_FILE).exists():  # Its loss must differ from having no facts yet.
+        update_command_state(home / ROSTER_FILE, lambda state: state)
+    write_role(home, terms, role, [name for name in _FILES_WITH_DUTIES if (home / name).exists()])
+
+
+def _infer_role(
+    home: Path, manifest: Path, terms: Manifest | None, settings: NodeSettings, invitation: Invitation | None
+) -> Role:
+    """Derive a role that is not stored yet from the files that preparing the home has left, in any release."""
+
+    def has(name: str) -> bool:
+        return os.path.exists(home / name)
+
+    has_joined = has(DEVICE_STATE_FILE)
+    is_partner = bool(settings.partners) or has(ACCEPTED_MEMBERSHIP_OFFER_FILE)
+    if terms is not None and invitation is not None:
+        is_among_founders = invitation.invite.invitee in terms.founders
+        if not _invites_to(invitation, terms):
+            # A later ticket has replaced the invitation, or the key was invited manually. Only the first leaves duties.
+            if not (has_joined and record_path(home, terms).exists() and len(terms.founders) == 1):
+                return Role.MANUAL
+        elif is_among_founders and not has(NODE_SETTINGS_FILE) and (has(BUILTIN_BLOCKCHAIN_DIR) or has(ROSTER_FILE)):
+            raise lost_file_error(home / NODE_SETTINGS_FILE)
+        elif not (has_joined or is_partner or is_among_founders):
+            has_joined = _has_traces_of_ticket(home, manifest, terms)
+    if settings.listen and not is_partner and _has_sole_founder(terms, invitation):
+        return Role.FOUNDER
+    if has_joined:
+        return Role.TICKET_HOLDER
+    return Role.PARTNER if is_partner else Role.MANUAL
+
+
+def _has_traces_of_ticket(home: Path, manifest: Path, terms: Manifest) -> bool:
+    """Recognize a ticket's holder by the roster or the names that came with its invitation.
+
+    The backups that release 0.3.0 advised have only the names. A member that was invited manually has neither.
+    """
+    if len(terms.founders) != 1 or terms.program is not None:
+        return False
+    founder = terms.founders[0]
+    has_roster = founder.hex() in read_saved_command_state(home / ROSTER_FILE)
+    return has_roster or read_names(names_file(manifest)).get(founder) == NodeSettings().name
 
 
 def _read_invitation(home: Path) -> Invitation | None:
@@ -121,7 +164,7 @@ def _read_invitation(home: Path) -> Invitation | None:
     try:
         return Invitation.load(home / INVITATION_FILE)
     except SwarmError:
-        if any((home / name).exists() for name in (NODE_SETTINGS_FILE, DEVICE_STATE_FILE)):
+        if any((home / name).exists() for name in (ROLE_FILE, NODE_SETTINGS_FILE, DEVICE_STATE_FILE)):
             raise
         return None  # A user may keep any file in a home that only supplies a key.
 

@@ -32,11 +32,12 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.approval import Approve
 from swarmp2p.peer.hosting.founder_contact import ask_for_standing
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.home_description import HomeDescription, Role, describe_home, remember_manifest
+from swarmp2p.peer.hosting.home_description import HomeDescription, describe_home, remember_manifest, remember_role
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.membership import AskFounder, Membership, fetch_renewal, refuse_hopeless_start
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.hosting.seats import Seats
+from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, PeerOptions
@@ -154,6 +155,7 @@ def _require_seat_is_served(description: HomeDescription) -> None:
 async def open_member(setup: MemberSetup) -> AsyncIterator[HostedMember]:
     """Lock the home of a founded swarm's member, and start that member. A missing key is created."""
     load_manifest(setup.manifest)  # A mistake in the manifest must not leave a new home behind.
+    require_no_lost_file(expand_user(setup.options.home))
     invitation = await trio.to_thread.run_sync(setup.options.read_invitation)
     setup = replace(setup, options=replace(setup.options, invitation=invitation))
     with Home.open(setup.options.home, create=invitation is None) as home:  # A new key cannot have been invited.
@@ -226,6 +228,7 @@ async def start_member(
         )
         has_started.set()
         await trio.to_thread.run_sync(remember_manifest, description.path, setup.manifest)
+        await trio.to_thread.run_sync(remember_role, description.path, terms, description.role)
         member = HostedMember(context, description, validator)
         async with trio.open_nursery() as nursery:
             if seats is not None and isinstance(contract := context.contract, SwarmContract):

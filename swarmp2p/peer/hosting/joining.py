@@ -27,7 +27,6 @@ from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.project_dir import (
     MANIFEST_FILE,
     read_saved_command_state,
-    save_command_state,
     update_command_state,
     write_file_readable_by_others,
 )
@@ -44,7 +43,7 @@ from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.hosting.approval import is_approved, record_approval
 from swarmp2p.peer.hosting.experiments import has_experiment, name_first_experiment, select_experiment
 from swarmp2p.peer.hosting.founder_contact import NO_SECRET, find_founder
-from swarmp2p.peer.hosting.home_description import Role, describe_home
+from swarmp2p.peer.hosting.home_description import describe_home, remember_role
 from swarmp2p.peer.hosting.hosted_member import (
     HostedMember,
     MemberSetup,
@@ -64,6 +63,7 @@ from swarmp2p.peer.hosting.offered_terms import (
 )
 from swarmp2p.peer.hosting.roster_exchange import verify_roster
 from swarmp2p.peer.hosting.seats import Seats
+from swarmp2p.peer.hosting.stored_role import Role, lost_file_error, require_no_lost_file
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     FILE_DOWNLOAD_ROUTE,
@@ -97,6 +97,7 @@ async def join_swarm(
 async def prepare_home(ticket: str | Path | None, setup: MemberSetup, experiment: str | None) -> None:
     """Make a home that of a member of an experiment, or with None, of its current one. See `redeem_ticket` for errors."""
     path = expand_user(setup.options.home)
+    require_no_lost_file(path)
     has_it = has_experiment(path, setup.manifest, experiment)
     if (path / EXPERIMENT_FILE).exists():
         with Home.open(path, create=False):
@@ -108,8 +109,7 @@ async def prepare_home(ticket: str | Path | None, setup: MemberSetup, experiment
             None if ticket is None or (is_ticket_file(ticket) and not os.path.exists(ticket)) else _parse_ticket(ticket)
         )
         await redeem_ticket(known or find_founder(path, load_manifest(setup.manifest)), setup, experiment)
-    elif not (path / DEVICE_STATE_FILE).exists():  # The backups that release 0.3.0 advised lack it.
-        save_command_state(path / DEVICE_STATE_FILE, {})
+    remember_role(path, load_manifest(setup.manifest), Role.TICKET_HOLDER)
     if setup.options.learner is not None:
         require_trainer(path)
 
@@ -137,6 +137,10 @@ def read_unused_ticket(ticket: str | Path | None, manifest: Path, home: Path) ->
     has_joined = _has_joined(home, manifest)
     if has_joined and (ticket is None or (isinstance(ticket, PathLike) and not os.path.exists(ticket))):
         return None
+    if ticket is None or (isinstance(ticket, PathLike) and not os.path.exists(ticket)):
+        lost = [path for path in (manifest, home / INVITATION_FILE) if not path.exists()]
+        if used is not None and len(lost) == 1:
+            raise lost_file_error(lost[0])
     if not isinstance(ticket, str | PathLike):
         raise ConfigError(
             f"{home} has not joined a swarm yet, so it needs a ticket, not {type(ticket).__name__}.",
@@ -162,9 +166,9 @@ def _has_joined(home: Path, manifest: Path) -> bool:
     """Return whether a home has the manifest of a sole founder's swarm, and that founder's invitation to it."""
     if not (manifest.exists() and (home / INVITATION_FILE).exists()):
         return False
-    if (home / DEVICE_STATE_FILE).exists():
-        return True
     description = describe_home(home, manifest)
+    if description.role is Role.TICKET_HOLDER:
+        return True
     is_invited = description.role is Role.MANUAL and description.invitation is not None
     return is_invited and len(load_manifest(manifest).founders) == 1
 

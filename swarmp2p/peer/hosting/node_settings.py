@@ -16,6 +16,7 @@ from swarmp2p.dataplane.network.addresses import (
     parse_announce_address,
     parse_listen_address,
 )
+from swarmp2p.peer.hosting.stored_role import require_no_lost_file
 from swarmp2p.peer.options import EvaluationDisclosureSettings, resolve_evaluation_disclosure
 
 NODE_SETTINGS_FILE, INVITATION_FILE = "node.json", "invitation.json"
@@ -63,7 +64,10 @@ class NodeSettings:
 
     @classmethod
     def load(cls, home: Path) -> "NodeSettings":
-        """Read the node's settings from its state directory `home`, or return the defaults if none are stored."""
+        """Read the node's settings from its state directory `home`, or return the defaults if it never had any."""
+        if not os.path.exists(home / NODE_SETTINGS_FILE):
+            require_no_lost_file(home, only=NODE_SETTINGS_FILE)
+            return cls()
         return cls(**read_saved_command_state(home / NODE_SETTINGS_FILE))
 
     def save(self, home: Path) -> None:
@@ -126,6 +130,7 @@ class NodeSettings:
 
 def open_or_create_home(path: str | Path) -> Home:
     """Open a home like `Home.open`, but without its warning about a new key, which is expected here."""
+    require_no_lost_file(expand_user(path))
     if not os.path.exists(expand_user(path) / KEY_FILE):
         generate_and_save_member_key(expand_user(path))
     return Home.open(path)

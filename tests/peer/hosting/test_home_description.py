@@ -7,21 +7,30 @@ from pathlib import Path
 
 import pytest
 
+from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.home import key_of
 from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.peer.hosting.home_description import Role, describe_home, find_manifest, remember_manifest
+from swarmp2p.peer.hosting.experiments import select_experiment
+from swarmp2p.peer.hosting.home_description import describe_home, find_manifest, remember_manifest, remember_role
+from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
+from swarmp2p.peer.roster_file import RosterFile
 
 RELEASED = Path(__file__).parents[3] / "interop/released"
 ARCHIVES = {"app": "apps", "fleet": "fleets_with_orders", "project": "unfinished_table_projects"}
 
 
+def unpack(name, folder):
+    with tarfile.open(RELEASED / f"{name}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)
+        archive.extractall(folder, [item for item in archive if "/content/" not in item.name])
+
+
 @pytest.fixture
 def disks(tmp_path, monkeypatch):
     for name, kind in ARCHIVES.items():
-        with tarfile.open(RELEASED / kind / "a5528a94.tar.xz") as archive:
-            archive.extraction_filter = getattr(tarfile, "tar_filter", None)
-            archive.extractall(tmp_path / name, [item for item in archive if "/content/" not in item.name])
+        unpack(f"{kind}/a5528a94", tmp_path / name)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
@@ -40,6 +49,55 @@ def test_each_home_names_its_swarm_and_its_duties(disks):
         assert (description.role, description.hosts_chain) == (role, hosts_chain)
         assert description.follows_orders == (role is not Role.PARTNER)
         assert description.invitation is not None
+
+
+def read_duties(home, manifest):
+    require_no_lost_file(home)
+    select_experiment(home, manifest, None)
+    roster = RosterFile(home, load_manifest(manifest).founders[0]).current
+    description = describe_home(home, manifest)
+    return description.role, description.settings, roster.entries, current_experiment(home)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("archive", "homes"),
+    [
+        ("apps_with_experiments/028d8fb2", ["north/state", "south/state"]),
+        ("relayed_fleets/028d8fb2", ["founder/.swarmp2p", "press/home"]),
+        ("paced_fleets/a9b4cbca", ["founder/.swarmp2p", "press/home", "lathe/home"]),
+        ("unfinished_table_projects/028d8fb2", ["founder/heart/me", "partner/heart/me"]),
+        ("consortia/f080f565", ["north/heart/me", "south/heart/me"]),
+    ],
+)
+def test_without_any_one_file_a_home_has_the_same_duties_or_names_the_file(tmp_path, archive, homes):
+    unpack(archive, tmp_path)
+    for home in map(tmp_path.joinpath, homes):
+        manifest = find_manifest(home)
+        duties = read_duties(home, manifest)
+        assert duties[0] is not Role.MANUAL
+        remember_role(home, load_manifest(manifest), duties[0])
+        for file in sorted(filter(Path.is_file, {*home.rglob("*"), *manifest.parent.iterdir()})):
+            removed = file.rename(tmp_path / "removed")
+            try:
+                outcome = read_duties(home, manifest)
+            except SwarmError as error:
+                outcome = str(error)
+            assert outcome == duties or str(file) in outcome, file
+            removed.rename(file)
+
+
+def test_an_old_home_without_its_marker_is_recognized_and_a_manual_one_takes_no_orders(disks):
+    north, south = disks / "app/north/state", disks / "app/south/state"
+    (north / "node.json").unlink()
+    with pytest.raises(SwarmError, match=r"node\.json"):
+        describe_home(north, north / "swarm.toml")
+    (south / "device.json").unlink()
+    assert describe_home(south, south / "swarm.toml").role is Role.TICKET_HOLDER
+    (south / "swarm.names.toml").unlink()
+    assert describe_home(south, south / "swarm.toml").role is Role.MANUAL
+    shutil.copy(RELEASED / "roles/1.json", south / "role.json")
+    assert describe_home(south, south / "swarm.toml").role is Role.TICKET_HOLDER
 
 
 def test_a_key_that_is_used_in_another_swarm_has_no_duties_there(disks):
