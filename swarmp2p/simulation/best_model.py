@@ -172,6 +172,10 @@ class BestModelSelector:
                 else f"prefers round {real.best_round}",
             )
 
+    @property
+    def has_judged(self) -> bool:
+        return self._judged_round > 0
+
     def warn_if_never_judged(self) -> None:
         """At the end, explain why the latest model counts as the best, unless the members had no metric on purpose."""
         if self._judged_round:

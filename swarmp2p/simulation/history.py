@@ -108,6 +108,7 @@ class History:
         best_round: The round of that model.
         best_by: The name of the metric by which they chose it.
         stop_reason: Why the members stopped before the last round, if they did.
+        is_best_judged: Whether enough members validated to choose `best`.
     """
 
     rounds: list[SimulatedRound] = field(default_factory=list)
@@ -147,6 +148,8 @@ class History:
     """The name of the members' metric by which they chose `best`."""
     stop_reason: str | None = None
     """Why the members stopped before the last round: "patience" or "target". None if they did not."""
+    is_best_judged: bool = False
+    """Whether enough members validated to choose `best`. Otherwise, it is the last merged model."""
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.

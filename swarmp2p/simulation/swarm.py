@@ -785,6 +785,7 @@ def simulate(
                 history.final = _read_merged_weights(swarm, models.head, kind)
                 history.model_metadata = swarm.terms.weights_schema.metadata
                 selector.judge(round_.number, evaluations[0])
+                history.is_best_judged = selector.has_judged
                 if selector.best_round == round_.number:
                     history.best = history.final
                     history.best_round = round_.number

@@ -14,6 +14,7 @@ from swarmp2p.dataplane.network.messages import encode_change_notification
 from swarmp2p.peer.events import Result
 from swarmp2p.peer.role_exchange import decode_role_notice, encode_role_notice
 from swarmp2p.sandbox.message_codec import decode_message, encode_message
+from swarmp2p.simulation import simulate
 from swarmp2p.testing.memory_swarm import run_memory_swarm
 from tests.quick_swarm import open_quick_swarm, without_grace
 
@@ -124,6 +125,12 @@ def test_members_learn_in_round_two_that_too_few_validate(validating, options, w
     assert not run_memory_swarm(sites, rounds=2, sync_interval=1, **options).is_best_judged
     assert count_warnings(caplog, "Too few members validated the model of round 1") == warnings
     assert count_warnings(caplog, "") == warnings
+
+
+@pytest.mark.parametrize("validating", [1, 2])
+def test_a_simulation_also_says_whether_its_best_model_was_judged(validating):
+    history = simulate(lambda member: Site(validates=member < validating), members=3, rounds=2)
+    assert history.is_best_judged == (validating == 2)
 
 
 def test_a_notice_with_an_unknown_role_or_impossible_round_is_refused():
