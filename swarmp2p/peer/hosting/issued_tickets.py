@@ -11,6 +11,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
+from multiaddr.utils import is_wildcard
+
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
 from swarmp2p.common.urls import is_loopback_url
@@ -21,7 +23,6 @@ from swarmp2p.dataplane.network.addresses import (
     addresses_to_announce,
     format_host_port,
     host_and_port,
-    is_wildcard,
     parse_listen_address,
 )
 from swarmp2p.peer.hosting.invitation_ticket import (
