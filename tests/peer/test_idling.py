@@ -30,7 +30,7 @@ async def test_connection_checks_and_idle_state(autojump_clock, nursery, monkeyp
     context = SimpleNamespace(
         activity=activity,
         view=replace(builders.collecting(), opened_at=0, quiet_since=0, merged_rounds=1, **changes),
-        store=SimpleNamespace(pace=pace),
+        store=builders.a_store(pace=pace),
         manifest=SimpleNamespace(interval_seconds=5),
         contract=SimpleNamespace(look=lambda: None),
         clock=trio.current_time,
