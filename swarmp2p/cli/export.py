@@ -52,6 +52,7 @@ def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json:
     from swarmp2p.core.contributions import describe_shortfall
     from swarmp2p.ml.merge.tensors import validate_model_output_path
     from swarmp2p.peer.role_file import KnownRoles
+    from swarmp2p.peer.roster_file import read_roster_names
     from swarmp2p.reporting.model_export import export_model
 
     sources = {name: click.get_current_context().get_parameter_source(name) for name in ("manifest", "home")}
@@ -66,9 +67,9 @@ def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json:
     _refuse_to_overwrite_swarm_files(out, home, manifest.parent)
     kind: ModelKind = "latest" if latest else "best"
     model = export_model(home, terms, kind, validate_model_output_path(out))
-    names = {}
+    names = read_roster_names(home, terms) if terms else {}
     with suppress(ConfigError, OSError):  # The model is already written, and the names are only for display.
-        names = read_names(names_file(manifest))
+        names |= read_names(names_file(manifest))
     contributions = KnownRoles.read(home, terms.contract).list_contributions(model.tally, terms, names) if terms else ()
     body = {
         "file": str(out),

@@ -77,6 +77,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
     from swarmp2p.peer.member_versions import describe_version_differences
     from swarmp2p.peer.role_file import KnownRoles
+    from swarmp2p.peer.roster_file import read_roster_names
     from swarmp2p.peer.status_file import read_connection_paths, wait_for_fresh_status
     from swarmp2p.peer.status_text import describe_pace_setter, describe_round_seconds
     from swarmp2p.reporting.missing_members import MissingMembers
@@ -96,7 +97,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     missing = MissingMembers.read(home, manifest, view, config)
     status = _contract_status(terms, view)
     status["source"] = "record" if source.uses_record else "chain"
-    names = read_names(names_file(manifest))
+    names = read_roster_names(home, terms) | read_names(names_file(manifest))
     contributions = KnownRoles.read(home, terms.contract).list_contributions(tally, terms, names)
     status["contributions"] = [asdict(each) for each in contributions]
     status["is_best_judged"] = is_best_judged(view, terms.contracts, tally)

@@ -4,6 +4,7 @@ All figures come from the contract's events, so the members agree on them. Only 
 can be its own claim.
 """
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias
@@ -97,7 +98,11 @@ def list_contributions(
         rule: The ID of the merge rule.
         is_paced: Whether the swarm merges at fixed times. Devices that are mostly off are normal there.
     """
-    total_weight = sum(member.weight for member in tally.members.values())
+    name_by_owner = {
+        owner: names.get(bytes.fromhex(owner)) or names.get(bytes.fromhex(member.key)) or f"0x{owner}"
+        for owner, member in tally.members.items()
+    }
+    total_weight = _total_weight(tally, name_by_owner)
     ignores_weights = rule.partition("/")[0] in UNWEIGHTED_RULES
     contributions = []
     for text, member in tally.members.items():
@@ -108,7 +113,7 @@ def list_contributions(
         is_expected = role == "trains" and not is_paced
         contributions.append(
             Contribution(
-                name=names.get(owner) or names.get(bytes.fromhex(member.key)) or f"0x{text}",
+                name=name_by_owner[text],
                 address=f"0x{text}",
                 merges=member.merges,
                 possible_merges=member.possible_merges,
@@ -120,6 +125,19 @@ def list_contributions(
             )
         )
     return tuple(sorted(contributions, key=lambda each: (each.name.lower(), each.address)))
+
+
+def _total_weight(tally: MergeTally, name_by_owner: Mapping[str, str]) -> int:
+    """Add up the sites' data. A former member and its replacement have the same name, and count once."""
+    present: Counter[str] = Counter()
+    former: Counter[str] = Counter()
+    for owner, member in tally.members.items():
+        name = name_by_owner[owner]
+        if member.has_left:
+            former[name] = max(former[name], member.weight)
+        else:
+            present[name] += member.weight
+    return (present | former).total()
 
 
 def _find_role(member: MemberTally, notice: RoleNotice | None, model_round: int) -> tuple[TrainingRole, int | None]:

@@ -258,6 +258,11 @@ class Context:
     def revoked(self) -> frozenset[Address]:
         return self.roster.current.revoked
 
+    def name_of(self, key: Address) -> str:
+        """Return the display name of the member with a node key, or else that key's address."""
+        member = self.view.member(key)
+        return self.member_names().get(member.owner if member else key, f"0x{key.hex()}")
+
     def approves_rounds(self, rounds: int) -> bool:
         return self.approved_rounds is None or rounds <= self.approved_rounds
 

@@ -19,12 +19,6 @@ MIN_UNUSUAL_WAIT = 600.0
 _log = logging.getLogger(__name__)
 
 
-def name_of_member(ctx: Context, address: Address) -> str:
-    """Return the display name of the member with a node key, or else its address."""
-    member = ctx.view.member(address)
-    return ctx.member_names().get(member.owner if member else address, f"0x{address.hex()}")
-
-
 def phases_of_members(ctx: Context) -> dict[Address, WorkPhase]:
     """Return what each member does for the current round, as far as this peer knows."""
     view = ctx.view
@@ -92,7 +86,7 @@ class PaceMonitor:
             seconds = {phase.name.lower(): value for phase, value in times[slowest].items()}
             self.pace_setter = {
                 "address": f"0x{slowest.hex()}",
-                "name": name_of_member(ctx, slowest),
+                "name": ctx.name_of(slowest),
                 "phase": max(seconds, key=seconds.__getitem__),
                 "seconds": seconds,
             }
@@ -106,6 +100,6 @@ class PaceMonitor:
             _log.warning(
                 "This member has waited %s for %s, and now continues without it. Ask its operator to check and restart it",
                 format_duration(ctx.store.wait.limit),
-                name_of_member(ctx, address),
+                ctx.name_of(address),
             )
         self._overdue = overdue

@@ -3,11 +3,13 @@
 import os
 import threading
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Entry, Fact
 from swarmp2p.core.errors import ConfigError, MessageRefused
@@ -84,3 +86,10 @@ class RosterFile:
             return None
         status = self._path.stat()
         return status.st_ino, status.st_mtime_ns
+
+
+def read_roster_names(home: Path, terms: Manifest) -> dict[Address, str]:
+    """Return the names in a home's roster. Unlike the names file, it includes the members that joined after this one."""
+    with suppress(ConfigError, OSError):
+        return RosterFile(home, terms.founders[0]).current.names
+    return {}

@@ -21,7 +21,7 @@ from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
 from swarmp2p.peer.member_versions import MemberVersions
-from swarmp2p.peer.pace import name_of_member, phases_of_members
+from swarmp2p.peer.pace import phases_of_members
 from swarmp2p.peer.round_log import lack_of_mergers_message, membership_expiry_message
 from swarmp2p.peer.round_times import RoundTimes
 from swarmp2p.peer.status_file import (
@@ -102,9 +102,7 @@ def describe_wait(ctx: Context) -> str:
         return ""  # Members that are off or have no new data are normal in such a swarm.
     busy = {address: phase for address, phase in phases_of_members(ctx).items() if phase in BUSY_PHASES}
     if busy and ctx.store.me not in busy and not count_awaited_members(ctx.view, ctx.config):
-        return list_first_names(
-            [f"{name_of_member(ctx, address)} ({phase.name.lower()})" for address, phase in busy.items()]
-        )
+        return list_first_names([f"{ctx.name_of(address)} ({phase.name.lower()})" for address, phase in busy.items()])
     ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
     view = replace(ctx.view, submitted=ready, count=ready.bit_count())
     connected, tickets = ctx.host.connected(), ctx.unused_tickets()

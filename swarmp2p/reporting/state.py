@@ -36,6 +36,7 @@ from swarmp2p.core.types import NO_ADDRESS, Address
 from swarmp2p.money.earnings import PayStatement
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
 from swarmp2p.peer.role_file import KnownRoles
+from swarmp2p.peer.roster_file import read_roster_names
 from swarmp2p.peer.status_file import read_status
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
@@ -105,6 +106,7 @@ class DashboardState:
         own, store = read_status(home, self.manifest.contract), EvaluationStatementStore(home, self.manifest)
         with self.writing():
             self.own, self.statements, self.own_metrics = own, store.statements(), read_local_metrics(home)
+            self.names = {**read_roster_names(home, self.manifest), **self.names}
             self.chain_health = read_chain_health(home)
             self.roles = KnownRoles.read(home, self.manifest.contract)
 
@@ -369,6 +371,8 @@ async def poll_local_peer_files(
             updates["manifest"] = replace(manifest, name=notices["name"], purpose=notices["purpose"])
         with suppress(SwarmError, OSError):
             updates["names"] = state.names if names is None else {**state.names, **read_names(names)}
+            if state.view is not None and any(member.owner not in updates["names"] for member in state.view.members):
+                updates["names"] = {**read_roster_names(home, manifest), **updates["names"]}
             if state.alone is None:
                 updates["alone"] = (
                     read_saved_command_state(home / BASELINE_METRICS_FILE).get("metrics", {}).get(manifest.metric.name)

@@ -63,6 +63,18 @@ def test_a_large_site_in_one_merge_of_four_is_mostly_missing():
     assert history.count(rule="trimmed_mean/1;beta=0.25")[2].merge_share == pytest.approx(1 / 12)
 
 
+def test_the_data_of_a_replaced_device_counts_once():
+    history = History(*"ab")
+    history.merge(a=100, b=300)
+    history.events.append(events.Left(history.round, b"b"))
+    history.enroll("c")
+    history.merge(a=100, c=300)
+    tally = tally_events(history.events, history.head)
+    names = {b"a": "north", b"b": "south", b"c": "south"}
+    rows = list_contributions(tally, {}, names, rule="weighted_mean/1", is_paced=False)
+    assert [(row.merge_share, row.data_share) for row in rows] == [(0.25, 0.25), (0.375, 0.75), (0.375, 0.75)]
+
+
 def test_all_rules_that_ignore_weights_are_known():
     assert {
         name for name, rule in BUILTIN_RULES.items() if issubclass(rule, MeanOfSelectedValuesRule)

@@ -5,16 +5,12 @@ The senders check their own updates, but they may run an earlier release, and no
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
-from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.tensor_schema import ModelFileSchema
-from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.chunk_layout import ChunkedTensorReader, TensorElementRange, split_chunk_into_dtype_runs
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.update_guard import find_oversized_updates
@@ -61,11 +57,4 @@ def inspect_merged_updates(
         return
     for position, oversized in find_oversized_updates(norms).items():
         if (address := members[position].address) != ctx.store.me:
-            ctx.oversized_updates.record(current.round, _name_member(ctx, address), oversized)
-
-
-def _name_member(ctx: Context, address: Address) -> str:
-    """Return a member's name, if the home was set up with tickets and knows it, or else its address."""
-    with suppress(SwarmError, OSError, KeyError):
-        return read_names(names_file(ctx.home.path / MANIFEST_FILE))[address]
-    return f"0x{address.hex()}"
+            ctx.oversized_updates.record(current.round, ctx.name_of(address), oversized)

@@ -11,7 +11,6 @@ from sklearn.naive_bayes import GaussianNB
 
 from swarmp2p import simulate
 from swarmp2p.adapters.sklearn_bayes import GaussianNBLearner
-from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.ml.merge.tensors import read_weights, write_weights_with_chunk_callback
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
@@ -87,7 +86,7 @@ async def run(folder, faulty, *, healthy=Approaching, rounds=UNLIMITED_ROUNDS, l
         async with swarm.peer(name, learners[name], weight=None) as peer:
             logs[name] = peer._ctx.oversized_updates
             async for merged in peer.rounds():
-                if merged.number >= ROUNDS:
+                if merged.merged_rounds >= ROUNDS:
                     scores[name] = merged.metric
                     break
             if len(scores) == len(NAMES):
@@ -97,8 +96,6 @@ async def run(folder, faulty, *, healthy=Approaching, rounds=UNLIMITED_ROUNDS, l
     async with open_quick_swarm(
         healthy().weights, NAMES, rounds=rounds, folder=folder, settings=settings, grace=60, min_updates=3, **terms
     ) as swarm:
-        for name in NAMES:
-            with_names(names_file(folder / name / "swarm.toml"), {swarm.keys["carol"].address.hex(): "carol"})
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
