@@ -10,8 +10,9 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
-from swarmp2p.core.pacing import record_offline_members, record_progress, working_members
+from swarmp2p.core.pacing import is_waiting_for_straggler, record_offline_members, record_progress, working_members
 from swarmp2p.core.progress import Progress, WaitRecord, WorkPhase
+from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.network.messages import decode_progress, encode_cbor_list
 from tests.core.builders import CONFIG, T0, a_store, collecting
 
@@ -56,6 +57,14 @@ def test_the_last_member_to_finish_has_time_to_submit(store):
     assert not seals(store, 499)
     report(store, WorkPhase.READY, 500)
     assert [seals(store, 500 + CONFIG.grace + late) for late in (0, 10)] == [False, True]
+
+
+def test_the_final_vote_is_not_delayed_past_the_exit_of_a_member_without_notices(store):
+    report(store, WorkPhase.VALIDATING, 0)
+    view = replace(VIEW, phase=Phase.STOPPED, head_round=VIEW.round, judged_round=0, reported=0b0010)
+    assert not is_waiting_for_straggler(view, store, T0)
+    record_progress(store, view.members[1].address, Progress(view.round, WorkPhase.DONE, 50), T0)
+    assert is_waiting_for_straggler(view, store, T0)
 
 
 def test_short_bursts_of_false_work_do_not_escape_the_limit(store):
