@@ -70,6 +70,8 @@ def _parse_value(text: str, variables: Mapping[str, str]) -> str:
 def _expand(text: str, variables: Mapping[str, str], *, is_quoted: bool) -> str:
     def replace(match: re.Match[str]) -> str:
         if escaped := match["escaped"]:
+            if escaped.isalnum() and not is_quoted:  # A shell would silently drop the backslash.
+                raise ValueError("has a backslash. Separate directories with /.")
             return match[0] if is_quoted and escaped not in '$`"\\' else escaped
         name = match["name"] or match["braced"]
         if name is None:

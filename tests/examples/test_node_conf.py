@@ -75,7 +75,8 @@ def test_a_file_from_windows_means_the_same(tmp_path, encoding):
 
 
 @pytest.mark.parametrize(
-    "line", ["secret", "A=$(secret)", 'A="`secret`"', "A='secret", "A=$secret", "A=secret; B=2", "A=secret B=2"]
+    "line",
+    ["secret", "A=$(secret)", 'A="`secret`"', "A='secret", "A=$secret", "A=secret; B=2", "A=secret B=2", r"A=a\secret"],
 )
 def test_a_line_that_is_not_data_is_named_but_not_repeated(tmp_path, line):
     with pytest.raises(InvalidConfiguration, match="line 2") as caught:
