@@ -63,7 +63,12 @@ def _track_global_model_round(view: View, store: LocalState) -> None:
 
     A merge can reproduce the model that it started from. Without this step, all members would resubmit their old
     updates, and the swarm would run through its rounds without training.
+
+    A rollback or reopening discards this member's update. If it was trained from the restored model, it belongs to the
+    abandoned line of models, and its file may be gone.
     """
+    if store.head_round is not None and view.head_round < store.head_round:
+        store.update = None
     if store.head_round is not None and store.head_round != view.head_round and store.applied == view.head:
         store.applied = store.loaded = None
         if store.update is not None and store.update.base == view.head:

@@ -28,6 +28,7 @@ class ContributionTracker:
         self._lock = trio.Lock()
         self._counted_events = 0
         self._completed_round = 0
+        self._head_round_at_start = context.view.head_round
         self._logged: set[tuple[str, str]] = set()
         self.tally: MergeTally | None = None
         """The latest count. It is replaced and never changed, because other threads read it."""
@@ -83,6 +84,8 @@ class ContributionTracker:
         for each in self._roles.list_contributions(self.tally, ctx.manifest, ctx.member_names()):
             if not each.describe_role() or (each.address, each.role) in self._logged:
                 continue
+            if each.role == "finished" and self.tally and self.tally.head_round <= self._head_round_at_start:
+                continue  # The swarm may have been reopened, so that the member trains again.
             self._logged.add((each.address, each.role))
             is_own = me is not None and each.address == f"0x{me.owner.hex()}"
             if each.role == "unchanged" and is_own:

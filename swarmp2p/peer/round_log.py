@@ -271,7 +271,7 @@ async def log_round_outcomes(
         if summary := rounds.check(ctx.view, ctx.store, str(error or "")):
             _log.log(logging.WARNING if rounds.should_warn else logging.INFO, "%s", summary)
         warnings = [expiry.check(ctx.view.member(ctx.store.me), ctx.clock())]
-        if ctx.trains:
+        if ctx.may_train:
             hindered = not isinstance(error, ContentUnavailable | None) or bool(
                 _explain_skipped_submission(ctx.view, ctx.store)
             )

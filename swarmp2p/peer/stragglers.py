@@ -136,7 +136,7 @@ class StragglerTracker:
         record_offline_members(ctx.store, (address for address, at in self._disconnected_at.items() if at <= cutoff))
 
     def _announce_progress(self) -> float:
-        """Send a notice if one is due, and return the seconds until the next regular one."""
+        """Send a notice if one is due, and return the seconds until the next one may be."""
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
         if me is None or me.is_observer:
@@ -153,7 +153,10 @@ class StragglerTracker:
             if notice.phase is WorkPhase.UNAVAILABLE:  # Releases before 0.5 understand only this message.
                 hint = encode_change_notification(Hint(notice.round))
                 self._delivery.send_transient(UPDATE_READY_TOPIC, hint, few_senders=False)
-        return self._next_notice_at(self._sent) - now
+        is_change_pending = (
+            notice.phase is not self._sent.phase and notice.phase in BUSY_PHASES and not ctx.is_large_swarm
+        )
+        return min(self._next_notice_at(self._sent) - now, NOTABLE_WORK_SECONDS if is_change_pending else math.inf)
 
     def _next_notice_at(self, sent: Progress) -> float:
         return self._sent_at + sent.lifetime / NOTICE_LIFETIME_IN_INTERVALS

@@ -8,6 +8,7 @@ from swarmp2p.common.identity import keccak256
 from swarmp2p.core import actions as act
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.local_state import PublishedModelUpdate
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
 from swarmp2p.core.pacing import is_waiting_for_straggler, record_offline_members, record_progress, working_members
@@ -82,3 +83,13 @@ def test_short_bursts_of_false_work_do_not_escape_the_limit(store):
 def test_a_malformed_notice_is_refused(fields):
     with pytest.raises(MessageRefused):
         decode_progress(encode_cbor_list(["progress", *fields]))
+
+
+def test_a_member_that_was_still_training_submits_no_old_update_after_a_rollback(store):
+    restored = collecting(4, 0)
+    store.head_round = restored.head_round + 1
+    store.update = PublishedModelUpdate(restored.head, b"u" * 32, 5)
+    store.applied = store.loaded = b"a" * 32
+    update_state_from_contract(restored, store, CONFIG, T0)
+    actions = decide_peer_actions(restored, store, CONFIG, PeerSettings(), T0, keccak256)
+    assert not any(isinstance(action, act.SendUpdate) for action in actions)

@@ -23,7 +23,7 @@ FASHION_SITE = ROOT / "interop/acceptance/sites/fashion_site.py"
 SLOW_SITE = ROOT / "interop/support/slow_site.py"
 
 
-def train(folder, script, delays, earlier_sites=(), **terms):
+def train(folder, script, delays, earlier_sites=(), export_options=(), **terms):
     """Run a process for each of `delays`, with 0.4.0 at `earlier_sites`, and return the model that all of them export."""
     folder.mkdir(exist_ok=True)
     terms |= {"members": len(delays), "listen": f"127.0.0.1:{free_ports(1)[0]}"}
@@ -40,7 +40,7 @@ def train(folder, script, delays, earlier_sites=(), **terms):
             assert command.process.wait(3000) == 0, command.said
     print(f"With delays of {delays} s, training took {time.monotonic() - started_at:.0f} s.")
     for number in range(len(delays)):
-        run_in_process(folder, "export", "--home", f"site{number}", "--out", f"{number}.safetensors")
+        run_in_process(folder, "export", "--home", f"site{number}", "--out", f"{number}.safetensors", *export_options)
     first, *others = (load_file(folder / f"{number}.safetensors") for number in range(len(delays)))
     assert all(other[name].equal(first[name]) for other in others for name in first)
     return first
@@ -66,7 +66,9 @@ def test_a_large_site_that_takes_two_minutes_longer_gives_the_same_cnn(tmp_path)
     ids=["new swarm", "new masked swarm", "swarm of 0.4.0"],
 )
 def test_members_of_0_4_0_train_with_a_slow_site(tmp_path, earlier_sites, delay, rule):
-    train(tmp_path, SLOW_SITE, [0, 0, 0, delay], earlier_sites, rounds=2, rule=rule)
+    # After a masked round, the verdict needs every member's vote, for which 0.4.0 waits only a minute.
+    export_options = ["--latest"] if "masked" in rule else []
+    train(tmp_path, SLOW_SITE, [0, 0, 0, delay], earlier_sites, export_options, rounds=2, rule=rule)
     assert load_weights(tmp_path / "site0")["model"] == pytest.approx([0.5] * 4, abs=1e-4)
 
 
