@@ -37,9 +37,9 @@ def patients(task="binary", seed=0):
     return x.iloc[order], y.iloc[order]
 
 
-def make_sites(task="binary", **options):
+def make_sites(task="binary", parts=PARTS, **options):
     x, y = patients(task)
-    return [BoostingLearner(x.iloc[part], y.iloc[part], **{"max_trees": 45, **options}) for part in PARTS]
+    return [BoostingLearner(x.iloc[part], y.iloc[part], **{"max_trees": 45, **options}) for part in parts]
 
 
 def train(sites, **options):
@@ -69,7 +69,9 @@ def growing():
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize("masked", [False, True])
 def test_linear_model_is_the_pooled_fit(task, masked, caplog):
-    sites = make_sites(task, max_trees=10 * masked)
+    # Secure aggregation caps the weight of a site that outweighs all others, so its rows are at two sites here.
+    parts = [*PARTS[:2], slice(300, 700), slice(700, None)] if masked else PARTS
+    sites = make_sites(task, parts, max_trees=10 * masked)
     train(sites, rule="weighted_mean" + ";wire=masked" * masked)
     x, y = patients(task)
     expected = next(iter(predict_with_standard_models(x, y, x).values()))
