@@ -306,7 +306,7 @@ def test_a_partner_on_f080f565_is_told_that_a_new_template_needs_an_upgrade(swar
     founder("new", "north", "--for", "numpy")
     complete_draft(founder.cd("north"), ROUNDS)
     if not has_new_settings:
-        edit(founder.folder / "draft.toml", 'timing.offline_grace = "auto"', "timing.grace = 60")
+        edit(founder.folder / "draft.toml", 'timing.offline_grace = "auto"', "")
     node = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
     accepting = swarm.site("f080f565").start("accept", *tickets_of(node, "south"), "--yes", "--folder", "south")
     assert "swarmp2p 0.3" in accepting.ends(1)

@@ -53,15 +53,8 @@ class Statistics(Script):
     prefers_shared_chain = False  # Every round needs all sites anyway, and more sites would see their sample counts.
 
     def manifest_defaults(self, sites: int) -> dict[str, dict[str, Any]]:
-        """Wait for all sites, and use secure aggregation if there are enough of them.
-
-        No round proceeds without a site anyway, so `grace` has the value that sites on earlier releases pre-approve.
-        """
-        return {
-            "merge": {"rule": statistics_merge_rule(sites)},
-            "rounds": {"min_updates": sites},
-            "timing": {"grace": 60},
-        }
+        """Wait for all sites, and use secure aggregation if there are enough of them."""
+        return {"merge": {"rule": statistics_merge_rule(sites)}, "rounds": {"min_updates": sites}}
 
     def default_min_sites(self, sites: int, majority: int) -> int:
         """Require all sites, because the totals of two different sets of sites reveal one site."""

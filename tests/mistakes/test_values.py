@@ -81,7 +81,11 @@ def test_invalid_command_line_values_are_explained(place: Place, line: str, said
             '["alice 0x',
             "has an invalid entry, which must be an address (0x followed by 40 hexadecimal digits). Correct the value.",
         ),
-        ("interval = 1 }", "interval = 1000, collect_timeout = 600 }", "slow members would miss rounds. Raise [timing] collect_timeout"),
+        (
+            "interval = 1 }",
+            "interval = 1000, collect_timeout = 600 }",
+            "slow members would miss rounds. Raise [timing] collect_timeout",
+        ),
         (
             "genesis.safetensors",
             "genisis.safetensors",

@@ -57,7 +57,7 @@ MODEL_SIZE_ALLOWANCE = 4
 """The default limit on a run's model, as a multiple of the first run's. Some aggregation rules triple a model's size."""
 _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": SECONDS_PER_DAY}
 _DURATION_PATTERN = r"^[1-9][0-9]{0,7}[smhd]$"
-_ESSENTIAL_DRAFT_KEYS = {"name", "purpose", "sync_interval", "max_rounds", "interval", "direction"}
+_ESSENTIAL_DRAFT_KEYS = {"name", "purpose", "sync_interval", "max_rounds", "interval", "offline_grace", "direction"}
 
 _STUDY_FILE_TEMPLATE = """\
 # The plan of this study. See docs/reference/studies.md for all keys.
@@ -322,9 +322,9 @@ def short_draft_text(terms: Manifest, name: str) -> str:
     document.get("chain", {}).pop("contracts", None)
     for key in ("initial", "invite_signatures"):
         document["members"].pop(key, None)
-    if terms.wait_limit == WORK_WAIT_LIMIT or terms.grace == DEFAULT_TIMEOUTS["grace"]:  # Nobody has chosen these.
-        for key in ("grace", "offline_grace"):
-            document["timing"].pop(key, None)
+    if terms.offline_grace and (terms.wait_limit == WORK_WAIT_LIMIT or terms.grace == DEFAULT_TIMEOUTS["grace"]):
+        del document["timing"]["grace"]  # Nobody has chosen these, and a study may need other values.
+        document["timing"]["offline_grace"] = "auto"
     expected = parse_manifest(format_toml(document))
     for table in (value for value in document.values() if isinstance(value, dict)):
         for key in [key for key in reversed(table) if key not in _ESSENTIAL_DRAFT_KEYS]:

@@ -1,5 +1,6 @@
 """The timeouts that a new swarm signs."""
 
+import tomllib
 from dataclasses import replace
 
 import pytest
@@ -85,5 +86,5 @@ def test_a_study_inherits_a_chosen_deadline_but_no_default():
         return short_draft_text(replace(terms, founders=tuple(bytes([n]) * 20 for n in (1, 2, 3))), "study")
 
     for terms in (draft_of(), draft_of(rule=MASKED), with_earlier_timeouts(draft_of())):
-        assert "grace" not in study_draft(terms)
+        assert tomllib.loads(study_draft(terms))["timing"] == {"interval": 1, "offline_grace": "auto"}
     assert "grace = 90" in study_draft(draft_of(grace=90))
