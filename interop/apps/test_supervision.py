@@ -91,7 +91,7 @@ def test_a_peer_takes_over_the_chain_of_a_command_but_not_a_strangers_port(tmp_p
 
 
 async def test_the_founder_names_unused_tickets_and_members_without_the_final_model(tmp_path, caplog):
-    settings = {"members": 3, "rounds": 2, "grace": 1, "draft": {"local": {"linger": 1}}}
+    settings = {"members": 3, "rounds": 2, "grace": 1, "draft": {"local": {"linger": 6}}}
     learners = {name: Gated() for name in ("founder", "south", "laptop")}
 
     def options(name):
