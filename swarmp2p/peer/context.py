@@ -258,10 +258,15 @@ class Context:
     def revoked(self) -> frozenset[Address]:
         return self.roster.current.revoked
 
-    def name_of(self, key: Address) -> str:
-        """Return the display name of the member with a node key, or else that key's address."""
+    def name_of(self, key: Address, names: Mapping[Address, str] | None = None) -> str:
+        """Return the display name of the member with a node key, or else that key's address.
+
+        `member_names` reads a file, so pass its result as `names` when naming many members.
+        """
+        if names is None:
+            names = self.member_names()
         member = self.view.member(key)
-        return self.member_names().get(member.owner if member else key, f"0x{key.hex()}")
+        return names.get(member.owner if member else key, f"0x{key.hex()}")
 
     def approves_rounds(self, rounds: int) -> bool:
         return self.approved_rounds is None or rounds <= self.approved_rounds

@@ -102,7 +102,8 @@ def describe_wait(ctx: Context) -> str:
         return ""  # Members that are off or have no new data are normal in such a swarm.
     busy = {address: phase for address, phase in phases_of_members(ctx).items() if phase in BUSY_PHASES}
     if busy and ctx.store.me not in busy and not count_awaited_members(ctx.view, ctx.config):
-        return list_first_names([f"{ctx.name_of(address)} ({phase.name.lower()})" for address, phase in busy.items()])
+        names = ctx.member_names()
+        return list_first_names([f"{ctx.name_of(key, names)} ({phase.name.lower()})" for key, phase in busy.items()])
     ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
     view = replace(ctx.view, submitted=ready, count=ready.bit_count())
     connected, tickets = ctx.host.connected(), ctx.unused_tickets()

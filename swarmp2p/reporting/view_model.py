@@ -224,8 +224,9 @@ def _members_json(state: DashboardState, view: View, contributions: Mapping[Addr
     """
     enrolled = {member.owner: member for member in view.members if member.status is not Status.NONE}
     record = state.past.rounds.get(view.round)
+    ready = _ready_members(state, view)
     rows = [
-        _member_json(state, view, enrolled.get(owner), owner, record, contributions[owner])
+        _member_json(state, view, enrolled.get(owner), owner, record, contributions[owner], ready)
         for owner in state.past.people
     ]
     order = {"waited": 0 if len(rows) > MAX_VISIBLE_MEMBERS else 1, "gone": 2}
@@ -239,12 +240,13 @@ def _member_json(
     owner: Address,
     round_record: RoundRecord | None,
     contribution: Contribution,
+    ready: Bitmap,
 ) -> JsonObject:
     record = state.past.people[owner]
     status = _member_status(view, member, record.departure)
     doing = "gone" if status in ("left", "expelled") else "resting"
     if member is not None and doing != "gone" and view.phase is not Phase.STOPPED:
-        if _ready_members(state, view) >> member.index & 1:
+        if ready >> member.index & 1:
             doing = "merging" if view.phase is Phase.MERGING else "submitted"
         elif view.phase is Phase.COLLECTING and view.wait_for >> member.index & 1:
             doing = "waited"
