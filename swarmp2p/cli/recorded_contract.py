@@ -5,7 +5,7 @@ import time
 from swarmp2p.control.audit.record import Record
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
-from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled, KeyNamed
+from swarmp2p.core.contract_events import Acquitted, Enrolled, Expelled, KeyNamed, Updated
 from swarmp2p.core.contract_state import OwnersByNodeKey
 from swarmp2p.core.types import NO_DIGEST, Address, Status
 
@@ -20,13 +20,18 @@ class RecordedContract:
     def __init__(self, record: Record) -> None:
         self._history = record.history
         self._owners = OwnersByNodeKey()
-        self._terms: dict[Address, int] = {}
+        self._keys: dict[Address, Address] = {}
+        self._enrollments: dict[Address, Enrolled] = {}
+        self._updates: dict[Address, Updated] = {}
         self._expelled: set[Address] = set()
         for event in record.history.records:
             if isinstance(event, KeyNamed):
                 self._owners[event.key] = event.owner
+                self._keys[event.owner] = event.key
             elif isinstance(event, Enrolled):
-                self._terms[self._owners[event.address]] = event.term + 1
+                self._enrollments[self._owners[event.address]] = event
+            elif isinstance(event, Updated):
+                self._updates[self._owners[event.address]] = event
             elif isinstance(event, Expelled):
                 self._expelled.add(self._owners[event.address])
             elif isinstance(event, Acquitted):
@@ -48,17 +53,20 @@ class RecordedContract:
         return self._owners[key]
 
     async def member(self, account: Address) -> Member:
-        """Look up a member. One that is not enrolled has only its owner, status and term."""
+        """Look up a member. One that is not enrolled lacks its index, its weight limit and its last update's identity."""
         owner = self._owners[account]
+        enrollment = self._enrollments.get(owner)
+        update = self._updates.get(owner)
         return self._history.view.owned_by(owner) or Member(
             index=0,
-            address=owner,
+            address=self._keys.get(owner, owner),
+            owner=owner,
             status=Status.BARRED if owner in self._expelled else Status.NONE,
-            weight=0,
+            weight=update.weight if update else 0,
             max_weight=0,
-            expires=0,
-            last_round=0,
+            expires=enrollment.expires if enrollment else 0,
+            last_round=update.round if update else 0,
             seq=0,
-            term=self._terms.get(owner, 0),
+            term=enrollment.term + 1 if enrollment else 0,
             digest=NO_DIGEST,
         )

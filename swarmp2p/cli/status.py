@@ -16,12 +16,12 @@ from swarmp2p.cli.swarm_selection import require_existing_home_if_given
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.core.errors import ChainUnreachable, SwarmWaiting
-from swarmp2p.core.types import Phase
+from swarmp2p.core.types import Phase, Status
 from swarmp2p.dataplane.content.unixfs import cid
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
-    from swarmp2p.core.chain_view import View
+    from swarmp2p.core.chain_view import Member, View
     from swarmp2p.core.config import Config
     from swarmp2p.core.merge_tally import MergeTally
 
@@ -56,7 +56,8 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     round waits for members, the output names the unused tickets.
 
     For each member, the output gives the merges that included it, its share of their weight and of the data, and the
-    reason if it does not train. It names a best model only if enough members validate.
+    reason if it does not train. It names a best model only if enough members validate. An expelled member stays in the
+    list as barred, and has no index from the next round on.
 
     If a peer is running with your home directory and cannot reach any other member, the output begins with the reason
     and a hint. If that peer trains with differential privacy, the output also shows how much of its privacy budget is
@@ -86,7 +87,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     source = HistorySource(manifest, require_existing_home_if_given(home), is_patient=condition.is_set)
     terms = source.manifest
     try:
-        view, config, tally = source.use_contract(partial(_read_swarm, condition, source, home))
+        view, config, tally, expelled = source.use_contract(partial(_read_swarm, condition, source, home))
     except ChainUnreachable:  # A node starts its chain only after its first job has left the queue.
         if job := read_job_status(home):
             echo(job, err=True)
@@ -96,6 +97,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         echo(f"Warning: {source.outage}", err=True)
     missing = MissingMembers.read(home, manifest, view, config)
     status = _contract_status(terms, view)
+    status["members"] += [_member_status(member, view, holds_index=False) for member in expelled]
     status["source"] = "record" if source.uses_record else "chain"
     names = read_roster_names(home, terms) | read_names(names_file(manifest))
     contributions = KnownRoles.read(home, terms.contract).list_contributions(tally, terms, names)
@@ -141,9 +143,8 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         mark = f"expired at {format_timestamp(member['expires'])}" if member["expires"] < time.time() else mark
         owner = "" if member["owner"] == member["address"] else f"  owner {member['owner']}"
         mark = ", ".join(filter(None, [mark, member["path"] and f"{member['path']} connection"]))
-        lines.append(
-            f"  {member['index']:3} {member['address']} {member['status']:7} weight {member['weight']:8} {mark}{owner}"
-        )
+        index = "-" if member["index"] is None else member["index"]
+        lines.append(f"  {index:>3} {member['address']} {member['status']:7} weight {member['weight']:8} {mark}{owner}")
     if tally is None:
         lines.append("The contributions are unknown. To see them, pass --home with a home whose record is up to date.")
     elif tally.merges:
@@ -164,13 +165,22 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
 
 async def _read_swarm(
     condition: "_WaitCondition", source: HistorySource, home: Path, contract: ContractReader
-) -> "tuple[View, Config, MergeTally | None]":
+) -> "tuple[View, Config, MergeTally | None, list[Member]]":
     from swarmp2p.cli.recorded_contract import RecordedContract
     from swarmp2p.control.audit.record_tally import RecordTally
 
     view, config = await condition.wait(source, contract)
     rpc = None if isinstance(contract, RecordedContract) else contract.rpc
-    return view, config, await RecordTally(home, source.manifest).read(view, rpc)
+    tally = await RecordTally(home, source.manifest).read(view, rpc)
+    return view, config, tally, [] if tally is None else await _find_earlier_expulsions(contract, view, tally)
+
+
+async def _find_earlier_expulsions(contract: ContractReader, view: "View", tally: "MergeTally") -> "list[Member]":
+    """Return the expelled members that `view` lacks, because the contract frees an index when the next round opens."""
+    listed = {member.owner.hex() for member in view.members}
+    departed = [owner for owner, counts in tally.members.items() if counts.has_left and owner not in listed]
+    members = [await contract.member(bytes.fromhex(owner)) for owner in departed]
+    return [member for member in members if member.status is Status.BARRED]
 
 
 class _WaitCondition:
@@ -256,18 +266,19 @@ def _contract_status(manifest: "Manifest", view: "View") -> dict[str, Any]:
         "threshold": view.threshold,
         "count": view.count,
         "k": view.k,
-        "members": [
-            {
-                "index": member.index,
-                "address": f"0x{member.address.hex()}",
-                "owner": f"0x{member.owner.hex()}",
-                "status": member.status.name.lower(),
-                "weight": member.weight,
-                "expires": member.expires,
-                "last_round": member.last_round,
-                "submitted": bool(view.submitted >> member.index & 1),
-                "waited_for": bool(view.wait_for >> member.index & 1),
-            }
-            for member in view.members
-        ],
+        "members": [_member_status(member, view, holds_index=True) for member in view.members],
+    }
+
+
+def _member_status(member: "Member", view: "View", *, holds_index: bool) -> dict[str, Any]:
+    return {
+        "index": member.index if holds_index else None,
+        "address": f"0x{member.address.hex()}",
+        "owner": f"0x{member.owner.hex()}",
+        "status": member.status.name.lower(),
+        "weight": member.weight,
+        "expires": member.expires,
+        "last_round": member.last_round,
+        "submitted": holds_index and bool(view.submitted >> member.index & 1),
+        "waited_for": holds_index and bool(view.wait_for >> member.index & 1),
     }
