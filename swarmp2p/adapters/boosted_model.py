@@ -33,13 +33,12 @@ from swarmp2p.ml.boosting.model import (
 from swarmp2p.ml.boosting.schedule import Schedule
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.merge.buffers import parse_json_string_list
-from swarmp2p.ml.merge.tensors import (
+from swarmp2p.ml.merge.tensors import read_schema, read_weights
+from swarmp2p.ml.merge.weights_description import (
     CLASS_NAMES_METADATA_KEY,
     COLUMN_NAMES_METADATA_KEY,
     TABLE_METADATA_KEY,
-    WeightsWithMetadata,
-    read_schema,
-    read_weights,
+    get_metadata,
 )
 from swarmp2p.ml.tabular.scaling import FloatArray
 from swarmp2p.peer.saved_models import load_weights
@@ -94,7 +93,7 @@ class BoostedModel:
         source = expand_user(path)
         if source.is_dir():
             weights = load_weights(source, framework="numpy")
-            model = read_boosted_model(weights, weights.metadata if isinstance(weights, WeightsWithMetadata) else {})
+            model = read_boosted_model(weights, get_metadata(weights))
         elif source.is_file():
             model = read_boosted_model(read_weights(source), read_schema(source).metadata)
         else:

@@ -41,7 +41,7 @@ from swarmp2p.ml.disclosure import sums
 from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum
 from swarmp2p.ml.disclosure.training_rows import CheckedRows, TrainingTable, check_design, check_training_rows
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.ml.merge.tensors import TABLE_METADATA_KEY, WeightsWithMetadata, compare_model_metadata
+from swarmp2p.ml.merge.weights_description import TABLE_METADATA_KEY, WeightsWithMetadata
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
 from swarmp2p.ml.tabular.extreme_values import (
     MIN_PATIENTS_FOR_SCALING,
@@ -430,8 +430,7 @@ class BoostingLearner(BoostedModel):
                 classes in another order.
         """
         version = require_known_version(weights)
-        if isinstance(weights, WeightsWithMetadata):
-            compare_model_metadata(self._describe({}).metadata, weights.metadata)
+        self._describe({}).require_same_meaning(weights)
         expected = self._initial_tensors(version)
         require_matching_shapes(expected, weights)
         merged = {name: np.array(weights[name], value.dtype) for name, value in expected.items()}

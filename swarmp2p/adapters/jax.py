@@ -10,7 +10,8 @@ import numpy as np
 from swarmp2p.adapters.keywords import LoopKeywords
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
+from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 
 Tree = TypeVar("Tree")
 

@@ -22,7 +22,7 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     find_missing_callback_arguments,
     translate_hpe_arguments,
 )
-from swarmp2p.adapters.keywords import CallbackKeywords
+from swarmp2p.adapters.keywords import CallbackKeywords, select_declared_classes
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import (
     NormalizationRunningStatistics,
@@ -48,7 +48,9 @@ from swarmp2p.ml.merge.constant_digests import (
     sample_constant,
     select_constants,
 )
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata, write_weights
+from swarmp2p.ml.merge.dataset_labels import describe_labels
+from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
@@ -70,12 +72,21 @@ class KerasModel:
         model: A function that returns the model, with its current weights in its variables.
         share: The tensors to share with the swarm (see `SharedTensorSelector`). Other tensors are neither read nor
             written.
+        names: The `columns`, `classes` and `vocabulary` that the user has declared.
+        dataset: Local data whose `class_names`, if it has any, show how this site numbers its classes.
 
     Raises:
         ConfigError: If the model has no weights yet, or `share` selects no tensor.
     """
 
-    def __init__(self, model: Callable[[], keras.Model], share: SharedTensorSelector = None) -> None:
+    def __init__(
+        self,
+        model: Callable[[], keras.Model],
+        share: SharedTensorSelector = None,
+        *,
+        names: Mapping[str, Any] | None = None,
+        dataset: Any = None,
+    ) -> None:
         if not model().weights:
             raise ConfigError(
                 "The Keras model has no weights because it has not been built yet.",
@@ -103,7 +114,9 @@ class KerasModel:
         )
         constants = {name: variable for name, variable in self._frozen.items() if not is_excluded_by_name(name, share)}
         has_personal_layers = not trainable <= shared_names  # The members' models then differ on purpose.
-        self._constants_metadata = {} if has_personal_layers else _describe_constants(constants)
+        discovered = {} if has_personal_layers else _discover_names(model(), dataset)
+        self._description = WeightsWithMetadata({}, optional=self._statistics.names, **{**discovered, **(names or {})})
+        self._description.metadata |= {} if has_personal_layers else _describe_constants(constants)
         self._finalized_weights: list[bytes] = []
 
     def _fingerprint_tensors(self, names: Collection[str]) -> dict[str, TensorFingerprint]:
@@ -127,9 +140,7 @@ class KerasModel:
         self._model()
         self._frozen_check.check()
         weights = {name: keras.ops.convert_to_numpy(variable) for name, variable in self.variables.items()}
-        described = WeightsWithMetadata(weights, optional=self._statistics.names)
-        described.metadata |= self._constants_metadata
-        return described
+        return self._description.with_weights(weights)
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights into the shared variables.
@@ -141,6 +152,7 @@ class KerasModel:
             SchemaMismatch: If a required array is missing or has a different shape.
         """
         self._model()
+        self._description.require_same_meaning(weights)
         missing = self._statistics.names.difference(weights)
         variables = {name: variable for name, variable in self.variables.items() if name not in missing}
         require_matching_shapes(variables, weights)
@@ -204,8 +216,8 @@ def save_initial_model(model: keras.Model, path: str | Path, share: SharedTensor
     Raises:
         ConfigError: If the model has no weights yet, or `share` selects no tensor.
     """
-    adapter = KerasModel(lambda: model, share)
-    write_weights(WeightsWithMetadata(adapter.get_weights(), **names), path, untrained=adapter.untrained())
+    adapter = KerasModel(lambda: model, share, names=names)
+    write_weights(adapter.get_weights(), path, untrained=adapter.untrained())
 
 
 class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras has no types
@@ -279,7 +291,9 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
             interrupted_loop.__exit__(None, SwarmError("Training was interrupted."), None)
         # During an epoch, the JAX backend keeps the weights outside the variables. Reading `self.model` copies them
         # back, which takes time.
-        model = KerasModel(lambda: self.model, self._share)
+        model = KerasModel(
+            lambda: self.model, self._share, names=select_declared_classes(self._options), dataset=self._validation_data
+        )
         self.loop = _active_fit_thread_local.loop = TrainingLoop(self._manifest, model, **self._options).__enter__()
         if self._validation_data is not None:
             warn_if_maximizing_loss(self._metric or self._swarm_metric.name, self._swarm_metric)
@@ -350,6 +364,22 @@ def _spectral_norm_vectors(model: keras.Model) -> Iterator[Any]:
     for layer in model._flatten_layers():
         if isinstance(layer, keras.layers.SpectralNormalization) and layer.built:
             yield layer.vector_u
+
+
+def _discover_names(model: keras.Model, dataset: Any) -> dict[str, Any]:
+    """Return the dataset's labels, and the vocabularies of layers such as `TextVectorization`, which are not weights."""
+    classes = getattr(dataset, "class_names", None)
+    matrices = [variable for variable in model.weights if len(variable.shape) > 1]
+    is_classifier = isinstance(classes, list | tuple) and matrices and len(matrices[-1].shape) == 2
+    lookups = [layer for layer in model._flatten_layers() if hasattr(layer, "get_vocabulary")]
+    # Whether a layer delegates to an inner one may depend on the release of Keras.
+    inner = {id(each) for layer in lookups for each in layer._flatten_layers(include_self=False)}
+    return {
+        "labels": describe_labels(dict(enumerate(map(str, classes or ()))), matrices[-1].shape[1])
+        if is_classifier
+        else [],
+        "lookups": [[*map(str, layer.get_vocabulary())] for layer in lookups if id(layer) not in inner],
+    }
 
 
 def _describe_constants(variables: Mapping[str, Any]) -> dict[str, str]:

@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 from swarmp2p.adapters.keras import KerasModel
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 
 
 class KerasLearner(KerasModel):
@@ -47,8 +46,8 @@ class KerasLearner(KerasModel):
         share: SharedTensorSelector = None,
         **names: Any,
     ) -> None:
-        super().__init__(lambda: model, share)
-        self.model, self._description = model, WeightsWithMetadata({}, **names)
+        super().__init__(lambda: model, share, names=names)
+        self.model = model
         self._x, self._y = x, y
         self._require_samples()
         self._fixed_weight: int | None = None
@@ -69,12 +68,6 @@ class KerasLearner(KerasModel):
             raise ConfigError(
                 "The training data passed to KerasLearner is empty.", "Pass at least one sample in `x` and `y`."
             )
-
-    def get_weights(self) -> dict[str, Any]:
-        """Return copies of the variables that are shared with the swarm, by name, with the data's column names, class
-        names and vocabulary as metadata.
-        """
-        return self._description.with_weights(super().get_weights())
 
     def train(self, interval: int) -> None:
         """Train the model on the next `interval` batches."""

@@ -57,3 +57,8 @@ class CallbackKeywords(LoopKeywords, total=False):
     """All keyword arguments of `TrainingLoop`."""
 
     evaluate: Callable[[], Any] | None
+
+
+def select_declared_classes(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a callback's keyword `classes`, if it was passed, which replaces the classes that an adapter discovers."""
+    return {"classes": options["classes"]} if "classes" in options else {}

@@ -12,7 +12,7 @@ from swarmp2p.adapters.tensor_selection import require_callable, require_callbac
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 
 
 class ArrayDictModel(LoopModel):
@@ -24,6 +24,7 @@ class ArrayDictModel(LoopModel):
 
     def __init__(self, weights: MutableMapping[str, Any]) -> None:
         self.weights = weights
+        self._description = WeightsWithMetadata({})
         self.trained_tensors = frozenset(
             name for name, value in weights.items() if not isinstance(value, np.ndarray) or value.flags.writeable
         )
@@ -35,11 +36,11 @@ class ArrayDictModel(LoopModel):
 
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the arrays, by name."""
-        return {name: array.copy("K") for name, array in self.view_weights().items()}
+        return self._description.with_weights({name: array.copy("K") for name, array in self.view_weights().items()})
 
     def view_weights(self) -> dict[str, NDArray[Any]]:
         """Return the arrays by name, without copying them."""
-        return {name: np.asarray(value) for name, value in self.weights.items()}
+        return self._description.with_weights({name: np.asarray(value) for name, value in self.weights.items()})
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights, in place where an array is writable.
@@ -50,6 +51,7 @@ class ArrayDictModel(LoopModel):
         Raises:
             SchemaMismatch: If an array is unknown to this model or has a different shape.
         """
+        self._description.require_same_meaning(weights)
         if unknown := sorted(weights.keys() - self.weights.keys()):
             raise SchemaMismatch(
                 f"The received weights contain the array {unknown[0]}, which the local model does not have.",
@@ -130,12 +132,6 @@ class NumpyLearner(ArrayDictModel):
         self._step, self._description = step, WeightsWithMetadata({}, **names)
         self._evaluate = require_callable("evaluate", evaluate)
         self.weight = weight
-
-    def get_weights(self) -> dict[str, NDArray[Any]]:
-        """Return copies of the model's arrays by name, with the data's column names, class names and vocabulary as
-        metadata.
-        """
-        return self._description.with_weights(super().get_weights())
 
     def train(self, interval: int) -> None:
         """Call the step function `interval` times.

@@ -23,7 +23,7 @@ from swarmp2p.adapters.sklearn_pipeline import (
 from swarmp2p.adapters.tensor_selection import require_callable, require_callback_argument, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 
 _log = logging.getLogger(__name__)
 
@@ -286,11 +286,12 @@ class SklearnLearner(FittedEstimatorAdapter):
         # Rows that the caller drops from a DataFrame in place must not shift the others against their targets.
         self._x, self._y = x.copy(deep=False) if hasattr(x, "iloc") else x, y
         self._batches = _batch_indices(estimator, len(y), size) if len(y) else None
-        self._description: dict[str, Any] = {
-            "columns": self._preprocessing.columns,
-            "classes": getattr(estimator, "classes_", None),
-            "vocabulary": self._preprocessing.categories,
-        }
+        self._description = WeightsWithMetadata(
+            {},
+            columns=self._preprocessing.columns,
+            classes=getattr(estimator, "classes_", None),
+            vocabulary=self._preprocessing.categories,
+        )
 
     def train(self, interval: int) -> None:
         """Call `partial_fit` on the next `interval` batches.
@@ -339,9 +340,7 @@ class SklearnLearner(FittedEstimatorAdapter):
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the coefficients and of the scalers' statistics, by name."""
         target = {} if self._target_scaler is None else self._target_scaler.get_weights()
-        return WeightsWithMetadata(
-            super().get_weights() | self._preprocessing.get_weights() | target, **self._description
-        )
+        return self._description.with_weights(super().get_weights() | self._preprocessing.get_weights() | target)
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged coefficients and scaler statistics.
@@ -350,8 +349,9 @@ class SklearnLearner(FittedEstimatorAdapter):
             weights: The merged arrays by name.
 
         Raises:
-            SchemaMismatch: If an array is missing or has a different shape.
+            SchemaMismatch: If an array is missing or has a different shape, or the model has other columns or classes.
         """
+        self._description.require_same_meaning(weights)
         super().set_weights(weights)
         self._preprocessing.set_weights(weights)
         if self._target_scaler is not None:

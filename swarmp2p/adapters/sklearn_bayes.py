@@ -11,7 +11,7 @@ from swarmp2p.adapters.feature_scaler import require_finite_values
 from swarmp2p.adapters.sklearn import require_matching_feature_count, resolve_class_labels
 from swarmp2p.adapters.sklearn_pipeline import get_pandas_column_categories
 from swarmp2p.adapters.tensor_selection import require_callable
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 
 
 class GaussianNBLearner:
@@ -69,7 +69,7 @@ class GaussianNBLearner:
             "value": class_weights @ values,
             "square": class_weights @ values**2,
         }
-        self._description: dict[str, Any] = {"columns": getattr(x, "columns", None), "classes": all_classes}
+        self._description = WeightsWithMetadata({}, columns=getattr(x, "columns", None), classes=all_classes)
         self._has_joined = self._has_merged_model = False
 
     def train(self, interval: int) -> None:
@@ -89,7 +89,7 @@ class GaussianNBLearner:
         statistics = {
             name: value if self._has_joined else np.zeros_like(value) for name, value in self._local_statistics.items()
         }
-        return WeightsWithMetadata(statistics, **self._description)
+        return self._description.with_weights(statistics)
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Set the estimator's means, variances and priors from merged statistics.
@@ -97,6 +97,7 @@ class GaussianNBLearner:
         Args:
             weights: The merged statistics by name. The zeros of an initial model leave the estimator unchanged.
         """
+        self._description.require_same_meaning(weights)
         self._has_joined = True
         class_fraction, value, square = (np.array(weights[name]) for name in self._local_statistics)
         if not class_fraction.any():

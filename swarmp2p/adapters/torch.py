@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
-from swarmp2p.adapters.keywords import CallbackKeywords
+from swarmp2p.adapters.keywords import CallbackKeywords, select_declared_classes
 from swarmp2p.adapters.swarm_access import has_ticket_or_create
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callback_argument
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, wait_for_all_ranks, world_size
@@ -107,7 +107,12 @@ class SwarmCallback(MultiRankTrainingLoop):
                 )
             wait_for_all_ranks("create the SwarmCallback", options.get("timeout"))
         self._torch_model = TorchModel(
-            self._module, share, keeps_buffers=privacy is not None, method=method, allow_sharded=True
+            self._module,
+            share,
+            keeps_buffers=privacy is not None,
+            method=method,
+            allow_sharded=True,
+            names=select_declared_classes(options),
         )
         if self._torch_model.method.name == "ditto":
             raise ConfigError(

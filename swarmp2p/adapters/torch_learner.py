@@ -13,10 +13,9 @@ from swarmp2p.adapters.torch_batches import cycle_batches
 from swarmp2p.adapters.torch_distributed import require_single_process
 from swarmp2p.adapters.torch_modes import TrainingModes
 from swarmp2p.adapters.torch_non_iid_methods import Ditto
-from swarmp2p.adapters.torch_weights import TorchModel, get_class_labels
+from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, parse_training_method
 from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none
 from swarmp2p.peer.learner import PartialTrainingResult, extract_per_case_results
@@ -40,13 +39,14 @@ class TorchLearner(TorchModel):
         evaluate: A function that returns the metric on validation data. It runs in evaluation mode and without
             gradients, and may take the model as its argument. With `None`, no metrics are reported.
         weight: This member's weight in the merge. Defaults to the current length of the `DataLoader`'s dataset.
-        share: The tensors to share with the swarm, by default all.
+        share: The tensors to share with the swarm, by default all. Pass `"trainable"` for LoRA adapters or a frozen base.
         privacy: A differential privacy budget with `epsilon`. It requires `batches` to be a `DataLoader`. The learner
             is finished once the budget is spent, which by default is in the swarm's last round.
         optimizer: The optimizer that `step` uses. It is required for `privacy` and for methods that change gradients.
         method: The local training method, such as `"fedprox;mu=0.1"`, `"scaffold"`, `"ditto;lambda=0.1"` or `"fedbn"`
             (see docs/guides/training/non-iid-data.md).
-        **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
+        **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`. The classes of a dataset such as
+            `ImageFolder` are compared without them.
 
     Raises:
         ConfigError: If `model` is not a module, the weight is unknown, or an argument that `privacy` or `method` needs
@@ -79,8 +79,10 @@ class TorchLearner(TorchModel):
     ) -> None:
         require_single_process()
         require_budget_or_none(privacy)
-        super().__init__(model, share, keeps_buffers=privacy is not None)
-        self.model, self._description = model, WeightsWithMetadata({}, **{"classes": get_class_labels(model)} | names)
+        super().__init__(
+            model, share, keeps_buffers=privacy is not None, names=names, dataset=getattr(batches, "dataset", None)
+        )
+        self.model = model
         self._counted_batches = batches
         self._fixed_weight = weight
         if weight is None:
@@ -194,12 +196,6 @@ class TorchLearner(TorchModel):
         """
         if self._private_training is not None:
             self._private_training.account.record_update(round_)
-
-    def get_weights(self) -> dict[str, torch.Tensor]:
-        """Return copies of the tensors that are shared with the swarm, by name, with the data's column names, class
-        names and vocabulary as metadata.
-        """
-        return self._description.with_weights(super().get_weights())
 
     def train(self, interval: int) -> PartialTrainingResult | None:
         """Train on `interval` batches, or on as many as the privacy budget allows.

@@ -13,6 +13,7 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     choose_default_post_training_mode,
     translate_hpe_arguments,
 )
+from swarmp2p.adapters.keywords import select_declared_classes
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
@@ -136,7 +137,7 @@ class BaseTrainerSwarmCallback:
                     "Pass the number of samples as `weight`.",
                 )
             options["weight"] = self._default_weight = _DatasetLength(len(dataset))
-        replica = TorchModel(model, self._share)
+        replica = TorchModel(model, self._share, names=select_declared_classes(options), dataset=dataset)
         loop_model: LoopModel = replica
         self._replicas = None
         if world_size() > 1:

@@ -32,6 +32,7 @@ from swarmp2p.adapters.torch_distributed import (
     wait_for_all_ranks,
 )
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
+from swarmp2p.adapters.torch_labels import find_dataset_classes, find_output_weight
 from swarmp2p.adapters.torch_modes import preserving_modes
 from swarmp2p.adapters.torch_names import (
     CHECKPOINT_WRAPPER_NAME_PREFIX,  # noqa: F401 - released here
@@ -40,10 +41,16 @@ from swarmp2p.adapters.torch_names import (
     to_shared_name,
 )
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, unshared_tensor_name_prefixes
+from swarmp2p.adapters.torch_pretrained import (
+    describe_pretrained_model,
+    find_pretrained_model,
+    warn_if_frozen_base_is_shared,
+)
 from swarmp2p.adapters.torch_spectral_norm import SpectralNormEstimates
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata
+from swarmp2p.ml.merge.dataset_labels import describe_labels
 from swarmp2p.ml.merge.training_methods import parse_training_method
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.tied_tensors import LOCAL_TENSORS_METADATA_KEY, TIED_TENSORS_METADATA_KEY, write_initial_model
 
 _log = logging.getLogger(__name__)
@@ -68,6 +75,8 @@ class TorchModel:
         method: The local training method, which may keep some tensors local and share additional ones.
         allow_sharded: Whether the module may be sharded with FSDP2. All ranks must then construct the adapter, read
             weights and load weights at the same time.
+        names: The `columns`, `classes` and `vocabulary` that the user has declared.
+        dataset: The training data, which may show how this site numbers its classes.
 
     Raises:
         ConfigError: If `module` is not a module or is sharded in an unsupported way, no tensor would be shared, or the
@@ -82,6 +91,8 @@ class TorchModel:
         keeps_buffers: bool = False,
         method: str = "fedavg",
         allow_sharded: bool = False,
+        names: Mapping[str, Any] | None = None,
+        dataset: Any = None,
     ) -> None:
         if not isinstance(module, torch.nn.Module):
             raise ConfigError(
@@ -125,7 +136,11 @@ class TorchModel:
             unnamed - trainable
         )
         """The tensors that seem to hold this site's settings, until a model has been loaded."""
+        self._declared_names = dict(names or {})
+        self._dataset_classes = find_dataset_classes(dataset)
         self._set_method(method)
+        if share is None:
+            warn_if_frozen_base_is_shared(inner)
 
     def _set_method(self, text: str) -> None:
         method = parse_training_method(text)
@@ -157,12 +172,28 @@ class TorchModel:
         self._frozen_buffer_names = self._shared_buffer_names() if self._keeps_buffers else set()
         self._received_buffers: dict[str, torch.Tensor] = {}
         """The buffers that are submitted as they were when the swarm's model was loaded."""
-        self._base_digest = self._compute_base_digest()
         self._frozen_check = self._create_frozen_check(local_prefixes)
-        self._constants_metadata = describe_constants(self._find_constants(local_prefixes))
+        self._description = self._discover_description(local_prefixes)
 
-    def _find_constants(self, personal_prefixes: tuple[str, ...]) -> dict[str, Any]:
-        """Return the unshared buffers and quantized weights that should be the same for all members, by name."""
+    def _discover_description(self, personal_prefixes: tuple[str, ...]) -> WeightsWithMetadata:
+        base = self._compute_base_digest()
+        discovered: dict[str, Any] = {"base": base}
+        output = find_output_weight(self._module)
+        output_names = {name for name, tensor in tensors_by_shared_name(self._module).items() if tensor is output}
+        has_personal_head = output is not None and output.requires_grad and output_names.isdisjoint(self._shared_names)
+        if not has_personal_head:
+            discovered["classes"] = get_class_labels(self._module)
+            discovered["labels"] = [] if output is None else describe_labels(self._dataset_classes, len(output))
+        description = WeightsWithMetadata({}, **discovered | self._declared_names)
+        description.metadata |= describe_constants(self._find_constants(personal_prefixes, includes_base=base is None))
+        description.metadata |= describe_pretrained_model(self._module, self._shared_names)
+        return description
+
+    def _find_constants(self, personal_prefixes: tuple[str, ...], *, includes_base: bool) -> dict[str, Any]:
+        """Return the unshared buffers and quantized weights that should be the same for all members, by name.
+
+        A quantized base, as in QLoRA, has no digest, so `includes_base` adds its remaining float parameters.
+        """
         tensors = tensors_by_shared_name(self._module)
         shared = {id(tensors[name]) for name in self._shared_names.keys() & tensors.keys()}
         unshared = {
@@ -172,7 +203,12 @@ class TorchModel:
         }
         if any(tensor.requires_grad for tensor in unshared.values()):  # The members' models differ on purpose.
             return {}
-        names = {name for name, tensor in unshared.items() if not isinstance(tensor, torch.nn.Parameter)}
+        names = {
+            name
+            for name, tensor in unshared.items()
+            if not isinstance(tensor, torch.nn.Parameter)
+            or (includes_base and tensor.is_floating_point() and ".original_module." not in name)
+        }
         names -= _normalization_buffer_names(self._module) | _loss_buffer_names(self._module)
         names -= self._spectral_norms.vector_names
         state = self._module.state_dict()
@@ -247,10 +283,9 @@ class TorchModel:
         optional = {*self._statistics.names, *self._aliases, *self._loss_buffers}.intersection(tensors)
         weights = WeightsWithMetadata(
             tensors | self._received_buffers | self.by_method.get_extra_tensors(),
-            base=self._base_digest,
             optional=optional,
         )
-        weights.metadata |= self._constants_metadata
+        weights.metadata |= self._description.metadata
         if self._aliases and self._omits_aliases:
             weights.metadata[TIED_TENSORS_METADATA_KEY] = json.dumps(self._aliases, sort_keys=True)
         if self._loss_buffers:
@@ -291,9 +326,10 @@ class TorchModel:
             weights: The merged tensors by name.
 
         Raises:
-            SchemaMismatch: If their names differ from those of the shared tensors.
+            SchemaMismatch: If their names differ from those of the shared tensors, or they describe another model.
         """
         require_supported_parallelism(self._module, allow_sharded=True)  # DeepSpeed may have wrapped it since.
+        self._description.require_same_meaning(weights)
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
         required = self._shared_names.keys() - self._statistics.names - self._aliases.keys() - self._loss_buffers
         if mismatched := sorted(weights.keys() ^ (names.keys() | required | self.by_method.extra_names)):
@@ -411,22 +447,24 @@ def save_initial_model(
             "A Keras model was passed to the PyTorch save_initial_model(). If members train it with `fit`, use "
             "swarmp2p.adapters.keras.save_initial_model() instead, so that the tensor names match."
         )
-    names = {"classes": get_class_labels(model)} | names
     if needs_all_ranks := isinstance(model, torch.nn.Module) and is_sharded(model):
         wait_for_all_ranks("call save_initial_model() for a sharded model")
-    adapter = TorchModel(model, share, method=method, allow_sharded=True)
+    adapter = TorchModel(model, share, method=method, allow_sharded=True, names=names)
     if needs_all_ranks and torch.distributed.get_rank() != 0:
         for _ in adapter.gather_tensors():
             pass
     else:
-        write_initial_model(WeightsWithMetadata(adapter.get_weights(), **names), path, untrained=adapter.untrained())
+        write_initial_model(adapter.get_weights(), path, untrained=adapter.untrained())
     if needs_all_ranks:
         torch.distributed.barrier()
 
 
 def get_class_labels(module: torch.nn.Module) -> list[str] | None:
     """Return the class labels in a Transformers model's config, or `None` if they are absent or only the defaults."""
-    labels = getattr(getattr(unwrap_module(module), "config", None), "id2label", None)
+    model = unwrap_module(module)
+    if not hasattr(model, "config") and (found := find_pretrained_model(model)):
+        model = found[1]
+    labels = getattr(getattr(model, "config", None), "id2label", None)
     names = [str(labels[index]) for index in sorted(labels)] if isinstance(labels, dict) else []
     return None if all(name == f"LABEL_{index}" for index, name in enumerate(names)) else names
 

@@ -24,7 +24,8 @@ from swarmp2p.common.forks import require_same_process
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata, read_weights
+from swarmp2p.ml.merge.tensors import read_weights
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.hosting.keywords import Terms

@@ -15,7 +15,6 @@ from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.adapters.torch_modes import normalization_layers_kept_in_evaluation_mode
 from swarmp2p.adapters.torch_trainer import BaseTrainerSwarmCallback, sharded_training_unsupported_error
-from swarmp2p.adapters.torch_weights import get_class_labels
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
 
@@ -109,11 +108,8 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         if self._share is None and getattr(at["model"], "peft_config", None):
             self._share = "trainable"
         vocabulary = getattr(self._trainer, "processing_class", None)
-        defaults = {
-            "classes": get_class_labels(at["model"]),
-            "vocabulary": vocabulary if hasattr(vocabulary, "get_vocab") else None,
-        }
-        self._options = defaults | self._options
+        if hasattr(vocabulary, "get_vocab"):
+            self._options.setdefault("vocabulary", vocabulary)
         self._kept_layers = normalization_layers_kept_in_evaluation_mode(at["model"])
         control.should_training_stop = self._join_swarm(at["model"], self._trainer.train_dataset, self._run_evaluation)
         return control

@@ -25,7 +25,7 @@ from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.merge.tensors import WeightsWithMetadata
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.learner_capabilities import TrainingPlan
 
 MAX_MEMBER_UPDATES_PER_ROUND = 16
@@ -361,6 +361,7 @@ class TreeLearner(LoopModel):
         Raises:
             SchemaMismatch: If the tensors belong to a different model or were not merged exactly.
         """
+        WeightsWithMetadata({}, columns=self._columns).require_same_meaning(weights)
         require_matching_shapes({"nodes": self._nodes, "taken": self._occupied}, weights)
         taken = weights["taken"]
         divisor = np.where(taken > 0, taken, SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN)

@@ -15,15 +15,12 @@ from swarmp2p.core.tensor_schema import (
     TensorHeaderEntry,
     canonical_model_file_schema,
 )
-from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, non_trainable_tensor_names, parse_json_string_list
 from swarmp2p.ml.merge.tensors import (
     COPY_BUFFER_BYTES,
     FRAMEWORK_METADATA_KEY,
-    OPTIONAL_TENSORS_METADATA_KEY,
     Array,
     Weights,
-    WeightsWithMetadata,
     copy_tensors,
     detect_array_framework,
     infer_weights_schema,
@@ -32,6 +29,7 @@ from swarmp2p.ml.merge.tensors import (
     write_weights,
     write_weights_with_framework_metadata,
 )
+from swarmp2p.ml.merge.weights_description import OPTIONAL_TENSORS_METADATA_KEY, WeightsWithMetadata, parse_json_object
 
 TIED_TENSORS_METADATA_KEY = "swarmp2p.tied"
 """The metadata key of a JSON object that maps each alias to the name under which the tensor is stored."""
@@ -45,12 +43,7 @@ def _listed_names(schema: ModelFileSchema, key: str) -> list[str]:
 
 def _parse_aliases(schema: ModelFileSchema) -> dict[str, str]:
     """Return the aliases that a header lists for its own tensors. Malformed entries are ignored."""
-    try:
-        listed = parse_untrusted_json(schema.metadata.get(TIED_TENSORS_METADATA_KEY, "{}"))
-    except ValueError:
-        return {}
-    if not isinstance(listed, dict):
-        return {}
+    listed = parse_json_object(schema.metadata.get(TIED_TENSORS_METADATA_KEY, "{}"))
     stored = schema.by_name().keys() - listed.keys()
     return {
         alias: name
@@ -110,13 +103,19 @@ def copy_with_aliases(source: Path, path: Path, schema: ModelFileSchema) -> None
         names: Mapping[str, str] = {name: name for name in schema.by_name()} | aliases
         entries = ((alias, stored[name].dtype, stored[name].shape) for alias, name in names.items())
         schema = canonical_model_file_schema(entries, schema.metadata)
+    copy_renamed_tensors(source, path, schema, aliases)
+
+
+def copy_renamed_tensors(source: Path, path: Path, schema: ModelFileSchema, stored_names: Mapping[str, str]) -> None:
+    """Copy tensors like `copy_tensors`. `stored_names` maps names in `schema` to other names in `source`."""
+    stored = read_schema(source).by_name()
     with source.open("rb") as reader:
 
-        def write_alias(file: IO[bytes], tensor: TensorHeaderEntry) -> bool:
-            if tensor.name in aliases:
-                original = stored[aliases[tensor.name]]
+        def write_renamed(file: IO[bytes], tensor: TensorHeaderEntry) -> bool:
+            if tensor.name in stored_names:
+                original = stored[stored_names[tensor.name]]
                 for offset in range(original.start, original.stop, COPY_BUFFER_BYTES):
                     file.write(pread_all(reader.fileno(), min(COPY_BUFFER_BYTES, original.stop - offset), offset))
-            return tensor.name in aliases
+            return tensor.name in stored_names
 
-        copy_tensors(source, path, schema, write_alias)
+        copy_tensors(source, path, schema, write_renamed)

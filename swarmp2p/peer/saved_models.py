@@ -22,18 +22,11 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
-from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
-from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.ml.merge.rule import Rule
-from swarmp2p.ml.merge.tensors import (
-    CLASS_NAMES_METADATA_KEY,
-    COLUMN_NAMES_METADATA_KEY,
-    FRAMEWORK_METADATA_KEY,
-    TABLE_METADATA_KEY,
-    ArrayFramework,
-    WeightsWithMetadata,
-    read_schema,
-    read_weights,
+from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
+from swarmp2p.ml.merge.weights_description import (
+    with_saved_description,
 )
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
 
@@ -69,12 +62,7 @@ def read_model(path: Path, rule: Rule, framework: ArrayFramework | None) -> dict
     mapped: dict[str, Any] = read_weights(path, framework, rule.weights_schema(schema).by_name())
     # A mapped array would hold on to its file and a descriptor for as long as the caller keeps it.
     copies = {name: array.clone() if framework == "torch" else array.copy() for name, array in mapped.items()}
-    if COEFFICIENTS_TENSOR not in copies:
-        return with_aliases(copies, schema)
-    described = WeightsWithMetadata(copies)  # A boosted model finds its columns by these names.
-    kept = (COLUMN_NAMES_METADATA_KEY, CLASS_NAMES_METADATA_KEY, TABLE_METADATA_KEY)
-    described.metadata |= {key: text for key, text in schema.metadata.items() if key in kept}
-    return described
+    return with_saved_description(with_aliases(copies, schema), schema.metadata)
 
 
 def write_exported_model(source: Path, destination: Path, rule: Rule, write_unchanged: Callable[[], None]) -> None:
@@ -126,7 +114,7 @@ def load_weights(
     """Read a merged model from a member's home directory, without a network. A peer may be running there.
 
     Args:
-        home: The member's home directory.
+        home: The member's home directory, or the `.safetensors` file of an exported model.
         which: The "latest" model that the member has received, or the "best" one by the members' reports.
         framework: "numpy" or "torch". By default, a PyTorch model gives CPU tensors if PyTorch is installed, and any
             other model gives NumPy arrays.
@@ -134,7 +122,8 @@ def load_weights(
             is "default".
 
     Returns:
-        The weights by name, which the caller may keep and change.
+        The weights by name, which the caller may keep and change. They carry the model's description, so a learner's
+        `set_weights` refuses them if its columns, classes, vocabulary or adapter settings differ.
 
     Raises:
         ContentUnavailable: If the member has not received a merged model yet.
@@ -148,6 +137,8 @@ def load_weights(
     """
     kind = parse_model_kind(which)
     require_array_framework(framework)
+    if Path(home).suffix == ".safetensors" and expand_user(home).is_file():
+        return read_model(expand_user(home), rule_from_id(DEFAULT_RULE_ID), framework)
     folder = find_experiment_files(expand_user(home), experiment) / SAVED_MODELS_FOLDER
     swarm = read_saved_swarm(folder.parent)
     tried = None

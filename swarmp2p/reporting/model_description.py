@@ -24,7 +24,7 @@ from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.buffers import parse_json_string_list
-from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
+from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, parse_data_dictionary_text
 from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.model_kind import UNKNOWN_MODEL_KIND, describe_model_kind

@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.ml.cases import PROBABILITY_SUM_TOLERANCE
-from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, infer_weights_schema, read_weights, write_weights
+from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_weights
+from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY
 from swarmp2p.ml.metrics import MAX_CLASSES, is_valid_class_or_metric_name
 from swarmp2p.ml.tabular.scaling import live_scalers
 from swarmp2p.peer.learner import Learner

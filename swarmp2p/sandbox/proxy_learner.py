@@ -18,7 +18,8 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import LearnerFailed, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
-from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, compare_model_metadata, read_schema, read_weights
+from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, read_schema, read_weights
+from swarmp2p.ml.merge.weights_description import compare_model_metadata
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round

@@ -27,13 +27,13 @@ from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH
 from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.tensors import (
     COPY_BUFFER_BYTES,
-    OPTIONAL_TENSORS_METADATA_KEY,
     BeforeChunkWriteCallback,
     Weights,
     infer_weights_schema,
     read_schema,
     tensor_to_little_endian_bytes,
 )
+from swarmp2p.ml.merge.weights_description import OPTIONAL_TENSORS_METADATA_KEY
 
 ByteReader: TypeAlias = Callable[[memoryview, int], None]
 """A function that fills a buffer with the bytes at an offset of the script's weights. A stream ignores the offset."""

@@ -11,12 +11,9 @@ from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.detail_summary import describe_bad_calibration
-from swarmp2p.ml.merge.tensors import (
-    MODEL_DESCRIPTION_METADATA_KEYS,
-    WeightsWithMetadata,
-    write_weights_with_framework_metadata,
-)
+from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
+from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata
 from swarmp2p.peer.saved_models import ModelKind, parse_model_kind
 from swarmp2p.simulation.data import Metrics
 

@@ -17,7 +17,7 @@ from swarmp2p.adapters.xgboost import (
     swarm_train,
 )
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.merge.tensors import COLUMN_NAMES_METADATA_KEY, compare_model_metadata
+from swarmp2p.ml.merge.weights_description import COLUMN_NAMES_METADATA_KEY, compare_model_metadata
 from swarmp2p.peer.learner_capabilities import TrainingPlan
 from swarmp2p.simulation import simulate
 from swarmp2p.testing.local_swarm import local_swarm

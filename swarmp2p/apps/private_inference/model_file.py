@@ -22,7 +22,8 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.buffers import parse_json_string_list
-from swarmp2p.ml.merge.tensors import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY, read_schema, read_weights
+from swarmp2p.ml.merge.tensors import read_schema, read_weights
+from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.scaling import FloatArray, column_means, compute_standardization_divisors
 
 _HMM_TENSOR_NAMES = ("start", "transition", "emission")

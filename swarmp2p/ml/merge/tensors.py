@@ -4,15 +4,13 @@ section 2).
 PyTorch is imported only if the learner has supplied a torch tensor or requests torch tensors.
 """
 
-import hashlib
-import json
 import logging
 import mmap
 import os
 import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, Any, Literal, TypeAlias
 
@@ -22,7 +20,7 @@ from safetensors import safe_open
 
 from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import expand_user, open_atomic_write, require_safe_output_path, translate_disk_full_errors
-from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch, SwarmError
+from swarmp2p.core.errors import MalformedModel, SchemaMismatch, SwarmError
 from swarmp2p.core.tensor_schema import (
     HEADER_LENGTH_PREFIX_BYTES,
     ITEM_SIZE_BY_DTYPE,
@@ -37,220 +35,22 @@ from swarmp2p.core.tensor_schema import (
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, parse_json_string_list
 from swarmp2p.ml.merge.chunk_layout import UNSUPPORTED_DTYPE_HINT, MemoryMappedModelFile, TensorElementRange
-from swarmp2p.ml.merge.constant_digests import CONSTANT_DIGESTS_METADATA_KEY, warn_if_constants_differ
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
 from swarmp2p.ml.merge.validate import require_finite_in_range_tensor_values
-from swarmp2p.ml.tabular.data_dictionary import normalize_text
+from swarmp2p.ml.merge.weights_description import (
+    MODEL_DESCRIPTION_METADATA_KEYS,
+    OPTIONAL_TENSORS_METADATA_KEY,
+    TABLE_METADATA_KEY,
+    compare_model_metadata,
+    get_metadata,
+)
+from swarmp2p.ml.merge.weights_description import WeightsWithMetadata as WeightsWithMetadata
 
-COLUMN_NAMES_METADATA_KEY, CLASS_NAMES_METADATA_KEY, VOCABULARY_METADATA_KEY = (
-    "swarmp2p.columns",
-    "swarmp2p.classes",
-    "swarmp2p.vocabulary",
-)
-BASE_MODEL_DIGEST_METADATA_KEY, TOKENIZER_METADATA_KEY, CHAT_TEMPLATE_METADATA_KEY = (
-    "swarmp2p.base",
-    "swarmp2p.tokenizer",
-    "swarmp2p.chat_template",
-)
-"""Metadata keys in a model's header. Each value is a JSON list: names for columns and classes, otherwise one digest."""
-MODEL_DESCRIPTION_METADATA_KEYS = (
-    COLUMN_NAMES_METADATA_KEY,
-    CLASS_NAMES_METADATA_KEY,
-    VOCABULARY_METADATA_KEY,
-    BASE_MODEL_DIGEST_METADATA_KEY,
-    TOKENIZER_METADATA_KEY,
-    CHAT_TEMPLATE_METADATA_KEY,
-    CONSTANT_DIGESTS_METADATA_KEY,
-)
-OPTIONAL_TENSORS_METADATA_KEY = "swarmp2p.optional"
-"""The metadata key that lists tensors which a learner shares only if the swarm's model has them."""
-TABLE_METADATA_KEY = "swarmp2p.inputs"
-"""The metadata key of a JSON object with a table's numeric columns, the others' categories, and the classes."""
 FRAMEWORK_METADATA_KEY = "format"
 """The metadata key that names the framework. Transformers 4 refuses a file that has other metadata but not this key."""
 
-_METADATA_MISMATCH_ERRORS = {
-    VOCABULARY_METADATA_KEY: (
-        "The local vocabulary differs from that of the swarm's model.",
-        "Make sure that all members use the same tokens in the same order.",
-    ),
-    CHAT_TEMPLATE_METADATA_KEY: (
-        "The local chat template differs from that of the swarm's model.",
-        "Set the tokenizer's `chat_template` to the one that was used to save the initial model.",
-    ),
-}
-_METADATA_MISMATCH_WARNINGS = {
-    BASE_MODEL_DIGEST_METADATA_KEY: "The local model's base weights, which members do not exchange, differ from "
-    "those of the swarm's initial model. Make sure that all members load the same checkpoint. Train or share "
-    "any layers that the checkpoint lacks, because randomly initialized layers differ for each member.",
-    TOKENIZER_METADATA_KEY: "The local tokenizer has the swarm's vocabulary, but tokenizes text differently "
-    "from the initial model's tokenizer. Make sure that all members load it with the same settings, such as "
-    "`do_lower_case` and `add_bos_token`.",
-}
-_TOKENIZER_PROBE_TEXT = "The patient's café, 2nd floor:  1234.5 mg\nTHE END"
-"""A text that reveals how a tokenizer treats case, accents, digits and spaces.
-
-It must never change, because genesis files store a digest of its tokens.
-"""
-
 _log = logging.getLogger(__name__)
-
-
-class WeightsWithMetadata(dict[str, Any]):
-    """A dictionary of named weights that also carries metadata about the model, such as its columns and classes.
-
-    Args:
-        weights: The tensors by name. Any metadata that they already carry is kept.
-        columns: The input columns, as a list in the model's order or a dict between names and indices. None or a plain
-            sequence 0, 1, 2, … means that the names are unknown.
-        classes: The output classes, in the same form as `columns`.
-        vocabulary: A tokenizer, its tokens in order, or any other value that identifies the token for each ID. For a
-            Transformers tokenizer, its way of splitting text and its chat template are recorded too.
-        base: A digest of the weights that are neither shared nor trained, and must be the same for all members.
-        optional: The names of tensors that are omitted if the swarm's model lacks them.
-    """
-
-    def __init__(
-        self,
-        weights: Mapping[str, Any],
-        *,
-        columns: Collection[Any] | None = None,
-        classes: Collection[Any] | None = None,
-        vocabulary: Any = None,
-        base: str | None = None,
-        optional: Collection[str] = (),
-    ) -> None:
-        super().__init__(weights)
-        digests = _vocabulary_digests(vocabulary) | ({} if base is None else {BASE_MODEL_DIGEST_METADATA_KEY: base})
-        known = {COLUMN_NAMES_METADATA_KEY: columns, CLASS_NAMES_METADATA_KEY: classes} | {
-            key: [digest] for key, digest in digests.items()
-        }
-        texts = {
-            key: [name for _, name in _to_sorted_index_name_pairs(names)]
-            for key, names in known.items()
-            if _has_explicit_column_or_class_names(names)
-        }
-        if optional:
-            texts[OPTIONAL_TENSORS_METADATA_KEY] = sorted(optional)
-        inherited = weights.metadata if isinstance(weights, WeightsWithMetadata) else {}
-        self.metadata: dict[str, str] = inherited | {key: json.dumps(text) for key, text in texts.items()}
-        """The metadata in the form in which a safetensors header stores it."""
-
-    def with_weights(self, weights: Mapping[str, Any]) -> "WeightsWithMetadata":
-        """Return `weights` with this object's metadata, without hashing a possibly large vocabulary again."""
-        described = WeightsWithMetadata(weights)
-        described.metadata |= self.metadata
-        return described
-
-
-def _vocabulary_digests(vocabulary: Any) -> dict[str, str]:
-    """Return the digests that identify a vocabulary or tokenizer, by metadata key."""
-    if vocabulary is None:
-        return {}
-    words = vocabulary.get_vocab() if hasattr(vocabulary, "get_vocab") else vocabulary
-    words = (
-        words
-        if isinstance(words, str)
-        else sorted((word, number) for number, word in _to_sorted_index_name_pairs(words))
-    )
-    values = {VOCABULARY_METADATA_KEY: words}
-    # All Transformers tokenizers have this attribute. It is a string, a dict of named templates, or None.
-    if hasattr(vocabulary, "chat_template"):
-        if vocabulary.chat_template:
-            values[CHAT_TEMPLATE_METADATA_KEY] = vocabulary.chat_template
-        # Some tokenizers reject plain text or unknown words, and `tokenizers` raises a bare `Exception` for that.
-        with suppress(Exception):
-            values[TOKENIZER_METADATA_KEY] = vocabulary.encode(_TOKENIZER_PROBE_TEXT, verbose=False)
-    return {
-        key: hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest() for key, value in values.items()
-    }
-
-
-def _has_explicit_column_or_class_names(names: Any) -> bool:
-    return names is not None and (isinstance(names, Mapping) or any(name != index for index, name in enumerate(names)))
-
-
-def _to_sorted_index_name_pairs(names: Any) -> list[tuple[int, str]]:
-    """Return sorted `(index, name)` pairs from a sequence, or from a dict that maps in either direction.
-
-    The names 1.0 and True are both normalized to "1".
-    """
-    pairs = [*enumerate(names)]
-    if isinstance(names, Mapping):
-        pairs = [(key, value) if isinstance(value, str) else (value, key) for key, value in names.items()]
-    if isinstance(names, set | frozenset) or not all(str(number).isdecimal() for number, _ in pairs):
-        raise ConfigError(
-            f"The names of the columns, classes or tokens have no defined order: {names!r:.200}.",
-            "Pass the names as a list, in the order that the model uses.",
-        )
-    numeric_types = float | bool | np.floating | np.bool_
-    return sorted(
-        (int(index), f"{float(name):.15g}" if isinstance(name, numeric_types) else str(name)) for index, name in pairs
-    )
-
-
-def compare_model_metadata(own: Mapping[str, str], swarm: Mapping[str, str]) -> None:
-    """Check a learner's model metadata against that of the swarm's model, ignoring case and spaces.
-
-    Members may use their own names for the same columns or classes, so that only logs a warning.
-
-    Raises:
-        SchemaMismatch: The number or order of the columns or classes differs, or the vocabulary or chat template
-            differs.
-    """
-    for key in MODEL_DESCRIPTION_METADATA_KEYS:
-        local_names, swarm_names = parse_json_string_list(own.get(key, "")), parse_json_string_list(swarm.get(key, ""))
-        if key == CONSTANT_DIGESTS_METADATA_KEY:
-            warn_if_constants_differ(local_names or (), swarm_names or ())
-            continue
-        kind = key.rpartition(".")[2].replace("_", " ")
-        if local_names is None or swarm_names is None:
-            if (named := local_names or swarm_names) and key not in _METADATA_MISMATCH_WARNINGS:
-                subject = "The swarm's initial model" if local_names else "The local model"
-                advice_by_key = {
-                    VOCABULARY_METADATA_KEY: "the same vocabulary",
-                    CHAT_TEMPLATE_METADATA_KEY: "the same chat template",
-                }
-                detail = advice_by_key.get(key, f"this order: {', '.join(named)}")
-                _log.warning(
-                    "%s does not record its %s, so a mismatch between members cannot be detected. Make sure "
-                    "that all members use %.1000s.",
-                    subject,
-                    kind,
-                    detail,
-                )
-            continue
-        local_normalized, swarm_normalized = [*map(normalize_text, local_names)], [*map(normalize_text, swarm_names)]
-        if local_normalized == swarm_normalized:
-            continue
-        if key in _METADATA_MISMATCH_WARNINGS:
-            _log.warning(_METADATA_MISMATCH_WARNINGS[key])
-            continue
-        if key in _METADATA_MISMATCH_ERRORS:
-            raise SchemaMismatch(*_METADATA_MISMATCH_ERRORS[key])
-        differences = ", ".join(
-            f"{a!r} instead of {b!r}"
-            for a, b, x, y in zip(local_names, swarm_names, local_normalized, swarm_normalized, strict=False)
-            if x != y
-        )
-        if set(local_normalized) & {
-            y for x, y in zip(local_normalized, swarm_normalized, strict=False) if x != y
-        } or len(local_normalized) != len(swarm_normalized):
-            missing = ", ".join(name for name in swarm_names if normalize_text(name) not in local_normalized)
-            extra = ", ".join(name for name in local_names if normalize_text(name) not in swarm_normalized)
-            problems = [f"{detail} {names}" for names, detail in ((missing, "missing"), (extra, "unexpected")) if names]
-            raise SchemaMismatch(
-                f"The local {kind} differ from those of the swarm's model: {'; '.join(problems) or differences:.1000}.",
-                f"Use these {kind}, in this order: {', '.join(swarm_names):.1000}.",
-            )
-        _log.warning(
-            "The local %s have different names than those of the swarm's model: %.1000s. Make sure that the "
-            "names at each position mean the same thing.",
-            kind,
-            differences,
-        )
-
 
 BeforeChunkWriteCallback: TypeAlias = Callable[[int, memoryview], object]
 """A callback that receives consecutive chunks before they are written.
@@ -334,7 +134,7 @@ def infer_weights_schema(weights: Weights) -> ModelFileSchema:
             f"The model weights must be a mapping, not {type(weights).__name__}.",
             "Return a dict of tensors by name, or the pathlib.Path of a safetensors file.",
         )
-    metadata = weights.metadata if isinstance(weights, WeightsWithMetadata) else None
+    metadata = get_metadata(weights)
     return canonical_model_file_schema(
         (_tensor_name_dtype_shape(name, value) for name, value in weights.items()), metadata
     )

@@ -25,7 +25,7 @@ from swarmp2p.adapters.torch_learner import TorchLearner
 from swarmp2p.adapters.torch_weights import get_class_labels
 from swarmp2p.adapters.xgboost import TreeLearner
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.merge.tensors import (
+from swarmp2p.ml.merge.weights_description import (
     COLUMN_NAMES_METADATA_KEY,
     VOCABULARY_METADATA_KEY,
     WeightsWithMetadata,

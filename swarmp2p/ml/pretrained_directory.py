@@ -1,0 +1,143 @@
+"""The conversion of an exported model to a directory that `from_pretrained` of Transformers or PEFT loads.
+
+It needs neither library, because the founder's adapter has stored the configurations in the initial model's header.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from typing import Any, get_origin
+
+from swarmp2p.common.files import write_atomically
+from swarmp2p.core.errors import ConfigError, MalformedModel
+from swarmp2p.core.tensor_schema import canonical_model_file_schema
+from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, read_schema
+from swarmp2p.ml.merge.weights_description import PRETRAINED_METADATA_KEY, parse_json_object
+from swarmp2p.ml.tied_tensors import copy_renamed_tensors
+
+LAYOUT_VERSION = 1
+EXPORTABLE_PEFT_TYPES = ("LORA", "IA3", "LOHA", "LOKR", "PROMPT_TUNING")
+"""The methods whose saved tensors are known to be the trained ones under other names. Some others compute theirs."""
+MODEL_FILE = "model.safetensors"
+ADAPTER_FILE = "adapter_model.safetensors"
+_CODE_SETTING_NAME = re.compile(
+    r"auto_map(ping)?|custom_pipelines|megatron_(core|config)|tokenizer_kwargs|trust_remote_code"
+    r"|_?(attn|experts)_implementation\w*"
+)
+"""The settings with which another site's configuration could make a loader import or download code."""
+_MANUAL_EXPORT_HINT = (
+    "Export a file instead. Build the model as in training, load the file with load_state_dict(…, strict=False), and "
+    "call the model's save_pretrained()."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class PretrainedLayout:
+    """The place of a Transformers or PEFT model among a swarm's tensors, and its configurations.
+
+    Attributes:
+        prefix: The start of its tensors' names, such as "model." inside a Lightning module.
+        is_peft_model: Whether a `PeftModel` wraps it. Adapters can also be injected without one.
+        unshared: A tensor that the directory would need but the swarm does not share, if there is any.
+        config: The Transformers configuration, which for adapters is that of their base.
+        generation: The settings for generating text.
+        adapters: The PEFT configurations by adapter name.
+    """
+
+    prefix: str
+    is_peft_model: bool
+    unshared: str
+    config: dict[str, Any]
+    generation: dict[str, Any]
+    adapters: dict[str, dict[str, Any]]
+
+    def to_json(self) -> str:
+        """Return the value for `PRETRAINED_METADATA_KEY`. Keys keep their order, which matters in `alpha_pattern`."""
+        return json.dumps({"version": LAYOUT_VERSION, **asdict(self)}, separators=(",", ":"))
+
+
+def write_pretrained_directory(model: Path, directory: Path) -> None:
+    """Write the exported file `model` into `directory`. Other files there, such as a tokenizer's, are kept.
+
+    Raises:
+        ConfigError: If a loader would not get the whole trained model from the directory.
+        MalformedModel: If the stored configuration is invalid.
+    """
+    schema = read_schema(model)
+    layout = _read_layout(schema.metadata)
+    _require_exportable(layout)
+    stored = schema.by_name()
+    names = {name.removeprefix(layout.prefix): name for name in stored if name.startswith(layout.prefix)}
+    if layout.adapters:
+        ((adapter, config),) = layout.adapters.items()
+        wrapper = "" if layout.is_peft_model else "base_model.model."
+        names = {
+            wrapper + _to_saved_adapter_name(name, adapter): source
+            for name, source in names.items()
+            if "original_module" not in name.split(".")
+        }
+        files = {"adapter_config.json": config, "base_config.json": layout.config}
+    else:
+        files = {"config.json": layout.config, "generation_config.json": layout.generation}
+    for other in (MODEL_FILE if layout.adapters else ADAPTER_FILE, f"{MODEL_FILE}.index.json"):
+        if (directory / other).exists():
+            raise ConfigError(f"{directory} holds another kind of model, in {other}.", "Choose a new directory.")
+    entries = ((name, stored[source].dtype, stored[source].shape) for name, source in names.items())
+    target = canonical_model_file_schema(entries, {FRAMEWORK_METADATA_KEY: "pt"})
+    directory.mkdir(exist_ok=True)
+    copy_renamed_tensors(model, directory / (ADAPTER_FILE if layout.adapters else MODEL_FILE), target, names)
+    for name, settings in files.items():
+        if settings:
+            write_atomically(directory / name, f"{json.dumps(_without_code(settings), indent=2)}\n".encode())
+
+
+def _read_layout(metadata: Mapping[str, str]) -> PretrainedLayout:
+    if PRETRAINED_METADATA_KEY not in metadata:
+        raise ConfigError(
+            "The swarm's initial model has no Transformers or PEFT configuration. It gets one only if all trained "
+            "layers are inside such a model, and if a release after 0.4.0 wrote it.",
+            _MANUAL_EXPORT_HINT,
+        )
+    stored = parse_json_object(metadata[PRETRAINED_METADATA_KEY])
+    types: dict[str, Any] = {field.name: get_origin(field.type) or field.type for field in fields(PretrainedLayout)}
+    if (
+        stored.get("version") != LAYOUT_VERSION
+        or not all(isinstance(stored.get(name), kind) for name, kind in types.items())
+        or not all(isinstance(config, dict) for config in stored["adapters"].values())
+    ):
+        raise MalformedModel(
+            f"The model's {PRETRAINED_METADATA_KEY} is damaged, or comes from a later release.", _MANUAL_EXPORT_HINT
+        )
+    return PretrainedLayout(**{name: stored[name] for name in types})
+
+
+def _require_exportable(layout: PretrainedLayout) -> None:
+    if len(layout.adapters) > 1:
+        raise ConfigError(f"The model has several adapters: {', '.join(layout.adapters):.200}.", _MANUAL_EXPORT_HINT)
+    for config in layout.adapters.values():
+        if (kind := config.get("peft_type")) not in EXPORTABLE_PEFT_TYPES:
+            raise ConfigError(f"Cannot write a directory for adapters of the type {kind!r:.60}.", _MANUAL_EXPORT_HINT)
+    if layout.unshared:
+        raise ConfigError(
+            f"The directory would lack the tensor {layout.unshared:.200}, which the swarm does not share.",
+            _MANUAL_EXPORT_HINT,
+        )
+
+
+def _to_saved_adapter_name(name: str, adapter: str) -> str:
+    """Remove the adapter's name from a tensor's, as `PeftModel.save_pretrained` does."""
+    if name == f"prompt_encoder.{adapter}.embedding.weight":
+        return "prompt_embeddings"
+    if (copied_module := f".modules_to_save.{adapter}.") in name:
+        return name.replace(copied_module, ".")
+    if name.endswith(f".lora_magnitude_vector.{adapter}.weight"):
+        name = name.removesuffix(".weight")
+    return re.sub(rf"(\.(?:lora|ia3|hada|lokr|trainable_tokens)_\w+)\.{re.escape(adapter)}(?=\.|$)", r"\1", name)
+
+
+def _without_code(settings: Any) -> Any:
+    if not isinstance(settings, dict):
+        return settings
+    return {key: _without_code(value) for key, value in settings.items() if not _CODE_SETTING_NAME.fullmatch(key)}
