@@ -80,6 +80,10 @@ class LocalDiscovery:
 
     async def run(self) -> None:
         """Run until cancelled, and start over whenever this machine's addresses change."""
+        with suppress(ImportError):  # Discovery must not fail if a later release moves its private modules.
+            from swarmp2p.dataplane.dialing.zeroconf_patches import use_private_random_numbers
+
+            use_private_random_numbers()
         level = logging.WARNING
         while True:
             try:

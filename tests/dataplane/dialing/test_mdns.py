@@ -2,6 +2,8 @@
 
 import errno
 import logging
+import random
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -9,6 +11,7 @@ import zeroconf
 
 from swarmp2p.dataplane.dialing import mdns
 from swarmp2p.dataplane.dialing.address_book import AddressBook
+from swarmp2p.dataplane.dialing.zeroconf_patches import use_private_random_numbers
 
 CONTRACT, MEMBER, OTHER = bytes([1] * 20), bytes([2] * 20), bytes([3] * 20)
 
@@ -45,3 +48,28 @@ async def test_unavailable_multicast_is_retried_with_one_warning(
             await trio.sleep(mdns.RESTART_DELAY)
         nursery.cancel_scope.cancel()
     assert [record.levelno for record in caplog.records].count(logging.WARNING) == 1
+
+
+def test_delayed_answers_leave_the_global_random_generator_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(zeroconf._core, "create_sockets", lambda *_, **__: (None, []))
+    monkeypatch.setattr(zeroconf.Zeroconf, "start", Mock())
+    monkeypatch.setattr(zeroconf.Zeroconf, "async_send", send := Mock())
+    use_private_random_numbers()
+    responder = zeroconf.Zeroconf()
+    responder.loop = Mock()
+    name = f"member.{mdns.SERVICE_TYPE}"
+    responder.registry.async_add(zeroconf.ServiceInfo(mdns.SERVICE_TYPE, name, port=4001, server="member.local."))
+    query = zeroconf.DNSOutgoing(0)
+    for each in (name, f"other.{mdns.SERVICE_TYPE}"):  # A single question would be answered at once.
+        query.add_question(zeroconf.DNSQuestion(each, 33, 1))
+    received = zeroconf.DNSIncoming(query.packets()[0], now=zeroconf.current_time_millis() - 1000)
+    seeded = random.getstate()
+
+    for _ in range(3):
+        responder.query_handler.handle_assembled_query([received], "10.0.0.2", 5353, None, ())
+
+    assert random.getstate() == seeded
+    ((delay, send_answers),) = (call.args for call in responder.loop.call_later.mock_calls)
+    assert 0.02 <= delay <= 0.12
+    send_answers()
+    assert [record.port for call in send.mock_calls for record, _ in call.args[0].answers] == [4001]
