@@ -42,6 +42,10 @@ class ArrayDictModel(LoopModel):
         """Return the arrays by name, without copying them."""
         return self._description.with_weights({name: np.asarray(value) for name, value in self.weights.items()})
 
+    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], Any]) -> Any:
+        """Return `read(self.view_weights())`. A peer calls this instead of `get_weights`, unless that is overridden."""
+        return read(self.view_weights())
+
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights, in place where an array is writable.
 

@@ -5,7 +5,7 @@ import json
 import logging
 import re
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -266,6 +266,10 @@ class TorchModel:
     def view_weights(self) -> dict[str, torch.Tensor]:
         """Return the shared tensors by name, on their device and without copying them."""
         return self.describe_weights(dict(self.gather_tensors()))
+
+    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], Any]) -> Any:
+        """Return `read(self.view_weights())`. A peer calls this instead of `get_weights`, unless that is overridden."""
+        return read(self.view_weights())
 
     def gather_tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield each shared tensor with its name, on its device. Sharded tensors are gathered one at a time.

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import copy_context
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
@@ -50,7 +51,7 @@ class LoopModel(Protocol):
     """The interface through which `TrainingLoop` accesses a framework's model.
 
     All methods are called in the training thread. A class may also define `view_weights`, which returns the same tensors
-    as `get_weights` without copying them. A project's training script then needs no second copy of its model.
+    as `get_weights` without copying them. The member then needs no second copy of its model.
     """
 
     def get_weights(self) -> Mapping[str, Any]:
@@ -291,22 +292,32 @@ class TrainingThreadProxyLearner:
         return self._call_in_training_thread(self._read_update_weights)
 
     @contextmanager
-    def serving_copy_of_weights(self) -> Iterator[None]:
-        """Answer `get_weights` with a copy, while the training thread waits for the swarm to be created or joined."""
-        self._starting_weights = self._read_update_weights()
+    def serving_starting_weights(self) -> Iterator[None]:
+        """Let other threads read the weights, while the training thread waits for the swarm to be created or joined."""
+        self._starting_weights = self._read_update_weights(self.view_model_weights)
         try:
             yield
         finally:
             self._starting_weights = None
 
-    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], None]) -> None:
+    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], ResultT]) -> ResultT:
         """Call `read` with the weights that `get_weights` would return, but without copying them if the model allows it.
 
         The call runs in the training thread, so the weights cannot change in the meantime.
         """
-        # An inherited `view_weights` is not used, because a subclass may have changed what `get_weights` returns.
-        view = getattr(self._model, "view_weights", None) if "view_weights" in vars(type(self._model)) else None
-        self._call_in_training_thread(lambda: read(self._read_update_weights(view)))
+        if (weights := self._starting_weights) is not None:
+            return read(weights)
+        context = copy_context()  # The script's settings, such as those of `np.seterr`, are not meant for `read`.
+        return self._call_in_training_thread(
+            lambda: context.run(read, self._read_update_weights(self.view_model_weights))
+        )
+
+    def view_model_weights(self) -> Mapping[str, Any]:
+        """Return the model's tensors, without copying them if it allows that. Call this in the training thread."""
+        model: Any = self._model
+        has_view = LearnerCapabilities(model).can_bypass_get_weights("view_weights")
+        weights: Mapping[str, Any] = model.view_weights() if has_view else model.get_weights()
+        return weights
 
     def _read_update_weights(self, read: Callable[[], Mapping[str, Any]] | None = None) -> Mapping[str, Any]:
         self.before_update()
@@ -498,7 +509,7 @@ class TrainingLoop:
     @simplify_user_facing_errors()
     def __enter__(self) -> Self:
         self._close_interrupted_loop()
-        with self._learner.serving_copy_of_weights() if self._access.uses_tickets else nullcontext():
+        with self._learner.serving_starting_weights() if self._access.uses_tickets else nullcontext():
             self._peer.__enter__()
         self._owner = os.getpid()
         self._peer_thread = threading.Thread(target=self._run_peer, name="swarmp2p-loop", daemon=True)
@@ -802,7 +813,7 @@ class TrainingLoop:
         """Load the swarm's best (`"best"`) or latest (`"head"`) merged weights into the model."""
         with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
             path = self._peer.export(Path(temp_dir) / "model.safetensors", which)
-            self._model.set_weights(read_weights(path, self._model.get_weights()))
+            self._model.set_weights(read_weights(path, self._learner.view_model_weights()))
 
     def _run_peer(self) -> None:
         try:

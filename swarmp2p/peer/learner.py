@@ -25,12 +25,14 @@ from swarmp2p.ml.privacy.budget import PrivacyBudget, resolve_privacy_budget
 from swarmp2p.peer.abandoned_calls import run_abandonable
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.learner_capabilities import StreamingLearner as StreamingLearner
+from swarmp2p.peer.torch_thread_state import TorchThreadState, opening_thread_state
 from swarmp2p.peer.training_state import TrainingState
 
 if TYPE_CHECKING:
     from swarmp2p.ml.case_scores import SampleScores
     from swarmp2p.ml.cases import ClassificationResults
     from swarmp2p.ml.detailed_results import DetailedResults
+    from swarmp2p.ml.merge.tensors import ArrayFramework
 
 _log = logging.getLogger(__name__)
 
@@ -59,7 +61,8 @@ class Learner(Protocol):
     """The interface that a user implements to train a model in a swarm.
 
     The four methods are ordinary blocking methods. They are called one at a time in a worker thread, never in the trio
-    thread. Successive calls may run in different threads.
+    thread. Successive calls may run in different threads. Each call has the CUDA device and the `torch.autocast` state
+    with which the peer was opened.
 
     Weights are either a mapping from tensor name to NumPy array or PyTorch tensor, or the `Path` of a safetensors file.
     Their names, shapes and dtypes must match the genesis. They are copied before the caller of `get_weights` continues.
@@ -258,8 +261,9 @@ class LearnerThread:
         self.capabilities = LearnerCapabilities(learner)
         self._mutex = threading.Lock()
         self._limiter = trio.CapacityLimiter(2)
-        self.weights_template: Mapping[str, Any] | Path | None = None
-        """The latest result of `get_weights`. `set_weights` receives weights in the same form."""
+        self._torch_state = opening_thread_state.get() or TorchThreadState.capture()
+        self.weights_form: ArrayFramework | Path | None = None
+        """The kind of array or the file that `get_weights` last returned. `set_weights` receives the same form."""
         self.state = TrainingState()
         self.seconds_per_batch: float | None = None
         """The seconds per batch in the most recent call of `train`."""
@@ -380,7 +384,7 @@ class LearnerThread:
         """
 
         def call_locked() -> LearnerResultT:
-            with self._mutex:
+            with self._mutex, self._torch_state.applied():
                 self._busy = self.busy_seconds(), time.monotonic()
                 try:
                     return method(self._learner)
@@ -399,7 +403,7 @@ class LearnerThread:
 
     def _is_about_own_weights(self, error: OSError) -> bool:
         """Return whether an error names the file that the learner's `get_weights` has returned."""
-        return isinstance(self.weights_template, Path) and str(error.filename) == str(self.weights_template)
+        return isinstance(self.weights_form, Path) and str(error.filename) == str(self.weights_form)
 
 
 def make_deduplicating_warner() -> Callable[[str], object]:

@@ -75,8 +75,8 @@ class NeuralNetworkLearner(Protocol):
     def evaluating(self) -> AbstractContextManager[object]:
         """Return a context manager that restores the model's training mode after an evaluation."""
 
-    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], None], /) -> None:
-        """Call `read` with the weights that `get_weights` would return, without copying them."""
+    def read_weights_in_place(self, read: Callable[[Mapping[str, Any]], _ResultT], /) -> _ResultT:
+        """Return the result of `read` for the weights that `get_weights` would return, without copying them."""
 
 
 class TableLearner(Protocol):
@@ -150,18 +150,45 @@ class LearnerCapabilities:
     use_method = _OptionalMethod(NeuralNetworkLearner.use_method)
     untrained = _OptionalMethod(NeuralNetworkLearner.untrained)
     evaluating = _OptionalMethod(NeuralNetworkLearner.evaluating)
-    read_weights_in_place = _OptionalMethod(NeuralNetworkLearner.read_weights_in_place)
     table_predictor = _OptionalMethod(TableLearner.table_predictor)
     forget_model = _OptionalMethod(RoundManagingLearner.forget_model)
     packages_in_use = _OptionalMethod(SubprocessLearner.packages_in_use)
     delete_weight_files = _OptionalMethod(SubprocessLearner.delete_weight_files)
 
     def __init__(self, learner: object) -> None:
-        self._learner = learner
+        self._learner: Any = learner
 
     def _find_method(self, name: str) -> Callable[..., Any] | None:
         attribute = getattr(self._learner, name, None)
         return attribute if callable(attribute) else None
+
+    def read_weights(self, read: Callable[[Any], _ResultT]) -> _ResultT:
+        """Return the result of `read` for the learner's weights, which are not copied if the learner allows that.
+
+        `read` may run in the training thread, so it must not wait for that thread. It must not change or keep the weights.
+        """
+        if not self.can_bypass_get_weights("read_weights_in_place"):
+            return read(self._learner.get_weights())
+
+        def try_reading(weights: Mapping[str, Any]) -> _ResultT | OSError:
+            try:
+                return read(weights)
+            except OSError as error:  # If it passed through the learner's frames, the learner would be blamed for it.
+                return error
+
+        result: _ResultT | OSError = self._learner.read_weights_in_place(try_reading)
+        if isinstance(result, OSError):
+            raise result
+        return result
+
+    def can_bypass_get_weights(self, method: str) -> bool:
+        """Return whether the learner has `method`, and still has the `get_weights` of the class that defines it.
+
+        A subclass or a wrapper may change the weights that are shared, for example by adding noise.
+        """
+        owner = next((base for base in type(self._learner).__mro__ if method in vars(base)), None)
+        function = getattr(self._learner.get_weights, "__func__", None)
+        return function is not None and function is getattr(owner, "get_weights", None)
 
     @property
     def required_methods(self) -> dict[str, Callable[..., Any] | None]:

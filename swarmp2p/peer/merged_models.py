@@ -3,7 +3,7 @@
 import logging
 import math
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -16,7 +16,7 @@ from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.round_rules import best_model, round_of_best_model
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import cid
-from swarmp2p.ml.merge.tensors import ArrayFramework, detect_array_framework
+from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, MergedModel
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
@@ -59,7 +59,7 @@ class MergedModels:
 
     def has_arrived(self, model: ModelVersion) -> bool:
         """Return False while the round itself is still fetching a model, so that it is not fetched twice."""
-        if self._ctx.trains and self._ctx.learner.weights_template is None:  # `read` needs the learner's array type.
+        if self._ctx.trains and self._ctx.learner.weights_form is None:  # `read` needs the learner's array type.
             return False
         return model.digest != self._ctx.view.head or model.digest in self._ctx.store.held
 
@@ -86,8 +86,8 @@ class MergedModels:
 
     def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:
         """Read a stored model into memory. This call blocks."""
-        if framework is None and isinstance(template := self._ctx.learner.weights_template, Mapping):
-            framework = detect_array_framework(template)
+        if framework is None and isinstance(form := self._ctx.learner.weights_form, str):
+            framework = form
         weights = read_model(self._ctx.content.path(model.digest), self._rule, framework)
         return MergedModel(self.cid(model), model.round, weights)
 

@@ -21,8 +21,15 @@ from swarmp2p.dataplane.content.interface import ContentStore, PartialFileWithOp
 from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.quantization import ModelDeltaCodec
 from swarmp2p.ml.merge.rule import Rule
-from swarmp2p.ml.merge.tensors import read_schema, write_weights
-from swarmp2p.peer.learner import Learner
+from swarmp2p.ml.merge.tensors import (
+    ArrayFramework,
+    Weights,
+    detect_array_framework,
+    read_schema,
+    require_weights_match_schema,
+    write_weights,
+)
+from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 
 
@@ -181,7 +188,30 @@ def save_learner_weights(learner: Learner, path: Path, schema: ModelFileSchema, 
         with open_atomic_write(path, flush=flush) as file:
             streaming.write_weights_into(file, schema, lambda first, chunks: None)
     else:
-        write_weights(learner.get_weights(), path, schema)
+        LearnerCapabilities(learner).read_weights(lambda weights: write_weights(weights, path, schema))
+
+
+def detect_weights_form(weights: Weights) -> ArrayFramework | Path:
+    """Return the value for `LearnerThread.weights_form`, which holds on to no tensor."""
+    return weights if isinstance(weights, Path) else detect_array_framework(weights)
+
+
+def require_matching_learner(thread: LearnerThread, schema: ModelFileSchema) -> ArrayFramework | Path:
+    """Return the form in which a learner takes its weights. Call this in the learner's thread.
+
+    Raises:
+        SchemaMismatch: If the learner's model differs from `schema`. Only the first call checks this.
+    """
+
+    def check(weights: Weights) -> ArrayFramework | Path:
+        thread.weights_form = detect_weights_form(weights)
+        require_weights_match_schema(schema, weights)
+        return thread.weights_form
+
+    if thread.weights_form is None and (streaming := thread.capabilities.streaming) is not None:
+        streaming.require_matching_model(schema)
+        thread.weights_form = Path()
+    return thread.weights_form or thread.capabilities.read_weights(check)
 
 
 def incomplete_merged_model_name(current: RoundMergeState, excluded: Bitmap) -> str:

@@ -376,10 +376,7 @@ class ScriptSidePeerProxy:
                 return messages.UpdateWeight(parse_integer_option("weight", weight))
             case messages.WriteWeights() | messages.StreamWeights():
                 self._context.state_keeper.save()
-                if read_in_place := self._capabilities.read_weights_in_place:
-                    read_in_place(lambda weights: self._hand_over(weights, request))
-                else:
-                    self._hand_over(learner.get_weights(), request)
+                self._capabilities.read_weights(lambda weights: self._hand_over(weights, request))
                 spent = self._capabilities.privacy_spent
                 return messages.WeightsSent(cast("messages.PrivacySpent | None", spent() if spent else None))
             case messages.LoadModel():

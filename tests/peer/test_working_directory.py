@@ -76,6 +76,6 @@ async def test_the_learner_is_blamed_only_for_its_own_file_errors(tmp_path):
     with pytest.raises(LearnerFailed, match="FileNotFoundError") as failure:
         await thread.call(lambda _: missing.read_bytes())
     assert "not affected" not in str(failure.value)
-    thread.weights_template = missing
+    thread.weights_form = missing
     with pytest.raises(LearnerFailed, match="FileNotFoundError"):
         await thread.call(read_schema)

@@ -48,7 +48,7 @@ from swarmp2p.peer.evaluation.signed_results import (
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
 from swarmp2p.peer.learner import Learner, extract_shared_details, extract_test_predictions, parse_metrics
-from swarmp2p.peer.model_files import ScratchFiles, save_learner_weights
+from swarmp2p.peer.model_files import ScratchFiles, require_matching_learner, save_learner_weights
 
 _log = logging.getLogger(__name__)
 
@@ -236,9 +236,8 @@ class _FinalEvaluation:
             with ScratchFiles(ctx.content.scratch) as scratch:
 
                 def load(model: Path) -> None:
-                    assert ctx.learner.weights_template is not None
-                    template = ctx.learner.weights_template
-                    learner.set_weights(load_model_as_arrays_or_file(template, model, schema, scratch.new_path))
+                    form = require_matching_learner(ctx.learner, schema)
+                    learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
 
                 try:
                     if forget_model is None:
@@ -338,18 +337,16 @@ class _FinalEvaluation:
             if not self.is_current():
                 return {}, None, None
             with ScratchFiles(ctx.content.scratch) as scratch:
-                template, previous_weights = ctx.learner.weights_template, ctx.content.path(self._view.head)
-                assert template is not None
+                form = require_matching_learner(ctx.learner, schema)
+                previous_weights = ctx.content.path(self._view.head)
                 if mixes_local_weights_into_merged(parse_model_adoption_rule(ctx.manifest.apply)):
                     save_learner_weights(learner, previous_weights := scratch.new_path(), schema)
                 ctx.learner.state.on_residual_share_gone()
                 try:
-                    learner.set_weights(load_model_as_arrays_or_file(template, model, schema, scratch.new_path))
+                    learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
                     returned = learner.evaluate()
                 finally:
-                    learner.set_weights(
-                        load_model_as_arrays_or_file(template, previous_weights, schema, scratch.new_path)
-                    )
+                    learner.set_weights(load_model_as_arrays_or_file(form, previous_weights, schema, scratch.new_path))
             return (
                 parse_metrics(returned, ctx.manifest.metric.name, ctx.learner.warn),
                 extract_test_predictions(returned),

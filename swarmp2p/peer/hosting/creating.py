@@ -183,8 +183,11 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
     model = home.path / INITIAL_MODEL_FILE
 
     def save_weights(own: Learner) -> None:
-        untrained = LearnerCapabilities(own).untrained
-        write_initial_model(own.get_weights(), model, untrained() if untrained else None)
+        capabilities = LearnerCapabilities(own)
+        untrained = capabilities.untrained
+        capabilities.read_weights(
+            lambda weights: write_initial_model(weights, model, untrained() if untrained else None)
+        )
 
     def copy(source: Path) -> None:
         with source.open("rb") as original, open_atomic_write(model) as file:

@@ -137,7 +137,8 @@ class HostedMember:
 async def require_learner_fits(learner: Learner | None, schema: ModelFileSchema) -> None:
     """Raise `SchemaMismatch` if a learner cannot train the model that `schema` describes."""
     if learner is not None:
-        await LearnerThread(learner).call(lambda own: require_weights_match_schema(schema, own.get_weights()))
+        thread = LearnerThread(learner)
+        await thread.call(lambda _: thread.capabilities.read_weights(partial(require_weights_match_schema, schema)))
 
 
 def _require_seat_is_served(description: HomeDescription) -> None:

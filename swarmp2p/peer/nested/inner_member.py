@@ -23,12 +23,12 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema, require_weights_match_schema
+from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
 from swarmp2p.peer.completion import EXIT_GRACE_PERIOD
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, parse_metrics
 from swarmp2p.peer.message_delivery import MessageDelivery
-from swarmp2p.peer.model_files import ScratchFiles
+from swarmp2p.peer.model_files import ScratchFiles, require_matching_learner
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient, OuterMembershipContractState
 from swarmp2p.peer.nested.outer_swarm import schema_mismatch_error
 from swarmp2p.peer.nested.speaker_state import (
@@ -494,13 +494,9 @@ class NestedSwarmCoordinator:
             def load(learner: Learner) -> dict[str, float]:
                 learner_thread.state.on_load_started()
                 learner_thread.state.on_batches_consumed()
-                if learner_thread.weights_template is None:
-                    learner_thread.weights_template = learner.get_weights()
-                    require_weights_match_schema(schema, learner_thread.weights_template)
+                form = require_matching_learner(learner_thread, schema)
                 try:
-                    learner.set_weights(
-                        load_model_as_arrays_or_file(learner_thread.weights_template, path, schema, scratch.new_path)
-                    )
+                    learner.set_weights(load_model_as_arrays_or_file(form, path, schema, scratch.new_path))
                     return (
                         parse_metrics(learner.evaluate(), ctx.manifest.metric.name, learner_thread.warn)
                         if validate

@@ -170,7 +170,7 @@ class OuterSwarmRepresentative:
         _mark_logs_as_outer_swarm()
         async with open_member(MemberSetup.of(options, settings.manifest)) as member:
             context = member.context
-            context.action_wrapper, context.learner.weights_template = partial(self._wrap_action, context), Path()
+            context.action_wrapper, context.learner.weights_form = partial(self._wrap_action, context), Path()
             async with SwarmPeer.running(context) as peer, trio.open_nursery() as nursery:
                 nursery.start_soon(inner_member.forward_changes, context)
                 nursery.start_soon(self._announce_outer_stop, context)

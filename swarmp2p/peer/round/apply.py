@@ -26,7 +26,7 @@ from swarmp2p.ml.merge.apply_rules import (
     parse_model_adoption_rule,
 )
 from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
-from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, require_weights_match_schema
+from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import (
     Learner,
@@ -34,7 +34,7 @@ from swarmp2p.peer.learner import (
     has_finished_training,
     parse_metrics,
 )
-from swarmp2p.peer.model_files import ScratchFiles, save_learner_weights
+from swarmp2p.peer.model_files import ScratchFiles, require_matching_learner, save_learner_weights
 from swarmp2p.peer.round.best_score import BestScore, to_millionths
 from swarmp2p.peer.score_exchange import ScoreExchange
 from swarmp2p.peer.score_warnings import (
@@ -325,20 +325,14 @@ class ModelLoader:
         state = self._ctx.learner
         head = self._ctx.content.path(digest)
         self._ctx.learner.state.on_batches_consumed()
-        if state.weights_template is None and (streaming := state.capabilities.streaming) is not None:
-            streaming.require_matching_model(schema)
-            state.weights_template = Path()
-        elif state.weights_template is None:
-            state.weights_template = learner.get_weights()
-            require_weights_match_schema(schema, state.weights_template)
+        form = require_matching_learner(state, schema)
         local_weights = scratch.new_path()
         if any(other is None for _, other in mixes):
             save_learner_weights(learner, local_weights, schema)
-        template = state.weights_template
         reported = self._ctx.manifest.metric.name
 
         def load(model: Path) -> None:
-            learner.set_weights(load_model_as_arrays_or_file(template, model, schema, scratch.new_path))
+            learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
 
         def score(model: Path) -> float | None:
             load(model)

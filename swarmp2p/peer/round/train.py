@@ -45,7 +45,7 @@ from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context, PeerState
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.learner_capabilities import StreamingLearner
-from swarmp2p.peer.model_files import ScratchFiles
+from swarmp2p.peer.model_files import ScratchFiles, detect_weights_form
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.update_limit import UpdateSizeCheck, create_update_guard
@@ -314,17 +314,20 @@ class LocalUpdateTrainer:
         with ScratchFiles(ctx.content.scratch) as scratch:
             max_weight = self._max_weight()
 
+            def write_own(weights: Weights) -> _UnpublishedUpdateFile | IO[bytes]:
+                ctx.learner.weights_form = detect_weights_form(weights)
+                return write(weights, scratch)
+
             def write_in_thread(learner: Learner) -> tuple[_UnpublishedUpdateFile | IO[bytes] | None, int]:
                 # A finished learner passes the model on, so that the members can agree to stop.
                 if not (weight := ctx.weight.next_weight(max_weight) or int(not trained)):
                     return None, ctx.store.weight
                 if note_update := ctx.learner.capabilities.note_update:
                     note_update(round_)
-                source: Weights | StreamingLearner | None = ctx.learner.capabilities.streaming
-                if source is None:
-                    source = ctx.learner.weights_template = learner.get_weights()
                 try:
-                    return write(source, scratch), weight
+                    if (streaming := ctx.learner.capabilities.streaming) is not None:
+                        return write(streaming, scratch), weight
+                    return ctx.learner.capabilities.read_weights(write_own), weight
                 finally:
                     scratch.remove_if_closed()
 
