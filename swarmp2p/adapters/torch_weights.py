@@ -458,7 +458,8 @@ def save_initial_model(
         for _ in adapter.gather_tensors():
             pass
     else:
-        write_initial_model(adapter.get_weights(), path, untrained=adapter.untrained())
+        weights = adapter.get_weights() if needs_all_ranks else adapter.view_weights()  # Shards may exceed one GPU.
+        write_initial_model(weights, path, untrained=adapter.untrained())
     if needs_all_ranks:
         torch.distributed.barrier()
 
