@@ -193,6 +193,11 @@ accept-sites: $(VENV) $(NODE) ## Train a CNN with a large, slow site, and mix sl
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m pytest interop/acceptance/sites/accept_unequal_sites.py -s -o faulthandler_timeout=3600 $(ARGS)
 
+accept-fine-tuning: $(VENV) ## Fine-tune pretrained text and image models at three sites, and load the exports without swarmp2p
+	@tools/system-packages fashion-mnist
+	@tools/system-packages fortunes
+	$(BIN)/python -m pytest interop/acceptance/fine_tuning/accept_exports.py -s -o faulthandler_timeout=3600 $(ARGS)
+
 accept-far: $(VENV) ## Train with latencies of 300 ms and, in scaled time, 40 minutes; takes about ten minutes
 	$(BIN)/python -m interop.acceptance.high_latency $(ARGS)
 

@@ -13,11 +13,13 @@ from typing import Any
 import torch
 
 from swarmp2p.adapters.torch_non_iid_methods import CONTROL_VARIATE_SUFFIX
+from swarmp2p.adapters.torch_pretrained import describe_pretrained_model
 from swarmp2p.adapters.torch_weights import TorchModel, unwrap_module
 from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.merge.tensors import read_weights
+from swarmp2p.ml.merge.tensors import read_schema, read_weights
+from swarmp2p.ml.merge.weights_description import compare_model_metadata
 
 REQUIRED_PACKAGES = ("onnx", "onnxscript", "onnxruntime")
 ONNX_VS_TORCH_OUTPUT_TOLERANCE = 1e-3
@@ -80,6 +82,9 @@ def _copy_for_inference(module: torch.nn.Module, weights: str | Path | None) -> 
     if weights is not None:
         tensors = read_weights(Path(weights).expanduser(), "torch")
         model_weights = {name: tensor for name, tensor in tensors.items() if not name.endswith(CONTROL_VARIATE_SUFFIX)}
+        # Which layers are frozen here says nothing about the training, so only the adapter's settings are compared.
+        own = describe_pretrained_model(model, model_weights)
+        compare_model_metadata(own, read_schema(Path(weights).expanduser()).metadata, warns_if_unknown=False)
         try:
             TorchModel(model, share=model_weights.__contains__).set_weights(model_weights)
         except (RuntimeError, ConfigError) as error:

@@ -44,7 +44,7 @@ def describe_pretrained_model(module: Module, shared_names: Collection[str]) -> 
     """Return the metadata with the settings that members compare, and with those that an exported directory needs."""
     metadata = {}
     settings = {
-        f"{adapter}.{key}" + (f" of {prefix[:-1]}" if prefix else ""): value
+        f"{prefix}{adapter}.{key}": value
         for prefix, adapter, config in _find_adapters(module)
         if any(name.startswith(prefix) and _belongs_to_adapter(name, adapter) for name in shared_names)
         for key, value in _to_json_object(config.to_dict()).items()
@@ -130,7 +130,10 @@ def _describe_layout(prefix: str, model: Any, shared_names: Collection[str]) -> 
     config = {}
     generation = {}
     if _inherits(base, "PreTrainedModel"):
-        config = _to_json_object(base.config.to_diff_dict())
+        try:
+            config = _to_json_object(base.config.to_diff_dict())
+        except (TypeError, ValueError, AssertionError):  # A custom configuration may have no defaults to compare with.
+            config = _to_json_object(base.config.to_dict())
         config["architectures"] = [type(base).__name__.removeprefix("FSDP")]
         config["dtype"] = str(base.dtype).removeprefix("torch.")
         if getattr(base, "generation_config", None) is not None:

@@ -1,5 +1,7 @@
-"""The `swarmp2p export` command, which writes a home's best or latest model to a file."""
+"""The `swarmp2p export` command, which writes a home's best or latest model to a file or a directory."""
 
+import os
+import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict
@@ -13,11 +15,13 @@ from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.swarm_selection import is_project, require_existing_home
+from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
+    from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.peer.saved_models import ModelKind
     from swarmp2p.reporting.model_export import ExportedModel
 
@@ -33,13 +37,20 @@ _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
     default="model.safetensors",
     help="File to write the model to. An existing file is replaced atomically.",
 )
+@click.option(
+    "--out-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Directory to write instead of a file, for `from_pretrained` of Transformers or PEFT.",
+)
 @click.option("--latest", is_flag=True, help="Export the latest model instead of the best one.")
 @options.json_output_option
-def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json: bool) -> None:
+def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, latest: bool, as_json: bool) -> None:
     """Write the swarm's best or latest model to a safetensors file.
 
     The command reads only your home directory, so it needs no network and no running peer. It is also safe while your
     peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names.
+
+    With --out-dir, a Transformers model or a PEFT adapter is written together with its configuration.
 
     The output names the model's round and CID. A warning says if it is not the swarm's final model, because training
     has not ended or your home lacks a later model. With --json, the key `final` is false then.
@@ -55,6 +66,8 @@ def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json:
     from swarmp2p.peer.roster_file import read_roster_names
     from swarmp2p.reporting.model_export import export_model
 
+    if out_dir and click.get_current_context().get_parameter_source("out") is ParameterSource.COMMANDLINE:
+        raise click.UsageError("Pass either --out or --out-dir.")
     sources = {name: click.get_current_context().get_parameter_source(name) for name in ("manifest", "home")}
     # The saved models are enough, even if the home does not know where its manifest is.
     uses_home_alone = (
@@ -64,9 +77,14 @@ def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json:
     )
     terms = None if uses_home_alone else load_manifest(options.require_manifest(manifest))
     require_existing_home(home)
-    _refuse_to_overwrite_swarm_files(out, home, manifest.parent)
     kind: ModelKind = "latest" if latest else "best"
-    model = export_model(home, terms, kind, validate_model_output_path(out))
+    if out_dir is None:
+        _refuse_to_overwrite_swarm_files(f"--out {out}", out, home, manifest.parent)
+        model = export_model(home, terms, kind, validate_model_output_path(out))
+    else:
+        out = expand_user(out_dir)
+        _refuse_to_overwrite_swarm_files(f"--out-dir {out}", out / "config.json", home, manifest.parent)
+        model = _export_directory(home, terms, kind, out)
     names = read_roster_names(home, terms) if terms else {}
     with suppress(ConfigError, OSError):  # The model is already written, and the names are only for display.
         names |= read_names(names_file(manifest))
@@ -96,18 +114,27 @@ def export_command(manifest: Path, home: Path, out: Path, latest: bool, as_json:
         echo(f"Warning: {warning}", err=True)
 
 
-def _refuse_to_overwrite_swarm_files(out: Path, home: Path, folder: Path) -> None:
+def _export_directory(home: Path, terms: "Manifest | None", kind: "ModelKind", directory: Path) -> "ExportedModel":
+    from swarmp2p.ml.pretrained_directory import MODEL_FILE, write_pretrained_directory
+    from swarmp2p.reporting.model_export import export_model
+
+    writable = require_safe_output_path(directory / MODEL_FILE if os.path.isdir(directory) else directory).parent
+    with tempfile.TemporaryDirectory(prefix=".swarmp2p-export-", dir=writable) as scratch:
+        model = export_model(home, terms, kind, Path(scratch) / MODEL_FILE)
+        write_pretrained_directory(Path(scratch) / MODEL_FILE, directory)
+    return model
+
+
+def _refuse_to_overwrite_swarm_files(option: str, out: Path, home: Path, folder: Path) -> None:
     path = out.parent.resolve() / out.name
     is_in_home = path.is_relative_to(home.resolve())
     is_exported_model = path.parent == home.resolve() and path.suffix == ".safetensors"
     if is_in_home and (not is_exported_model or path.name in _MODEL_FILES_OF_PEER):
-        raise ConfigError(
-            f"--out {out} is among the peer's files in {home}.", "Choose a file outside the home directory."
-        )
+        raise ConfigError(f"{option} is among the peer's files in {home}.", "Choose a path outside the home directory.")
     protected = (folder / name for name in (DATA_DIR, TRAINING_SCRIPT_DIR, INITIAL_MODEL_FILE))
     if is_project(folder) and any(path.is_relative_to(each.resolve()) for each in protected):
         raise ConfigError(
-            f"--out {out} would change the project's data, training script or initial model.", "Choose another file."
+            f"{option} would change the project's data, training script or initial model.", "Choose another path."
         )
 
 

@@ -13,17 +13,26 @@ from typing import Any, get_origin
 from swarmp2p.common.files import write_atomically
 from swarmp2p.core.errors import ConfigError, MalformedModel
 from swarmp2p.core.tensor_schema import canonical_model_file_schema
+from swarmp2p.core.untrusted_json import nesting_depth
+from swarmp2p.ml.merge.buffers import parse_json_string_list
+from swarmp2p.ml.merge.dataset_labels import is_complete
 from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, read_schema
-from swarmp2p.ml.merge.weights_description import PRETRAINED_METADATA_KEY, parse_json_object
-from swarmp2p.ml.tied_tensors import copy_renamed_tensors
+from swarmp2p.ml.merge.weights_description import (
+    CLASS_NAMES_METADATA_KEY,
+    LABELS_METADATA_KEY,
+    PRETRAINED_METADATA_KEY,
+    parse_json_object,
+)
+from swarmp2p.ml.tied_tensors import TIED_TENSORS_METADATA_KEY, copy_renamed_tensors
 
 LAYOUT_VERSION = 1
+MAX_LAYOUT_DEPTH = 32
 EXPORTABLE_PEFT_TYPES = ("LORA", "IA3", "LOHA", "LOKR", "PROMPT_TUNING")
 """The methods whose saved tensors are known to be the trained ones under other names. Some others compute theirs."""
 MODEL_FILE = "model.safetensors"
 ADAPTER_FILE = "adapter_model.safetensors"
 _CODE_SETTING_NAME = re.compile(
-    r"auto_map(ping)?|custom_pipelines|megatron_(core|config)|tokenizer_kwargs|trust_remote_code"
+    r"auto_map(ping)?|custom_pipelines|megatron_(core|config)|trust_remote_code"
     r"|_?(attn|experts)_implementation\w*"
 )
 """The settings with which another site's configuration could make a loader import or download code."""
@@ -70,17 +79,20 @@ def write_pretrained_directory(model: Path, directory: Path) -> None:
     _require_exportable(layout)
     stored = schema.by_name()
     names = {name.removeprefix(layout.prefix): name for name in stored if name.startswith(layout.prefix)}
+    model_config = _with_class_names(layout.config, schema.metadata)
     if layout.adapters:
         ((adapter, config),) = layout.adapters.items()
+        tied = parse_json_object(schema.metadata.get(TIED_TENSORS_METADATA_KEY, "{}"))
         wrapper = "" if layout.is_peft_model else "base_model.model."
         names = {
             wrapper + _to_saved_adapter_name(name, adapter): source
             for name, source in names.items()
             if "original_module" not in name.split(".")
+            if not (source in tied and ".token_adapter." in name)  # PEFT ties these itself.
         }
-        files = {"adapter_config.json": config, "base_config.json": layout.config}
+        files = {"adapter_config.json": config, "base_config.json": model_config}
     else:
-        files = {"config.json": layout.config, "generation_config.json": layout.generation}
+        files = {"config.json": model_config, "generation_config.json": layout.generation}
     for other in (MODEL_FILE if layout.adapters else ADAPTER_FILE, f"{MODEL_FILE}.index.json"):
         if (directory / other).exists():
             raise ConfigError(f"{directory} holds another kind of model, in {other}.", "Choose a new directory.")
@@ -104,6 +116,7 @@ def _read_layout(metadata: Mapping[str, str]) -> PretrainedLayout:
     types: dict[str, Any] = {field.name: get_origin(field.type) or field.type for field in fields(PretrainedLayout)}
     if (
         stored.get("version") != LAYOUT_VERSION
+        or nesting_depth(metadata[PRETRAINED_METADATA_KEY].encode(errors="replace")) > MAX_LAYOUT_DEPTH
         or not all(isinstance(stored.get(name), kind) for name, kind in types.items())
         or not all(isinstance(config, dict) for config in stored["adapters"].values())
     ):
@@ -124,6 +137,18 @@ def _require_exportable(layout: PretrainedLayout) -> None:
             f"The directory would lack the tensor {layout.unshared:.200}, which the swarm does not share.",
             _MANUAL_EXPORT_HINT,
         )
+
+
+def _with_class_names(config: dict[str, Any], metadata: Mapping[str, str]) -> dict[str, Any]:
+    """Replace placeholders such as LABEL_0 with the classes that were declared or found in the dataset."""
+    names = parse_json_string_list(metadata.get(CLASS_NAMES_METADATA_KEY, metadata.get(LABELS_METADATA_KEY, ""))) or []
+    placeholders = {str(label): f"LABEL_{label}" for label in range(len(names))}
+    if not (config and is_complete(names)) or config.get("id2label", {"0": "LABEL_0", "1": "LABEL_1"}) != placeholders:
+        return config
+    return config | {
+        "id2label": dict(zip(placeholders, names, strict=True)),
+        "label2id": {name: label for label, name in enumerate(names)},
+    }
 
 
 def _to_saved_adapter_name(name: str, adapter: str) -> str:

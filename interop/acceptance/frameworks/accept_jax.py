@@ -13,7 +13,11 @@ from tests.reader.following import reader_in
 
 
 def test_jax_adapter_tests_pass() -> None:
-    files = ["tests/adapters/test_jax.py", "tests/adapters/test_conformance.py"]
+    files = [
+        "tests/adapters/test_jax.py",
+        "tests/adapters/test_conformance.py",
+        "tests/adapters/test_users_mistakes.py",
+    ]
     subprocess.run([OTHERS, "-m", "pytest", "-q", *files, "-k", "jax"], cwd=ROOT, check=True)
 
 

@@ -41,7 +41,7 @@ def start(backend: str, *arguments: str) -> subprocess.Popen[str]:
 
 @pytest.mark.parametrize("backend", ["tensorflow", "jax"])
 def test_keras_adapter_tests_pass_on_every_backend(backend: str) -> None:
-    files = [f"tests/adapters/test_{name}.py" for name in ("keras", "keras_learner", "conformance")]
+    files = [f"tests/adapters/test_{name}.py" for name in ("keras", "keras_learner", "conformance", "users_mistakes")]
     tests = start(backend, "-m", "pytest", "-q", *files, "-k", "keras")
     said, _ = tests.communicate()
     assert tests.returncode == 0, said

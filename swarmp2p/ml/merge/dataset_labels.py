@@ -40,7 +40,7 @@ def have_common_class(first: Sequence[str], second: Sequence[str]) -> bool:
 
 def warn_if_labels_may_be_shifted(local: Sequence[str]) -> None:
     """Warn about an incomplete list that cannot be compared. A gap shows that its labels were assigned on purpose."""
-    if all(local) and not _is_complete(local):
+    if all(local) and not is_complete(local):
         _log.warning(
             "The dataset has %d classes, but the model has more outputs. The swarm's initial model does not record its "
             "classes, so shifted labels cannot be detected. %s",
@@ -69,7 +69,7 @@ def compare_labels(local: Sequence[str], swarm: Sequence[str], *, may_refuse: bo
         for owner, labels in (("This site", local_labels), ("The founder's dataset", swarm_labels)):
             if missing := [repr(name) for digest, name in names.items() if digest not in labels]:
                 problem += f" {owner} lacks {', '.join(missing):.500}."
-        if may_refuse and (_is_complete(local) or _is_complete(swarm)):
+        if may_refuse and (is_complete(local) or is_complete(swarm)):
             raise SchemaMismatch(problem, _HINT)
         _log.warning("%s %s", problem, _HINT)
     elif differing:
@@ -88,7 +88,8 @@ def _is_name(entry: str) -> bool:
     return bool(entry) and not entry.startswith(_DIGEST_PREFIX)
 
 
-def _is_complete(entries: Sequence[str]) -> bool:
+def is_complete(entries: Sequence[str]) -> bool:
+    """Return whether the list has a name for each label, instead of digests."""
     return all(map(_is_name, entries))
 
 
