@@ -211,7 +211,9 @@ def require_matching_learner(thread: LearnerThread, schema: ModelFileSchema) -> 
     if thread.weights_form is None and (streaming := thread.capabilities.streaming) is not None:
         streaming.require_matching_model(schema)
         thread.weights_form = Path()
-    return thread.weights_form or thread.capabilities.read_weights(check)
+    if thread.weights_form is None:
+        return thread.capabilities.read_weights(check)
+    return thread.weights_form
 
 
 def incomplete_merged_model_name(current: RoundMergeState, excluded: Bitmap) -> str:
