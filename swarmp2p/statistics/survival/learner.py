@@ -362,7 +362,6 @@ class SummaryStatisticsLearner(ABC, Generic[ResultT]):
             ConfigError: If the swarm's merge rule is not a mean.
             SwarmError: If the model's state does not follow from the previous totals.
         """
-        WeightsWithMetadata({}, **self._description).require_same_meaning(weights)
         self._load_model(weights)
         outcome = self._progress.outcome
         must_repeat = isinstance(outcome, UnrecoverableSumsError)
