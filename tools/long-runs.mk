@@ -90,6 +90,10 @@ bench-boosting: $(VENV) ## Measure the time and memory of boosted trees on up to
 bench-language-model: $(VENV) ## Compare a small transformer's loss with wire=topk and with float32 (has bounds)
 	$(BIN)/python -m benchmarks.learning.language_model $(ARGS)
 
+bench-biased-sites: $(VENV) ## Compare method="auto" with pooled training and other methods, e.g. ARGS="--banking77 DIR" (has bounds)
+	@tools/system-packages fashion-mnist
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.biased_sites $(ARGS)
+
 bench-accuracy: accuracy ## Compare the accuracy of swarms with central training, in about an hour
 
 accuracy: $(VENV) ## Compare the accuracy of swarms with central training, in about an hour (has bounds)

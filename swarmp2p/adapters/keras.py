@@ -22,6 +22,7 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     find_missing_callback_arguments,
     translate_hpe_arguments,
 )
+from swarmp2p.adapters.keras_auto_method import create_auto_training
 from swarmp2p.adapters.keywords import CallbackKeywords, select_declared_classes
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import (
@@ -49,7 +50,9 @@ from swarmp2p.ml.merge.constant_digests import (
     select_constants,
 )
 from swarmp2p.ml.merge.dataset_labels import describe_labels
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.path_arguments import anchor_path_arguments
 
@@ -74,6 +77,7 @@ class KerasModel:
             written.
         names: The `columns`, `classes` and `vocabulary` that the user has declared.
         dataset: Local data whose `class_names`, if it has any, show how this site numbers its classes.
+        method: The training method.
 
     Raises:
         ConfigError: If the model has no weights yet, or `share` selects no tensor.
@@ -86,6 +90,7 @@ class KerasModel:
         *,
         names: Mapping[str, Any] | None = None,
         dataset: Any = None,
+        method: str = "fedavg",
     ) -> None:
         if not model().weights:
             raise ConfigError(
@@ -115,9 +120,23 @@ class KerasModel:
         constants = {name: variable for name, variable in self._frozen.items() if not is_excluded_by_name(name, share)}
         has_personal_layers = not trainable <= shared_names  # The members' models then differ on purpose.
         discovered = {} if has_personal_layers else _discover_names(model(), dataset)
-        self._description = WeightsWithMetadata({}, optional=self._statistics.names, **{**discovered, **(names or {})})
+        self._description = WeightsWithMetadata({}, **{**discovered, **(names or {})})
         self._description.metadata |= {} if has_personal_layers else _describe_constants(constants)
         self._finalized_weights: list[bytes] = []
+        self.use_method(method)
+
+    def use_method(self, method: str) -> None:
+        """Switch to the training method `"fedavg"` or `"auto"` before any training. `simulate` calls this."""
+        self.method = require_general_method(method, "Keras")
+        self.trains_plain_network = self.method.is_plain
+        self._auto = None if self.method.is_plain else create_auto_training(self._model(), self.variables)
+        self._extra_names = sorted(AUTO_TENSORS) if self._auto else []
+
+    def before_training(self) -> None:
+        """Let the training method prepare for the next batches."""
+        if self._auto is not None:
+            self._model()
+            self._auto.before_training()
 
     def _fingerprint_tensors(self, names: Collection[str]) -> dict[str, TensorFingerprint]:
         fingerprints = {}
@@ -140,7 +159,10 @@ class KerasModel:
         self._model()
         self._frozen_check.check()
         weights = {name: keras.ops.convert_to_numpy(variable) for name, variable in self.variables.items()}
-        return self._description.with_weights(weights)
+        for name, values in self._auto.update_tensors().items() if self._auto else ():
+            weights[name] = values.astype(weights.get(name, values).dtype)
+        optional = self._statistics.names.union(self._extra_names)
+        return WeightsWithMetadata(self._description.with_weights(weights), optional=optional)
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights into the shared variables.
@@ -161,6 +183,8 @@ class KerasModel:
             variable.assign(weights[name])
         self._refresh_derived_state()
         self._frozen_check.start()
+        if self._auto is not None:
+            self._auto.on_weights_loaded(weights)
 
     def _refresh_derived_state(self) -> None:
         """Update layers such as `Normalization`, which compute with constants that they derive from their weights."""
@@ -179,7 +203,7 @@ class KerasModel:
 
     def untrained(self) -> list[str]:
         """Return the names of the shared variables that are not trainable, such as moving averages."""
-        return [name for name, variable in self.variables.items() if not variable.trainable]
+        return [name for name, variable in self.variables.items() if not variable.trainable] + self._extra_names
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -200,7 +224,9 @@ class KerasModel:
                 module.training = training
 
 
-def save_initial_model(model: keras.Model, path: str | Path, share: SharedTensorSelector = None, **names: Any) -> None:
+def save_initial_model(
+    model: keras.Model, path: str | Path, share: SharedTensorSelector = None, *, method: str = "fedavg", **names: Any
+) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
     The file lists the tensors that are not trained, such as the moving averages of a `BatchNormalization` layer. Merge
@@ -210,13 +236,14 @@ def save_initial_model(model: keras.Model, path: str | Path, share: SharedTensor
         model: The Keras model, which must already have weights.
         path: The file to write.
         share: The tensors to share, by default all. Every member must pass the same value to its callback.
+        method: The members' training method.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
 
     Raises:
         ConfigError: If the model has no weights yet, or `share` selects no tensor.
     """
-    adapter = KerasModel(lambda: model, share, names=names)
+    adapter = KerasModel(lambda: model, share, names=names, method=method)
     write_weights(adapter.get_weights(), path, untrained=adapter.untrained())
 
 
@@ -229,6 +256,8 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         metric: The evaluation result to report as the swarm's metric, such as `"loss"`. Defaults to the result that has
             the name of the swarm's metric.
         share: The tensors to share, as in `save_initial_model`.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `on_train_end` defaults to `"inactive"`.
 
@@ -254,11 +283,13 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         validation_data: Any = None,
         metric: str | None = None,
         share: SharedTensorSelector = None,
+        method: str = "fedavg",
         **options: Unpack[CallbackKeywords],
     ) -> None:
         super().__init__()
         manifest, options = anchor_path(manifest), anchor_path_arguments(options)
         self._manifest, self._share, self._validation_data, self._metric = manifest, share, validation_data, metric
+        self._method = require_general_method(method, "Keras")
         self._access = SwarmAccess(manifest, options)
         known = accepted_callback_keyword_names(type(self), TrainingLoop)
         self._options = {"on_train_end": choose_default_post_training_mode(options)} | translate_hpe_arguments(
@@ -292,7 +323,11 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         # During an epoch, the JAX backend keeps the weights outside the variables. Reading `self.model` copies them
         # back, which takes time.
         model = KerasModel(
-            lambda: self.model, self._share, names=select_declared_classes(self._options), dataset=self._validation_data
+            lambda: self.model,
+            self._share,
+            names=select_declared_classes(self._options),
+            dataset=self._validation_data,
+            method=str(self._method),
         )
         self.loop = _active_fit_thread_local.loop = TrainingLoop(self._manifest, model, **self._options).__enter__()
         if self._validation_data is not None:

@@ -23,6 +23,8 @@ class KerasLearner(KerasModel):
         validation_data: The inputs and targets on which the model's metrics are reported. With `None`, no metrics are
             reported.
         share: The tensors to share with the swarm, by default all.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
 
     Raises:
@@ -44,9 +46,10 @@ class KerasLearner(KerasModel):
         batch_size: int = 32,
         validation_data: tuple[Any, Any] | None = None,
         share: SharedTensorSelector = None,
+        method: str = "fedavg",
         **names: Any,
     ) -> None:
-        super().__init__(lambda: model, share, names=names)
+        super().__init__(lambda: model, share, names=names, method=method)
         self.model = model
         self._x, self._y = x, y
         self._require_samples()
@@ -71,6 +74,7 @@ class KerasLearner(KerasModel):
 
     def train(self, interval: int) -> None:
         """Train the model on the next `interval` batches."""
+        self.before_training()
         for _ in range(interval):
             self._require_samples()
             rows = next(self._batches)

@@ -35,6 +35,8 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         metric: The logged validation value to report as the swarm's metric, such as `"val_loss"`. With `None`, no
             metrics are reported unless `evaluate` is given.
         share: The tensors to share with the swarm, as in `SwarmCallback`.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `weight` defaults to the number of
             training samples and `on_train_end` to `"inactive"`.
@@ -58,9 +60,10 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         *,
         metric: str | None = None,
         share: SharedTensorSelector = None,
+        method: str = "fedavg",
         **options: Unpack[CallbackKeywords],
     ) -> None:
-        super().__init__(manifest, metric, share, options)
+        super().__init__(manifest, metric, share, options, method)
         self._last_global_step: int | None = None
         """The optimizer steps counted so far, or `None` if this training run does not take part in the swarm."""
         self._reachable_rows: int | None = None
@@ -81,7 +84,11 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
             )
         # Lightning catches SIGTERM and exits only after the batch, which may be waiting for other members.
         trainer.should_stop = self._join_swarm(
-            pl_module, _training_dataset(trainer), lambda: _run_validation(trainer), lambda: trainer.received_sigterm
+            pl_module,
+            trainer.optimizers,
+            _training_dataset(trainer),
+            lambda: _run_validation(trainer),
+            lambda: trainer.received_sigterm,
         )
         self._last_global_step = trainer.global_step
         self._reachable_rows = _count_reachable_rows(trainer)

@@ -48,9 +48,9 @@ class SwarmCallback(MultiRankTrainingLoop):
         share: The tensors to share, by default all. Pass `"trainable"` for a model with frozen parts or LoRA adapters,
             patterns such as `["!*bn*"]` or `"head.*"`, or a function of a tensor's name.
         privacy: A differential privacy budget. With a budget, you must call `make_private` before training.
-        method: The local training method, such as `"fedprox;mu=0.1"`, `"scaffold"` or `"fedbn"` (see
-            docs/guides/training/non-iid-data.md).
-        optimizer: The loop's optimizer. FedProx and SCAFFOLD need it to correct the gradients before each step.
+        method: The training method of all members. `"auto"` suits sites whose data differ. For `"fedprox"`,
+            `"scaffold"` and `"fedbn"`, see docs/guides/training/non-iid-data.md.
+        optimizer: The loop's optimizer, which `"auto"`, `"fedprox"` and `"scaffold"` need.
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`.
 
@@ -183,6 +183,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         self._torch_model.by_method.detach()
         if self._private_training is None or self._private_training.was_bypassed():
             self._load_merged_model("head")  # Discard anything that was trained without privacy.
+            self._torch_model.before_training()
         if self._private_training is not None:
             self._private_training.close()
             self._private_training = None

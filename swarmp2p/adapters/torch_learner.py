@@ -42,9 +42,9 @@ class TorchLearner(TorchModel):
         share: The tensors to share with the swarm, by default all. Pass `"trainable"` for LoRA adapters or a frozen base.
         privacy: A differential privacy budget with `epsilon`. It requires `batches` to be a `DataLoader`. The learner
             is finished once the budget is spent, which by default is in the swarm's last round.
-        optimizer: The optimizer that `step` uses. It is required for `privacy` and for methods that change gradients.
-        method: The local training method, such as `"fedprox;mu=0.1"`, `"scaffold"`, `"ditto;lambda=0.1"` or `"fedbn"`
-            (see docs/guides/training/non-iid-data.md).
+        optimizer: The optimizer that `step` uses. It is required for `privacy` and for most methods.
+        method: The training method of all members. `"auto"` suits sites whose data differ. For `"fedprox"`,
+            `"scaffold"`, `"ditto"` and `"fedbn"`, see docs/guides/training/non-iid-data.md.
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`. The classes of a dataset such as
             `ImageFolder` are compared without them.
 
@@ -211,6 +211,7 @@ class TorchLearner(TorchModel):
             ConfigError: If `batches` yields no batch, or private training bypassed the private optimizer.
         """
         self._modes.enter_training()
+        self.before_training()
         for self._remaining_batches in range(interval, 0, -1):
             if self._is_dataset_emptied():
                 return PartialTrainingResult(interval - self._remaining_batches)

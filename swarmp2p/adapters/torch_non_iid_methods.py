@@ -5,7 +5,7 @@ privacy noise.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -36,8 +36,10 @@ class FedAvg:
         self._method, self._module, self._shared = method, module, shared
         self.extra_names: frozenset[str] = frozenset()
         """The names of the tensors that this method adds to the shared weights."""
+        self.optional_names: frozenset[str] = frozenset()
+        """Those of them that a loaded model may lack."""
 
-    def attach(self, optimizer: Optimizer | None) -> None:
+    def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
         """Register this federated training method's hook on the optimizer's steps, after any existing hooks.
 
         Raises:
@@ -57,6 +59,13 @@ class FedAvg:
         """Update this federated training method's internal state after `weights` have been loaded into the PyTorch
         module.
         """
+
+    def before_training(self) -> None:
+        """Prepare for some batches. An interval may be trained in several parts."""
+
+    def adjusted_tensors(self) -> list[Tensor]:
+        """Return the module's vectors that `before_training` may change."""
+        return []
 
     def train_batch(self, step: Callable[[], object]) -> None:
         """Train on one batch by calling `step`."""
@@ -78,7 +87,7 @@ class _GradientCorrectingTrainingMethod(FedAvg):
     _loaded_versions: list[int] | None = None
     """Each parameter's write count when weights were loaded, or `None` once the optimizer has made a step."""
 
-    def attach(self, optimizer: Optimizer | None) -> None:
+    def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
         name = self._method.name
         if not isinstance(optimizer, Optimizer):
             raise ConfigError(
@@ -254,7 +263,7 @@ class Ditto(FedProx):
     """The tensors of whichever model is not currently in the module."""
     _is_personal = False
 
-    def attach(self, optimizer: Optimizer | None) -> None:
+    def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
         super().attach(optimizer)
         self._inactive_optimizer_state: defaultdict[Tensor, Any] = defaultdict(dict)
 
@@ -321,7 +330,7 @@ class Ditto(FedProx):
 TRAINING_METHOD_CLASSES: Mapping[str, type[FedAvg]] = {
     "fedavg": FedAvg, "fedprox": FedProx, "scaffold": Scaffold, "ditto": Ditto, "fedbn": FedAvg,
 }  # fmt: skip
-"""The class that implements each training method, by the method's name."""
+"""The class that implements each training method other than `auto`, by the method's name."""
 
 
 def unshared_tensor_name_prefixes(method: TrainingMethod, module: torch.nn.Module) -> tuple[str, ...]:

@@ -55,9 +55,11 @@ class DataParallelReplicaGroup:
         self._steps: dict[str, Callable[..., Any]] = {
             "gather": self._gather_weights,
             "load": self._load_weights,
+            "prepare": self._prepare_training,
             "evaluate": self._evaluate_on_this_rank,
             "state": self._transfer_state_on_this_rank,
         }
+        self.trains_plain_network = model.trains_plain_network
         self._operation: str | None = None
         """The name of the operation that rank 0 is executing."""
         self._interruption: BaseException | None = None
@@ -86,6 +88,11 @@ class DataParallelReplicaGroup:
         tensors = {name: torch.as_tensor(value) for name, value in weights.items()}
         layout = [(name, [*tensor.shape], tensor.dtype) for name, tensor in tensors.items()]
         self._run_step("load", layout, tensors=tensors)
+
+    def before_training(self) -> None:
+        """Let the training method prepare for the next batches on all ranks."""
+        if not self._model.method.is_plain:
+            self._run_step("prepare")
 
     def untrained(self) -> set[str]:
         """Return the names of the shared tensors that are not trained, such as running statistics."""
@@ -225,6 +232,15 @@ class DataParallelReplicaGroup:
         self._model.set_weights(self._model.shard_tensors(receive()))
         if self._checks_replicas and self.is_rank_zero:
             self._loaded_sample = self._model.sample_parameters()
+
+    def _prepare_training(self) -> None:
+        """Give all ranks the adjustments of rank 0, because their running statistics may differ."""
+        self._model.before_training()
+        for tensor in self._model.by_method.adjusted_tensors():
+            values = tensor.detach().cpu().clone()
+            with self._communicating():
+                distributed.broadcast(values.view(torch.uint8), 0, self._group)
+            tensor.detach().copy_(values)
 
     def _transfer_state_on_this_rank(self, saves: bool, number: int) -> None:
         assert self._script is not None

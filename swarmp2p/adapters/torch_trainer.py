@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from pathlib import Path
 from typing import Any, cast
 
@@ -28,6 +28,7 @@ from swarmp2p.adapters.training_loop import (
 )
 from swarmp2p.common.files import anchor_path
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
+from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.peer.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
@@ -65,6 +66,7 @@ class BaseTrainerSwarmCallback:
         metric: The trainer's name for the swarm's metric. With `None`, the trainer does not evaluate merged models.
         share: The tensors to share with the swarm, as in `SwarmCallback`.
         options: Arguments of `TrainingLoop` and `SwarmPeer.open`. Their names are checked immediately.
+        method: The training method.
 
     Raises:
         ConfigError: If an option is unknown, both `metric` and `evaluate` are given, or differential privacy is
@@ -72,7 +74,12 @@ class BaseTrainerSwarmCallback:
     """
 
     def __init__(
-        self, manifest: str | Path | None, metric: str | None, share: SharedTensorSelector, options: Mapping[str, Any]
+        self,
+        manifest: str | Path | None,
+        metric: str | None,
+        share: SharedTensorSelector,
+        options: Mapping[str, Any],
+        method: str = "fedavg",
     ) -> None:
         manifest, options = anchor_path(manifest), anchor_path_arguments(options)
         self._access = SwarmAccess(manifest, options)
@@ -95,6 +102,7 @@ class BaseTrainerSwarmCallback:
                 warn_if_maximizing_loss(metric, terms.metric)
         self._manifest, self._share = manifest, share
         self._metric = metric
+        self._method = require_general_method(method, type(self).__name__)
         self._default_weight: _DatasetLength | None = None
         self._loop: TrainingLoop | None = None
         self._unstarted_loop = UnstartedLoop()
@@ -112,6 +120,7 @@ class BaseTrainerSwarmCallback:
     def _join_swarm(
         self,
         model: torch.nn.Module,
+        optimizers: Sequence[torch.optim.Optimizer],
         dataset: Any,
         measure: Callable[[], Mapping[str, Any] | None],
         shutdown_requested: Callable[[], bool] = lambda: False,
@@ -120,6 +129,7 @@ class BaseTrainerSwarmCallback:
 
         Args:
             model: The module that the trainer trains.
+            optimizers: The optimizers that train it.
             dataset: The training data, whose length is this member's default weight.
             measure: A function that runs the trainer's evaluation and returns metrics by name, or `None`.
             shutdown_requested: A function that returns whether the trainer has caught a termination signal.
@@ -137,7 +147,10 @@ class BaseTrainerSwarmCallback:
                     "Pass the number of samples as `weight`.",
                 )
             options["weight"] = self._default_weight = _DatasetLength(len(dataset))
-        replica = TorchModel(model, self._share, names=select_declared_classes(options), dataset=dataset)
+        replica = TorchModel(
+            model, self._share, method=str(self._method), names=select_declared_classes(options), dataset=dataset
+        )
+        replica.by_method.attach(optimizers)
         loop_model: LoopModel = replica
         self._replicas = None
         if world_size() > 1:

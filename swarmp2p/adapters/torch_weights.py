@@ -21,6 +21,7 @@ from swarmp2p.adapters.tensor_selection import (
     is_excluded_by_name,
     select_shared_tensor_names,
 )
+from swarmp2p.adapters.torch_auto_method import TorchAutoMethod
 from swarmp2p.adapters.torch_constants import describe_constants, quantized_state
 from swarmp2p.adapters.torch_distributed import (
     MULTI_GPU_GUIDE,
@@ -100,9 +101,9 @@ class TorchModel:
                 "Pass the torch.nn.Module instance itself.",
             )
         require_supported_parallelism(module, allow_sharded=allow_sharded)
-        if is_sharded(module) and (keeps_buffers or parse_training_method(method).name == "scaffold"):
+        if is_sharded(module) and (keeps_buffers or parse_training_method(method).name in ("auto", "scaffold")):
             raise ConfigError(
-                f"{'Differential privacy' if keeps_buffers else 'The training method scaffold'} is not supported "
+                f"{'Differential privacy' if keeps_buffers else 'The training method ' + method} is not supported "
                 f"for a model that is sharded with FSDP, because it needs the whole gradient of each parameter.",
                 f"Train without fully_shard. See {MULTI_GPU_GUIDE}.",
             )
@@ -166,8 +167,13 @@ class TorchModel:
         self._aliases = _find_tied_parameters(self._module, names)
         """The first shared name of each tied parameter, by its further names. A swarm's model may omit those."""
         self._trained_names = [names[shared_name] for shared_name in shared]
-        self.by_method: FedAvg = TRAINING_METHOD_CLASSES[method.name](method, self._module, shared)
+        self.by_method: FedAvg = (
+            TorchAutoMethod(self._module, names, is_private=self._keeps_buffers)
+            if method.name == "auto"
+            else TRAINING_METHOD_CLASSES[method.name](method, self._module, shared)
+        )
         """The object that implements the training method."""
+        self.trains_plain_network = method.is_plain and not is_sharded(self._module)
         self._spectral_norms = SpectralNormEstimates(self._module, names)
         self._frozen_buffer_names = self._shared_buffer_names() if self._keeps_buffers else set()
         self._received_buffers: dict[str, torch.Tensor] = {}
@@ -287,7 +293,7 @@ class TorchModel:
         optional = {*self._statistics.names, *self._aliases, *self._loss_buffers}.intersection(tensors)
         weights = WeightsWithMetadata(
             tensors | self._received_buffers | self.by_method.get_extra_tensors(),
-            optional=optional,
+            optional=optional | self.by_method.optional_names,
         )
         weights.metadata |= self._description.metadata
         if self._aliases and self._omits_aliases:
@@ -336,7 +342,8 @@ class TorchModel:
         self._description.require_same_meaning(weights)
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
         required = self._shared_names.keys() - self._statistics.names - self._aliases.keys() - self._loss_buffers
-        if mismatched := sorted(weights.keys() ^ (names.keys() | required | self.by_method.extra_names)):
+        expected = names.keys() | required | self.by_method.extra_names
+        if mismatched := sorted((weights.keys() ^ expected) - self.by_method.optional_names):
             raise SchemaMismatch(
                 f"The swarm's model contains the tensor {mismatched[0]}, which is not among the local model's shared tensors."
                 if mismatched[0] in weights
@@ -356,6 +363,10 @@ class TorchModel:
         }
         # The members' own vectors may point in opposite directions, so their average could make a saved model explode.
         self._received_buffers |= {name: vector.cpu() for name, vector in vectors.items() if name in names}
+
+    def before_training(self) -> None:
+        """Let the training method prepare for the next batches."""
+        self.by_method.before_training()
 
     def _load_state(self, tensors: Mapping[str, Any]) -> None:
         """Load a part of the state dict."""
@@ -439,7 +450,7 @@ def save_initial_model(
         model: The module.
         path: The file to write.
         share: The tensors to share, by default all. Every member must pass the same value to its callback.
-        method: The members' training method. `"scaffold"` and `"fedbn"` change which tensors are shared.
+        method: The members' training method. `"auto"`, `"scaffold"` and `"fedbn"` change which tensors are shared.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
 

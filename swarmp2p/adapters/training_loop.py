@@ -87,6 +87,7 @@ class TrainingThreadProxyLearner:
         self._model, self._description = model, WeightsWithMetadata({}, **names)
         self._evaluate = evaluate
         self.trained_tensors = LearnerCapabilities(model).trained_tensors
+        self.trains_plain_network = LearnerCapabilities(model).trains_plain_network
         self._requests: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._pending_interval: Future[PartialTrainingResult | None] | None = None
         self._error: BaseException | None = None
@@ -252,6 +253,8 @@ class TrainingThreadProxyLearner:
             if self.finished:
                 pending.set_result(PartialTrainingResult(0))
                 return
+            if (prepare := getattr(self._model, "before_training", None)) is not None:
+                prepare()
             self.interval = interval
             self.longest_interval = max(interval, self.longest_interval)
             self._pending_interval = pending

@@ -40,6 +40,8 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
             no metrics are reported unless `evaluate` is given.
         share: The tensors to share, as in `SwarmCallback`. Defaults to all tensors, or to the trainable ones for a
             model with PEFT adapters.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `weight` defaults to the number of
             training samples and `on_train_end` to `"inactive"`.
@@ -63,6 +65,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         *,
         metric: str | None = None,
         share: SharedTensorSelector = None,
+        method: str = "fedavg",
         **options: Unpack[CallbackKeywords],
     ) -> None:
         if not isinstance(trainer, Trainer):
@@ -73,7 +76,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         # The Trainer does the same for metric_for_best_model.
         if metric is not None and not metric.startswith("eval_"):
             metric = f"eval_{metric}"
-        super().__init__(manifest, metric, share, options)
+        super().__init__(manifest, metric, share, options, method)
         self._trainer = trainer
         self._kept_layers: dict[str, Module] = {}
         """The normalization layers that the user has put in evaluation mode, until the first step is over."""
@@ -111,7 +114,9 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         if hasattr(vocabulary, "get_vocab"):
             self._options.setdefault("vocabulary", vocabulary)
         self._kept_layers = normalization_layers_kept_in_evaluation_mode(at["model"])
-        control.should_training_stop = self._join_swarm(at["model"], self._trainer.train_dataset, self._run_evaluation)
+        control.should_training_stop = self._join_swarm(
+            at["model"], [at["optimizer"]], self._trainer.train_dataset, self._run_evaluation
+        )
         return control
 
     @simplify_user_facing_errors()

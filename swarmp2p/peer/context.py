@@ -33,6 +33,8 @@ from swarmp2p.dataplane.content.interface import StoreWithOptionalMethods
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.interface import Host
+from swarmp2p.ml.auto_method.momentum import effective_apply_rule
+from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, parse_model_adoption_rule
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
@@ -300,6 +302,11 @@ class Context:
     def is_nested(self) -> bool:
         """Whether this peer belongs to a nested swarm, as an inner member or as its representative."""
         return self.action_wrapper is not None
+
+    async def apply_rule(self) -> MergedModelAdoptionRule:
+        """Return the apply rule that this peer follows. It depends on the model, so the latest one must have arrived."""
+        agreed = parse_model_adoption_rule(self.manifest.apply)
+        return effective_apply_rule(agreed, self.rule, await self.models.schema(), is_nested=self.is_nested)
 
     @property
     def is_large_swarm(self) -> bool:

@@ -219,6 +219,11 @@ class LearnerCapabilities:
         return declared if isinstance(declared, TrainingMethod) else TrainingMethod()
 
     @property
+    def trains_plain_network(self) -> bool:
+        """Whether the learner uses plain FedAvg, although it supports `method="auto"`."""
+        return getattr(self._learner, "trains_plain_network", None) is True
+
+    @property
     def is_subprocess(self) -> bool:
         """Whether the learner is a `SubprocessLearner`."""
         return getattr(self._learner, "is_elsewhere", None) is True

@@ -20,8 +20,10 @@ from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
+from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
@@ -54,12 +56,17 @@ def require_array_framework(framework: object) -> None:
         raise ConfigError(f"Invalid value for `framework`: {framework!r:.60}.", 'Pass "numpy" or "torch".')
 
 
+def exported_schema(model: ModelFileSchema, rule: Rule) -> ModelFileSchema:
+    """Return a swarm's schema without the state of its merge rule and of the method `auto`."""
+    return without_method_tensors(rule.weights_schema(model))
+
+
 def read_model(path: Path, rule: Rule, framework: ArrayFramework | None) -> dict[str, Any]:
     """Read a swarm's model into memory, without the merge rule's state, and with tied tensors under all their names."""
     schema = read_schema(path)
     if framework is None:
         framework = "torch" if schema.metadata.get(FRAMEWORK_METADATA_KEY) == "pt" and find_spec("torch") else "numpy"
-    mapped: dict[str, Any] = read_weights(path, framework, rule.weights_schema(schema).by_name())
+    mapped: dict[str, Any] = read_weights(path, framework, exported_schema(schema, rule).by_name())
     # A mapped array would hold on to its file and a descriptor for as long as the caller keeps it.
     copies = {name: array.clone() if framework == "torch" else array.copy() for name, array in mapped.items()}
     return with_saved_description(with_aliases(copies, schema), schema.metadata)
@@ -71,7 +78,7 @@ def write_exported_model(source: Path, destination: Path, rule: Rule, write_unch
     If that changes nothing, `write_unchanged` is called to put the file at `destination`, so that it keeps its CID.
     """
     schema = read_schema(source)
-    weights = rule.weights_schema(schema)
+    weights = exported_schema(schema, rule)
     if weights.head == schema.head and not omitted_aliases(schema):
         write_unchanged()
     else:

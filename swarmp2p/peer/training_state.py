@@ -15,6 +15,8 @@ class TrainingState:
         """The digest of the model that was last loaded into the learner, and the number of merges that produced it."""
         self.has_trained_weights = False
         """Whether the learner has trained an update since a model was last loaded into it."""
+        self.update_base: Digest | None = None
+        """The model from which the last update was trained."""
         self.has_stepped_ahead = False
         """Whether the weights contain a share of the stored residual (see `swarmp2p.ml.merge.step_ahead`)."""
         self.has_linked_local_model = False
@@ -58,3 +60,4 @@ class TrainingState:
 
     def on_update_written(self, batches: int) -> None:
         self.has_trained_weights = batches > 0
+        self.update_base = self.unpublished_base

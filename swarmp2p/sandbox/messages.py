@@ -52,6 +52,7 @@ class Hello(NamedTuple):
     manages_rounds: bool | Absent = Absent.KEY
     shares_statistics: bool | Absent = Absent.KEY
     only_evaluates: bool | Absent = Absent.KEY
+    trains_plain_network: bool | Absent = Absent.KEY
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import LearnerFailed, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
+from swarmp2p.ml.merge.method_tensors import require_same_method
 from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import compare_model_metadata
 from swarmp2p.ml.privacy.budget import PrivacyBudget
@@ -445,6 +446,7 @@ class TrainingScriptProxyLearner:
         self.has_stateful_evaluation = hello.has_stateful_evaluation is True
         self.manages_rounds = hello.manages_rounds is True
         self.shares_statistics = hello.shares_statistics is True
+        self.trains_plain_network = hello.trains_plain_network is True
         self.only_evaluates = hello.only_evaluates is True
         self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)
         if (budget := hello.budget) is not messages.Absent.KEY:
@@ -493,6 +495,7 @@ class TrainingScriptProxyLearner:
             sent = receive_header(read)
         with mark_model_error_text_as_untrusted():
             compare_model_metadata(sent.metadata, schema.metadata)  # Names explain a mismatch better than shapes do.
+            require_same_method(sent, schema)
             require_same_tensors(sent, schema)
 
     @contextmanager

@@ -321,6 +321,8 @@ class ScriptSidePeerProxy:
             hello = hello._replace(manages_rounds=True)
         elif self._capabilities.shares_statistics:
             hello = hello._replace(shares_statistics=True)
+        if self._capabilities.trains_plain_network:
+            hello = hello._replace(trains_plain_network=True)
         if self._capabilities.only_evaluates:
             hello = hello._replace(only_evaluates=True)
         self._context.has_joined = True

@@ -176,6 +176,8 @@ class SimulatedModelUpdate:
     weight: int
     trained: bool = True
     """False if the learner had already finished training."""
+    pulls_apart: bool = False
+    """Whether this update has shown that the member needs `method="auto"`."""
 
 
 def _transmitted_size(padded_chunk: bytes | bytearray | memoryview) -> int:
@@ -248,7 +250,7 @@ class MergedModelSequence:
             oldest.unlink()
         if self._terms.apply.heads:
             self.start = self._folder / "start.safetensors"
-            self._terms.apply.mix(self._heads[1], merged, self.start)
+            self._terms.apply.extrapolate(self._heads[1 : 1 + self._terms.apply.heads], merged, self.start)
         self.cid = _file_cid(merged)
 
     def _mask_groups(self, members: int) -> Sequence[Sequence[int]]:

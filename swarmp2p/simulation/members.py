@@ -10,6 +10,8 @@ from typing import Any, ClassVar, TypeAlias
 
 from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.auto_method.advice import DriftDetector
+from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
 from swarmp2p.ml.detailed_results import SiteResults
 from swarmp2p.ml.merge.apply_rules import LocalTrainingDeltaRebaser, mixes_local_weights_into_merged
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, add_residual_share, uses_step_ahead
@@ -125,6 +127,7 @@ class SimulatedMember:
         self._unchanged_training = UnchangedTrainingDetector(f"member {self.name}")
         self._guard: UpdateGuard | None = None
         self._oversized_updates = OversizedUpdateLog()
+        self._drift: DriftDetector | None = None
         self._update_count = 0
 
     @contextmanager
@@ -176,6 +179,9 @@ class SimulatedMember:
         )
         if self._has_stepped_ahead:
             add_residual_share(self._residual, head, start := self._update)
+        elif start is not None and self._trained and corrects_drift(terms.apply, terms.rule):
+            correct_drift(head, self._weights, start, self._update)
+            start = self._update
         if self._overlap_batches:
             LocalTrainingDeltaRebaser(self._weights).mix(self._overlap_weights, start or head, self._update)
             self.load(learner, self._update, terms)
@@ -271,7 +277,13 @@ class SimulatedMember:
             learner.train(overlap_batches)
             write_weights(learner.get_weights(), self._overlap_weights, terms.weights_schema)
             self._overlap_batches = overlap_batches
-        return SimulatedModelUpdate(path, weight, trains)
+        return SimulatedModelUpdate(path, weight, trains, trains and self._pulls_apart(learner, head, terms))
+
+    def _pulls_apart(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
+        if not LearnerCapabilities(learner).trains_plain_network:
+            return False
+        self._drift = self._drift or DriftDetector(terms.rule, terms.apply)
+        return self._drift.pulls_apart(memory_map_model_file(self._weights), head, self._update_count - 1)
 
     def _limit_if_oversized(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
         """Check the size of the saved update as a peer does, and return whether it was scaled down."""

@@ -23,6 +23,9 @@ from swarmp2p.control.terms.manifest import Manifest, Metric, ModelValidationDis
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import UNLIMITED_ROUNDS, PeerSettings
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, SchemaMismatch
+from swarmp2p.ml.auto_method.advice import suggest_auto
+from swarmp2p.ml.auto_method.model_files import add_method_tensors
+from swarmp2p.ml.auto_method.momentum import effective_apply_rule
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.merge.apply_rules import (
     MergedModelAdoptionRule,
@@ -30,6 +33,7 @@ from swarmp2p.ml.merge.apply_rules import (
     parse_model_adoption_rule,
 )
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
+from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, require_rule_suits_update_codec, rule_from_draft
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
@@ -218,11 +222,13 @@ def run_rounds(
     overlap: bool = False,
     inner: InnerSwarms | None = None,
     on_evaluated: Callable[[Sequence[MemberModelEvaluation]], object] | None = None,
+    suggests_auto: bool = False,
 ) -> Iterator[SimulatedRound]:
     """Run the swarm's rounds, and yield each one after all members have evaluated its merged model.
 
     Training starts from the latest model in `models`, with `batches` batches between merges. `rounds`, `on_turn` and
-    `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model.
+    `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model. With
+    `suggests_auto`, members that pull apart cause one hint.
     """
     started_at, included, merged_at, swarm = time.monotonic(), 0, 0.0, pool.swarm
     received = _bytes_received_per_round(swarm.terms, len(swarm.members), colluders=swarm.manifest.f)
@@ -254,6 +260,12 @@ def run_rounds(
             evaluation, update = next(turns)
             evaluations.append(evaluation)
             member_updates.append(update)
+        drifting = [
+            each.name for each, sent in zip(swarm.members, member_updates, strict=True) if sent and sent.pulls_apart
+        ]
+        if drifting and suggests_auto:
+            suggests_auto = False
+            suggest_auto(f"member {drifting[0]}")
         if number:
             member_metrics = {
                 member.name: evaluation.metrics for member, evaluation in zip(swarm.members, evaluations, strict=True)
@@ -654,7 +666,7 @@ def simulate(
         apply: How members apply a merged model. Defaults to "replace".
         overlap: Whether members continue training while a round merges, as under `[local]` in `swarm.toml`. Defaults
             to False.
-        method: The training method of all members, such as "scaffold" (docs/guides/training/non-iid-data.md). By
+        method: The training method of all members, such as "auto" (docs/guides/training/non-iid-data.md). By
             default, the learners' own method, or else "fedavg".
         initial_model: The initial weights by name, or a safetensors file. By default, the first learner's weights.
         evaluate: A function that evaluates each merged model once for all members, on held-out data. It receives a
@@ -755,7 +767,9 @@ def simulate(
             on_start(0, len(rows))
         if gpus is not None or ray is not None:
             factory, evaluator, processes = _move_learners_to_workers(factory, evaluator, processes, gpus, ray, stack)
-        swarm, kind = _create_swarm(factory, manifest, initial_model, evaluator, stack)
+        swarm, kind = _create_swarm(
+            factory, manifest, initial_model, evaluator, stack, is_nested=swarm_size is not None
+        )
         swarm, inner = _split_into_nested_swarms(
             swarm, folder, len(rows), overlap, swarm_size, inner_rounds, inner_rule
         )
@@ -780,6 +794,7 @@ def simulate(
                 overlap=overlap,
                 inner=inner,
                 on_evaluated=evaluations.append,
+                suggests_auto=method is None and inner is None,
             ):
                 history.rounds.append(round_)
                 history.final = _read_merged_weights(swarm, models.head, kind)
@@ -819,7 +834,7 @@ def simulate(
 
 
 def _read_merged_weights(swarm: SimulatedSwarm, model: Path, kind: ArrayFramework) -> Mapping[str, Any]:
-    schema = swarm.terms.weights_schema
+    schema = without_method_tensors(swarm.terms.weights_schema)
     return with_aliases(read_weights(model, kind, schema.by_name()), schema)
 
 
@@ -907,6 +922,8 @@ def _create_swarm(
     initial_model: Mapping[str, Any] | str | Path | None,
     evaluator: ModelEvaluator | None,
     stack: ExitStack,
+    *,
+    is_nested: bool,
 ) -> tuple[SimulatedSwarm, ArrayFramework]:
     """Set up a simulated swarm as the `swarmp2p found` command would set up a real one, and return it with the kind of
     arrays that its learners use.
@@ -934,20 +951,18 @@ def _create_swarm(
         )
     if initial_model is not None and not method.is_plain:
         _require_model_fits_training_method(initial_model, learner_weights, method)
-    if isinstance(initial_model, str | Path):
-        model = Path(initial_model)
-    else:
-        model = factory.folder / "first.safetensors"
-        first_weights, untrained = (
-            learner_weights if initial_model is None else initial_model,
-            get_untrained() if get_untrained else None,
-        )
-        if untrained and initial_model is not None:  # The first model may lack optional tensors.
-            untrained = initial_model.keys() & untrained
-        write_initial_model(first_weights, model, untrained, keeps_aliases=True)
+    first = factory.folder / "first.safetensors"
+    model = Path(initial_model) if isinstance(initial_model, str | Path) else first
+    untrained = get_untrained() if get_untrained else None
+    if initial_model is None:
+        write_initial_model(learner_weights, model, untrained, keeps_aliases=True)
+    elif not isinstance(initial_model, str | Path):  # It may lack optional tensors.
+        write_initial_model(initial_model, model, untrained and initial_model.keys() & untrained, keeps_aliases=True)
+    model = add_method_tensors(model, infer_weights_schema(learner_weights), first, untrained)
     genesis = stack.enter_context(initial_model_file(rule, model))
     schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
     limits = should_limit_updates(manifest.settings, manifest.max_rounds)
+    apply_rule = effective_apply_rule(apply_rule, rule, schema, is_nested=is_nested)
     terms = ModelMergeSettings(rule, apply_rule, manifest.max_abs, schema, limits)
     return SimulatedSwarm(
         members, factory.fresh_member, manifest, terms, genesis, evaluator, out_of_process, method=method

@@ -5,7 +5,7 @@ machines, and nobody can verify it. Members still agree on the rule, because mem
 differently would be running different algorithms.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar
 
@@ -41,7 +41,7 @@ class MergedModelAdoptionRule:
     replaces_weights = True
     """Whether the merged model replaces the local weights, in which case `mix` is not needed."""
     heads = 0
-    """The number of earlier models that `mix` needs: 1 for the previous head, or 0 if it uses the learner's weights."""
+    """The number of earlier models that `extrapolate` uses, or 0 if `mix` uses the learner's weights."""
 
     def __init__(self, *values: RuleParameterValue) -> None:
         """Set the parameters in the order of `PARAMETERS`, and use the defaults for omitted ones.
@@ -75,6 +75,10 @@ class MergedModelAdoptionRule:
             "instead of mixing the two"
         )
 
+    def extrapolate(self, ancestors: Sequence[Path], merged: Path, out: Path) -> None:
+        """Write the weights from which training resumes, given one to `heads` predecessors of `merged`, newest first."""
+        self.mix(ancestors[0], merged, out)
+
 
 class ElasticAveragingRule(MergedModelAdoptionRule):
     """The rule `elastic/1;alpha=…` for resuming training after a merge, which moves the local weights part of the way
@@ -94,7 +98,7 @@ class ElasticAveragingRule(MergedModelAdoptionRule):
 
     def mix(self, other: Path, merged: Path, out: Path) -> None:
         alpha = self._parameters["alpha"]
-        _blend_local_and_merged_model_files(out, lambda x, z: x + (z - x) * x.dtype.type(alpha), other, merged)
+        blend_model_files(out, lambda x, z: x + (z - x) * x.dtype.type(alpha), other, merged)
 
 
 class NesterovMomentumRule(MergedModelAdoptionRule):
@@ -116,10 +120,13 @@ class NesterovMomentumRule(MergedModelAdoptionRule):
     heads = 1
 
     def mix(self, other: Path, merged: Path, out: Path) -> None:
-        momentum, untrained_names = self._parameters["momentum"], non_trainable_tensor_names(read_schema(merged))
-        _blend_local_and_merged_model_files(
-            out, lambda g, z: z + (z - g) * z.dtype.type(momentum), other, merged, unmixed=untrained_names
-        )
+        extrapolate_model(other, merged, out, float(self._parameters["momentum"]))
+
+
+def extrapolate_model(previous: Path, merged: Path, out: Path, momentum: float) -> None:
+    """Write `merged` plus `momentum` times the change of its trainable tensors since `previous`."""
+    untrained_names = non_trainable_tensor_names(read_schema(merged))
+    blend_model_files(out, lambda g, z: z + (z - g) * z.dtype.type(momentum), previous, merged, unmixed=untrained_names)
 
 
 MODEL_ADOPTION_RULES_BY_NAME: Mapping[str, type[MergedModelAdoptionRule]] = {
@@ -142,7 +149,7 @@ class LocalTrainingDeltaRebaser:
         """Write to `out` the `merged` model plus the difference between the local weights `own` and the base weights
         from which they were trained.
         """
-        _blend_local_and_merged_model_files(
+        blend_model_files(
             out,
             lambda x, z, g: x - g + z,
             own,
@@ -152,7 +159,7 @@ class LocalTrainingDeltaRebaser:
         )
 
 
-def _blend_local_and_merged_model_files(
+def blend_model_files(
     out: Path,
     formula: Callable[..., TensorElementArray],
     own: Path,

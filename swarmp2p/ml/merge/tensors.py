@@ -37,6 +37,7 @@ from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_n
 from swarmp2p.ml.merge.chunk_layout import UNSUPPORTED_DTYPE_HINT, MemoryMappedModelFile, TensorElementRange
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.mean_kernels import MEAN_KERNELS_BY_DTYPE
+from swarmp2p.ml.merge.method_tensors import require_same_method
 from swarmp2p.ml.merge.validate import require_finite_in_range_tensor_values
 from swarmp2p.ml.merge.weights_description import (
     MODEL_DESCRIPTION_METADATA_KEYS,
@@ -572,6 +573,7 @@ def require_weights_match_schema(schema: ModelFileSchema, weights: Mapping[str, 
     learner_schema = infer_schema_without_local_only_tensors(weights, schema)
     # Compare names first, because they explain a mismatch better than shapes do.
     compare_model_metadata(learner_schema.metadata, schema.metadata)
+    require_same_method(learner_schema, schema)
     if _collect_tensor_names_dtypes_shapes(learner_schema) != _collect_tensor_names_dtypes_shapes(schema):
         raise SchemaMismatch(
             f"The local model does not match the swarm's model: {describe_schema_difference(schema, learner_schema)}",

@@ -13,6 +13,7 @@ from swarmp2p.ml.merge.rule import strip_rule_whitespace_and_semicolon
 
 DEFAULT_PARAMETERS_BY_TRAINING_METHOD: Mapping[str, Mapping[str, float]] = {
     "fedavg": {},
+    "auto": {},
     "fedprox": {"mu": 0.1},
     "scaffold": {},
     "ditto": {"lambda": 0.1},
@@ -41,7 +42,7 @@ class TrainingMethod:
     @property
     def is_stateful(self) -> bool:
         """Whether each member has local state that must persist from round to round."""
-        return self.name in ("scaffold", "ditto", "fedbn")
+        return self.name in ("auto", "scaffold", "ditto", "fedbn")
 
 
 def parse_training_method(text: object) -> TrainingMethod:
@@ -85,3 +86,14 @@ def parse_training_method(text: object) -> TrainingMethod:
                 f"Set `{key}` to a non-negative number.",
             )
     return TrainingMethod(name, {**DEFAULT_PARAMETERS_BY_TRAINING_METHOD[name], **values})
+
+
+def require_general_method(text: object, subject: str) -> TrainingMethod:
+    """Parse the method of a front end that cannot change its gradients, and which `subject` names in the error."""
+    method = parse_training_method(text)
+    if method.name not in ("fedavg", "auto"):
+        raise ConfigError(
+            f"{subject} does not support the training method {method.name}.",
+            'Pass method="auto", or train with a TorchLearner. See docs/guides/training/non-iid-data.md.',
+        )
+    return method

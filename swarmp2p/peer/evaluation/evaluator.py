@@ -22,6 +22,7 @@ from swarmp2p.core.round_rules import best_model, round_of_best_model
 from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.content.interface import remove_file_from_store
 from swarmp2p.dataplane.content.unixfs import Hashed, cid_text, hash_file, parse_cid
+from swarmp2p.ml.auto_method.model_files import add_method_tensors
 from swarmp2p.ml.boosting.slots import has_training_site
 from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import DetailedResults
@@ -267,9 +268,11 @@ class _FinalEvaluation:
         def write() -> Hashed:
             self._statement_sync.statement_store.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             # A simulation does not write the names of columns and classes.
-            if read_schema(local_model).metadata.keys() - {FRAMEWORK_METADATA_KEY}:
-                require_weights_match_schema(schema, local_model)
-            copy_without_aliases(local_model, copy, schema)
+            is_described = read_schema(local_model).metadata.keys() - {FRAMEWORK_METADATA_KEY}
+            source = add_method_tensors(local_model, schema, copy)
+            if is_described:
+                require_weights_match_schema(schema, source)
+            copy_without_aliases(source, copy, schema)
             return hash_file(copy)
 
         def add_to_store() -> Path:

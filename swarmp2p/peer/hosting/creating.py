@@ -32,8 +32,9 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.address_book import save_relays
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
+from swarmp2p.ml.auto_method.model_files import add_method_tensors
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.hosting.experiments import other_experiments, select_experiment
@@ -189,6 +190,13 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
             lambda weights: write_initial_model(weights, model, untrained() if untrained else None)
         )
 
+    def adopt_training_method(own: Learner) -> None:
+        capabilities = LearnerCapabilities(own)
+        untrained = capabilities.untrained
+        add_method_tensors(
+            model, capabilities.read_weights(infer_weights_schema), model, untrained() if untrained else None
+        )
+
     def copy(source: Path) -> None:
         with source.open("rb") as original, open_atomic_write(model) as file:
             shutil.copyfileobj(original, file)
@@ -204,6 +212,8 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
     if source is not None:
         await require_learner_fits(learner, rule_from_draft(terms.rule).weights_schema(read_schema(source)))
         await trio.to_thread.run_sync(copy, source)
+        if learner is not None:
+            await LearnerThread(learner).call(adopt_training_method)
     require_options_fit_terms(setup.options, terms)
 
 

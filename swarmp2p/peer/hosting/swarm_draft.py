@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from numbers import Integral
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from swarmp2p.control.admin.founding import complete_draft_manifest
@@ -15,8 +16,10 @@ from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
 from swarmp2p.core.config import SWARM_FACTS, UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
+from swarmp2p.ml.auto_method.model_files import add_method_tensors
 from swarmp2p.ml.merge.codec_choice import codec_of_rule
 from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id
+from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.hosting.keywords import DraftWithDefaults
 
 _log = logging.getLogger(__name__)
@@ -97,7 +100,11 @@ class SwarmDraft:
             draft = replace(draft, rule=stored.rule)
         if self.raised_rounds(stored):
             draft = replace(draft, max_rounds=stored.max_rounds)
-        wanted = complete_draft_manifest(draft, self.draft.initial_model or model)
+        with TemporaryDirectory(prefix="swarmp2p-") as folder:
+            source = self.draft.initial_model or model
+            if source != model and source.is_file() and model.is_file():
+                source = add_method_tensors(source, read_schema(model), Path(folder) / model.name)
+            wanted = complete_draft_manifest(draft, source)
         for stated, setting in compared.items():
             section, name = _HASHED_AS.get(stated, stated)
             key = MANIFEST_SCHEMA[section][name]

@@ -7,6 +7,8 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import TypeAlias
 
@@ -20,6 +22,7 @@ from swarmp2p.core.errors import QuotaExceeded, SwarmError
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest, Phase, ValidationReportFlag
+from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
 from swarmp2p.ml.merge.apply_rules import (
     LocalTrainingDeltaRebaser,
     mixes_local_weights_into_merged,
@@ -61,7 +64,7 @@ class DuringMergeTrainer:
 
     def __init__(self, context: Context) -> None:
         self._ctx = context
-        self._update_weights: Path | None = None
+        self.update_weights: Path | None = None
         """The file with the weights of the last update, as the learner returned them."""
         self._is_automatic = context.settings.overlap is None and not mixes_local_weights_into_merged(
             parse_model_adoption_rule(context.manifest.apply)
@@ -109,7 +112,7 @@ class DuringMergeTrainer:
         if weights is not None:
             saved = self._ctx.content.scratch()
             link_or_copy(weights, saved)
-            self._update_weights = saved
+            self.update_weights = saved
 
     def rebase_rule(self, learner: Learner) -> LocalTrainingDeltaRebaser | None:
         """Return a rule that adds to a merged model the weight changes from the batches that were trained since this
@@ -126,15 +129,15 @@ class DuringMergeTrainer:
             return None
         return (
             None
-            if self._update_weights is None or has_finished_training(learner)
-            else LocalTrainingDeltaRebaser(self._update_weights)
+            if self.update_weights is None or has_finished_training(learner)
+            else LocalTrainingDeltaRebaser(self.update_weights)
         )
 
     def close(self) -> None:
         """Delete the saved copy of the last update's weights, if there is one."""
-        if self._update_weights is not None:
-            self._update_weights.unlink(missing_ok=True)
-            self._update_weights = None
+        if self.update_weights is not None:
+            self.update_weights.unlink(missing_ok=True)
+            self.update_weights = None
 
 
 _log = logging.getLogger(__name__)
@@ -230,7 +233,8 @@ class ModelLoader:
     async def _load(self, digest: Digest, *, validate: bool) -> float | None:
         """Load a stored model into the learner, and return its metric if there is one."""
         ctx = self._ctx
-        schema, previous_head = await ctx.models.weights_schema(), await self._previous_head_path(digest)
+        schema = await ctx.models.weights_schema()
+        extrapolation = await self._extrapolation_steps(digest)
         residual = await self._step_ahead_residual() if self._step_ahead_residual and not self._is_over() else None
         mixes_own = ctx.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
         self._merge_count += ctx.learner.state.has_trained_weights and validate
@@ -246,7 +250,7 @@ class ModelLoader:
 
             def load_in_thread(learner: Learner) -> float | None:
                 rebase = self._overlap_trainer.rebase_rule(learner)
-                mixes: list[WeightMixingStep] = [] if previous_head is None else [(self._apply_rule.mix, previous_head)]
+                mixes = [*extrapolation]
                 if rebase is not None:
                     mixes.append((rebase.mix, None))
                 elif mixes_own:
@@ -288,23 +292,30 @@ class ModelLoader:
         view = self._ctx.view
         return view.phase is Phase.STOPPED or view.merged_rounds >= view.max_rounds
 
-    async def _previous_head_path(self, digest: Digest) -> Path | None:
-        """Return the file of the previous global model, if it is stored, training continues, and the rule for combining
-        merged and local weights (the apply rule) needs it.
+    async def _extrapolation_steps(self, digest: Digest) -> list[WeightMixingStep]:
+        """Return the steps that add momentum to a model and correct drift, if the swarm has them and training continues.
 
-        A member that has just joined does without it.
+        A member that has just joined does without the predecessors that it lacks.
         """
-        ctx, view = self._ctx, self._ctx.view
-        if self._is_over() or not self._apply_rule.heads:
-            return None
-        previous = view.head  # This is the predecessor of a model that is loaded before it is final.
-        if digest == view.head:
-            (previous,) = await ctx.models.ancestors(view.head_round, 1)
-
-        def path_if_stored() -> Path | None:
-            return ctx.content.path(previous) if previous != digest and ctx.content.has(previous) else None
-
-        return await ctx.run_in_thread(path_if_stored)
+        ctx = self._ctx
+        rule = await ctx.apply_rule()
+        view = ctx.view
+        if self._is_over() or not rule.heads:
+            return []
+        ancestors = [] if digest == view.head else [view.head]  # A model can be loaded before it is final.
+        ancestors += await ctx.models.ancestors(view.head_round, rule.heads - len(ancestors))
+        if ancestors[0] == digest:
+            return []
+        paths = await ctx.run_in_thread(lambda: [*map(ctx.content.path, takewhile(ctx.content.has, ancestors))])
+        steps: list[WeightMixingStep] = []
+        if paths:
+            steps.append((lambda _, merged, out: rule.extrapolate(paths, merged, out), paths[0]))
+        state = ctx.learner.state
+        # After an absence or a rollback, the member's weights say nothing about this model.
+        if corrects_drift(rule, ctx.rule) and state.has_trained_weights and state.update_base == ancestors[0]:
+            model = await ctx.run_in_thread(partial(ctx.content.path, digest))
+            steps.append((partial(correct_drift, model), self._overlap_trainer.update_weights))
+        return steps
 
     def _load_and_evaluate(
         self,

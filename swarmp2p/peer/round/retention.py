@@ -1,6 +1,7 @@
 """The retention policy, which decides which files stay on disk and for how long (docs/reference/protocol.md, section 6)."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from swarmp2p.core import peer_action_outcomes
@@ -149,6 +150,9 @@ class ContentGarbageCollector:
         These are the predecessors of the latest merged model, including one extra so that it can be merged again if it
         is lost, and the predecessors of the best model, because a vote can roll back to it.
         """
+        if self._ctx.trains and self._ctx.view.head in self._ctx.store.held:
+            with suppress(SwarmError, OSError):  # Loading the model reports the error.
+                self._history_length = max(self._history_length, (await self._ctx.apply_rule()).heads)
         view, count = self._ctx.view, self._history_length
         if not count:
             return []

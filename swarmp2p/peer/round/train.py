@@ -20,7 +20,7 @@ from swarmp2p.common.files import replace_nonatomic, translate_disk_full_errors
 from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Train
-from swarmp2p.core.errors import InvalidUpdate, MalformedModel
+from swarmp2p.core.errors import InvalidUpdate, MalformedModel, SwarmError
 from swarmp2p.core.local_state import PublishedModelUpdate
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.pacing import (
@@ -31,6 +31,7 @@ from swarmp2p.core.pacing import (
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH, HASH_SIZE, Hashed, each_chunk, leaf_hashes, root
+from swarmp2p.ml.auto_method.advice import DriftDetector, suggest_auto
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.chunk_layout import MemoryMappedModelFile, TensorElementReader
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, uses_step_ahead
@@ -290,6 +291,7 @@ class LocalUpdateTrainer:
         self._apply_rule = parse_model_adoption_rule(context.manifest.apply)
         self._keeps_own = mixes_local_weights_into_merged(self._apply_rule)
         self._guard = create_update_guard(context)
+        self._drift = DriftDetector(context.rule, self._apply_rule)
         self._cut_count = 0
 
     async def train(self, action: Train) -> None:
@@ -362,7 +364,7 @@ class LocalUpdateTrainer:
         """Return the path of the next update's residual if training should start from a share of it, or else None."""
         ctx = self._ctx
         # The members of a nested swarm load the outer model themselves, without their speaker's residual.
-        if ctx.is_nested or not uses_step_ahead(ctx.rule, self._apply_rule):
+        if ctx.is_nested or not uses_step_ahead(ctx.rule, await ctx.apply_rule()):
             return None
         async with ctx.own_update_lock:  # An update that is being published is about to replace the residual.
             pass
@@ -441,6 +443,7 @@ class LocalUpdateTrainer:
         def review_change(weights: TensorElementReader) -> None:
             if trained:
                 ctx.unchanged_training.review(weights, round_, ctx.learner.capabilities.trained_tensors)
+                self._watch_drift(weights)
 
         def write_plain(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
             weights = scratch.new_path()
@@ -498,6 +501,14 @@ class LocalUpdateTrainer:
             return _UnpublishedUpdateFile(update, hashed, next_residual, speculative_base)
 
         return write_for_masking if codec.masked else write_plain if codec.plain else write_encoded
+
+    def _watch_drift(self, weights: TensorElementReader) -> None:
+        ctx = self._ctx
+        if ctx.learner.capabilities.trains_plain_network and not ctx.is_nested and ctx.learner.state.loaded_model:
+            base, merges = ctx.learner.state.loaded_model
+            with contextlib.suppress(SwarmError, OSError):  # The model may have been superseded.
+                if self._drift.pulls_apart(weights, ctx.content.path(base), merges):
+                    suggest_auto("this member")
 
     def _link_local_model(self, weights: Path) -> bool:
         """Keep an update's `weights` as the local model for the final evaluation, if there is one, without copying them.

@@ -25,6 +25,7 @@ from swarmp2p.control.terms.script_source_display import (
 from swarmp2p.control.terms.summary import founder_takeover_warning
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import Address
+from swarmp2p.ml.merge.method_tensors import uses_auto
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.project.reviews.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
@@ -124,6 +125,7 @@ def build_membership_review(
             network.settings.sharing(terms),
             has_statistics=model_contains_feature_scaler(membership.model),
             is_founder=membership.inviter is None,
+            uses_auto=uses_auto(read_schema(membership.model)),
         )
         + describe_boosting_disclosure(membership.program, terms)[1],
         **small_training_groups_section(runner.folder, program, terms),

@@ -105,6 +105,7 @@ def data_disclosure_section(
     has_statistics: bool,
     is_founder: bool,
     in_study: bool = False,
+    uses_auto: bool = False,
 ) -> list[str]:
     """Return Markdown lines that list all data that this site's node sends out, who receives it and who keeps it.
 
@@ -120,7 +121,7 @@ def data_disclosure_section(
         *format_table(
             ["Data", "When", "Who can read it", "Who keeps it"],
             [
-                *_model_rows(terms, has_statistics, is_founder, in_study),
+                *_model_rows(terms, has_statistics, is_founder, in_study, uses_auto),
                 *_on_chain_rows(terms, in_study),
                 *_test_result_rows(terms, sharing, in_study),
             ],
@@ -133,7 +134,9 @@ def data_disclosure_section(
     ]
 
 
-def _model_rows(terms: Manifest, has_statistics: bool, is_founder: bool, in_study: bool) -> Iterator[tuple[str, ...]]:
+def _model_rows(
+    terms: Manifest, has_statistics: bool, is_founder: bool, in_study: bool, uses_auto: bool
+) -> Iterator[tuple[str, ...]]:
     update_readers = "Members, only as part of a sum" if terms.masked else "All members"
     model_readers = {True: "Anyone", False: "Members", None: "Members, and anyone with whom a member shares it"}
     if in_study:
@@ -158,6 +161,13 @@ def _model_rows(terms: Manifest, has_statistics: bool, is_founder: bool, in_stud
         update_readers,
         _RECIPIENT_DATA_RETENTION_TEXT,
     )
+    if uses_auto or in_study:
+        yield (
+            "The typical size of the gradients for each layer's inputs and outputs, which can show the site's classes",
+            "Every round" + ', if the script uses `method="auto"`' * in_study,
+            update_readers,
+            _RECIPIENT_DATA_RETENTION_TEXT,
+        )
     if has_statistics:
         statistics = "The mean, the mean square and the share of missing values of each numeric column"
         yield (

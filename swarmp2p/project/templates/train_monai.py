@@ -129,7 +129,9 @@ def train(folder: Path) -> None:
             dice.append(scores.mean().item())
         return SampleScores({"Dice": dice})
 
-    with SwarmCallback(model=model, weight=len(train_set), evaluate=evaluate) as callback:
+    with SwarmCallback(
+        model=model, optimizer=optimizer, method="auto", weight=len(train_set), evaluate=evaluate
+    ) as callback:
         while not callback.stopped:
             for batch in loader:
                 optimizer.zero_grad()

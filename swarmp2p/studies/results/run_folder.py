@@ -38,6 +38,7 @@ from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
 from swarmp2p.peer.hosting.node_settings import NodeSettings
+from swarmp2p.peer.saved_models import exported_schema
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, render_manifest_toml_for_script
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.studies.documents import SiteId, Start
@@ -193,7 +194,7 @@ class RunFolder:
     def keep_best_model(self, stored: Path, manifest: Manifest) -> None:
         """Save the best model for good, given the file in which the swarm stored it."""
         schema = read_schema(stored)
-        weights = rule_from_id(manifest.rule).weights_schema(schema)
+        weights = exported_schema(schema, rule_from_id(manifest.rule))
         if weights.head == schema.head and not omitted_aliases(schema):
             replace_with_copy(stored, self.path / BEST_MODEL_FILE)
         else:
@@ -243,7 +244,7 @@ def export_best_stored_model(home: Path, manifest: Manifest, destination: Path) 
     for digest in (record.best, *reversed(record.lineage)):
         stored = home / CONTENT_STORE_FOLDER / "objects" / digest.hex()
         if digest != record.lineage[0] and has_digest(stored, digest):
-            copy_with_aliases(stored, destination, rule_from_id(manifest.rule).weights_schema(read_schema(stored)))
+            copy_with_aliases(stored, destination, exported_schema(read_schema(stored), rule_from_id(manifest.rule)))
             return True
     return False
 

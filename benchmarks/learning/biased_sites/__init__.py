@@ -1,0 +1,1 @@
+"""The accuracy of training methods on sites whose data differ."""

@@ -1,0 +1,149 @@
+"""Public datasets, each with a model and the usual learning rates.
+
+The output of frozen layers is computed once, so that pretrained models fit into an hour on two cores.
+"""
+
+import csv
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from sklearn.datasets import load_digits
+from torch import Tensor, nn
+
+import examples.fashion.__main__ as fashion
+import examples.heart.__main__ as heart
+import examples.thyroid.__main__ as thyroid
+
+IMAGE_MODEL = "resnet18.a1_in1k"
+TEXT_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
+INTENTS = 12
+TOKENS = 12
+FROZEN_TEXT_LAYERS = 4
+
+
+@dataclass(frozen=True)
+class Task:
+    """A dataset, and how one would train on it at a single site.
+
+    Attributes:
+        sources: The hospital of each row, if the dataset says so.
+        rates: The learning rate of each optimizer.
+        like_trainer: Whether to clip the gradients and decay the rate linearly, as the Transformers `Trainer` does.
+    """
+
+    x: Tensor
+    y: Tensor
+    make_model: Callable[[], nn.Module]
+    sources: Any = None
+    rates: Mapping[str, float] = field(default_factory=lambda: {"SGD": 0.1, "momentum": 0.01, "AdamW": 0.001})
+    batch_size: int = 32
+    rounds: int = 30
+    like_trainer: bool = False
+
+
+def _tabular_task(x: Any, y: Any, sources: Any = None) -> Task:
+    def make_model() -> nn.Module:
+        return nn.Sequential(nn.Linear(x.shape[1], 64), nn.ReLU(), nn.Linear(64, int(y.max()) + 1))
+
+    return Task(torch.tensor(x, dtype=torch.float32), torch.tensor(y), make_model, sources)
+
+
+def _digits() -> Task:
+    x, y = load_digits(return_X_y=True)
+    return _tabular_task(x / 16, y)
+
+
+def _patients(load: Callable[[], tuple[Any, Any, Any]]) -> Task:
+    x, y, sources = load()
+    x = x[:, ~np.isnan(x).all(0)]
+    return _tabular_task(np.nan_to_num((x - np.nanmean(x, 0)) / (np.nanstd(x, 0) + 1e-6)), y, sources)
+
+
+def _cnn(normalization: Callable[[int], nn.Module]) -> Task:
+    def make_model() -> nn.Module:
+        return nn.Sequential(
+            nn.Conv2d(1, 16, 6, 4, 1), normalization(16), nn.ReLU(),
+            nn.Conv2d(16, 32, 3, 2, 1), normalization(32), nn.ReLU(),
+            nn.Flatten(), nn.Linear(32 * 4 * 4, 10),
+        )  # fmt: skip
+
+    return Task(*fashion.load("t10k"), make_model, batch_size=16, rounds=24)
+
+
+def _resnet() -> Task:
+    """Fine-tune the second stage of ResNet-18 and a new head. The images are too small for its later stages."""
+    import timm
+
+    resnet: Any = timm.create_model(IMAGE_MODEL, pretrained=True).eval()
+    frozen = nn.Sequential(resnet.conv1, resnet.bn1, resnet.act1, resnet.maxpool, resnet.layer1)
+    x, y = (each[:4000] for each in fashion.load("t10k"))
+    with torch.no_grad():
+        features = torch.cat([frozen(batch.expand(-1, 3, -1, -1)) for batch in x.split(100)])
+
+    def make_model() -> nn.Module:
+        return nn.Sequential(deepcopy(resnet.layer2), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, 10)).train()
+
+    return Task(features, y, make_model, batch_size=8, rounds=9)
+
+
+class _TextClassifier(nn.Module):
+    """The last layers of a text encoder and a new head. The inputs are hidden states, with zeros as padding."""
+
+    def __init__(self, layers: nn.ModuleList, width: int) -> None:
+        super().__init__()
+        self.layers = layers
+        self.head = nn.Linear(width, INTENTS)
+
+    def forward(self, hidden: Tensor) -> Any:
+        mask = torch.where(hidden.any(2), 0.0, -1e9)[:, None, None]
+        for layer in self.layers:
+            hidden = layer(hidden, mask)
+        return self.head(hidden[:, 0])
+
+
+def _lora(banking77: Path) -> Task:
+    from peft import LoraConfig, inject_adapter_in_model
+    from transformers import AutoModel, AutoTokenizer
+
+    with (banking77 / "train.csv").open(encoding="utf-8", newline="") as file:
+        rows = list(csv.DictReader(file))
+    intents = list(np.random.default_rng(0).permutation(sorted({row["category"] for row in rows}))[:INTENTS])
+    rows = [row for row in rows if row["category"] in intents]
+    tokens = AutoTokenizer.from_pretrained(TEXT_MODEL)(
+        [row["text"] for row in rows], padding=True, truncation=True, max_length=TOKENS, return_tensors="pt"
+    )
+    bert = AutoModel.from_pretrained(TEXT_MODEL)
+    last_layers = bert.encoder.layer[FROZEN_TEXT_LAYERS:]
+    del bert.encoder.layer[FROZEN_TEXT_LAYERS:]
+    with torch.no_grad():
+        hidden = bert(**tokens).last_hidden_state * tokens["attention_mask"][..., None]
+
+    def make_model() -> nn.Module:
+        model = _TextClassifier(deepcopy(last_layers), hidden.shape[2])
+        inject_adapter_in_model(LoraConfig(r=8, lora_alpha=16, target_modules=["query", "value"]), model)
+        model.head.requires_grad_()
+        return model.train()
+
+    labels = torch.tensor([intents.index(row["category"]) for row in rows])
+    return Task(hidden, labels, make_model, rates={"AdamW": 0.002}, batch_size=4, rounds=9, like_trainer=True)
+
+
+@cache
+def load_task(name: str, banking77: Path = Path()) -> Task:
+    """Return a task by name. Only "LoRA" needs the directory of the Banking77 dataset."""
+    loaders: dict[str, Callable[[], Task]] = {
+        "Digits": _digits,
+        "Thyroid": partial(_patients, thyroid.load),
+        "Heart": partial(_patients, heart.load),
+        "CNN": partial(_cnn, nn.Identity),
+        "BatchNorm CNN": partial(_cnn, nn.BatchNorm2d),
+        "ResNet": _resnet,
+        "LoRA": partial(_lora, banking77),
+    }
+    return loaders[name]()

@@ -1,0 +1,118 @@
+"""The access to a PyTorch module and its optimizers that the training method `auto` needs."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.optim import Optimizer
+
+from swarmp2p.adapters.torch_names import to_shared_name
+from swarmp2p.adapters.torch_non_iid_methods import FedAvg
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors
+from swarmp2p.ml.auto_method.local_training import AdamState, AutoTraining
+from swarmp2p.ml.merge.floats import TensorElementArray
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
+from swarmp2p.ml.merge.training_methods import TrainingMethod
+
+_BATCH_NORM_ATTRIBUTES = ("weight", "bias", "running_mean", "running_var")
+
+
+class TorchAutoMethod(FedAvg):
+    """The method `auto` for an unwrapped `module` whose tensors `shared_names` are shared.
+
+    With `is_private`, nothing is read that could have seen the data without noise.
+    """
+
+    def __init__(self, module: torch.nn.Module, shared_names: Collection[str], *, is_private: bool) -> None:
+        parameters = {to_shared_name(name): parameter for name, parameter in module.named_parameters()}
+        super().__init__(
+            TrainingMethod("auto"), module, {name: parameters[name] for name in parameters.keys() & shared_names}
+        )
+        self.extra_names = self.optional_names = AUTO_TENSORS
+        self._is_private = is_private
+        self._optimizers: Sequence[Optimizer] = ()
+        self._attributes: dict[str, tuple[torch.nn.Module, str]] = {}
+        batch_norms = {}
+        for names, layer in () if is_private else _find_batch_norms(module):
+            if all(name in shared_names for name in names):
+                batch_norms[names] = layer.eps
+                self._attributes.update(zip(names, ((layer, key) for key in _BATCH_NORM_ATTRIBUTES), strict=True))
+        self._training = AutoTraining(self, {name: value.shape for name, value in self._shared.items()}, batch_norms)
+
+    def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
+        optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer] if optimizer else []
+        if not optimizers or not all(isinstance(each, Optimizer) for each in optimizers):
+            raise ConfigError(
+                "The training method auto requires the `optimizer` argument.",
+                "Pass the optimizer that trains the model: optimizer=….",
+            )
+        trained = {parameter for each in optimizers for group in each.param_groups for parameter in group["params"]}
+        if trained.isdisjoint(self._shared.values()):
+            raise ConfigError(
+                "The optimizer includes none of the model's shared parameters.",
+                "Create the optimizer from the parameters of the model that you pass.",
+            )
+        self._optimizers = optimizers
+        for each in optimizers if self._is_private else ():
+            for parameter in [key for key, state in each.state.items() if "exp_avg_sq" in state]:
+                del each.state[parameter]
+
+    def detach(self) -> None:
+        self._optimizers = ()
+
+    def on_weights_loaded(self, weights: Mapping[str, Any]) -> None:
+        self._training.on_weights_loaded(
+            {name: torch.as_tensor(weights[name]).cpu() for name in AUTO_TENSORS & weights.keys()}
+        )
+
+    def before_training(self) -> None:
+        self._training.before_training()
+
+    def adjusted_tensors(self) -> list[Tensor]:
+        return [*map(self.tensor, self._attributes)]
+
+    def get_extra_tensors(self) -> dict[str, Tensor]:
+        return {
+            name: torch.from_numpy(values)
+            if name in AUTO_TENSORS
+            else torch.from_numpy(values).to(self.tensor(name).dtype)
+            for name, values in self._training.update_tensors().items()
+        }
+
+    # NetworkAccess
+
+    def tensor(self, name: str) -> Any:
+        return getattr(*self._attributes[name])
+
+    def adam_state(self, name: str) -> AdamState | None:
+        parameter = self._shared[name]
+        for optimizer in self._optimizers:
+            state = optimizer.state.get(parameter, {})
+            moments = state.get("exp_avg"), state.get("exp_avg_sq")
+            if all(type(each) is Tensor and each.shape == parameter.shape for each in moments) and state.get("step"):
+                for group in optimizer.param_groups:
+                    if "betas" in group and any(each is parameter for each in group["params"]):
+                        return AdamState(*moments, 1 - float(group["betas"][1]) ** float(state["step"]))
+        return None
+
+    def read(self, tensor: Tensor) -> TensorElementArray:
+        return tensor.detach().to("cpu", torch.promote_types(tensor.dtype, torch.float32)).numpy()
+
+    def write(self, tensor: Tensor, values: TensorElementArray) -> None:
+        tensor.detach().copy_(torch.as_tensor(values))
+
+
+def _find_batch_norms(module: torch.nn.Module) -> list[tuple[BatchNormTensors[str], _BatchNorm]]:
+    """Return the trained layers with their tensors' names. One that has several names is left as it is."""
+    prefixes: dict[_BatchNorm, list[str]] = {}
+    for prefix, layer in module.named_modules(remove_duplicate=False):
+        if isinstance(layer, _BatchNorm) and all(parameter.requires_grad for parameter in layer.parameters()):
+            prefixes.setdefault(layer, []).append(prefix)
+    return [
+        (BatchNormTensors(*(to_shared_name(f"{prefix}.{key}") for key in _BATCH_NORM_ATTRIBUTES)), layer)
+        for layer, (prefix, *aliases) in prefixes.items()
+        if not aliases
+    ]

@@ -1,0 +1,32 @@
+"""The conversion of an ordinary model file, such as an export, into one for a swarm that uses `auto`."""
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import IO
+
+from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, canonical_model_file_schema
+from swarmp2p.ml.merge.buffers import mark_tensors_non_trainable, non_trainable_tensor_names
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, uses_auto
+from swarmp2p.ml.merge.tensors import copy_tensors, read_schema
+
+
+def add_method_tensors(model: Path, like: ModelFileSchema, out: Path, untrained: Collection[str] | None = None) -> Path:
+    """Return `model`, or its copy `out` with zeros for the tensors of `auto` if only the schema `like` has those.
+
+    `untrained` names the non-trainable tensors, unless `like` lists them.
+    """
+    if not uses_auto(like) or uses_auto(schema := read_schema(model)):
+        return model
+    tensors = schema.by_name() | {name: like.by_name()[name] for name in AUTO_TENSORS}
+    target = canonical_model_file_schema(
+        ((each.name, each.dtype, each.shape) for each in tensors.values()), schema.metadata
+    )
+
+    def write_zeros(file: IO[bytes], tensor: TensorHeaderEntry) -> bool:
+        if tensor.name in AUTO_TENSORS:
+            file.write(bytes(tensor.stop - tensor.start))
+        return tensor.name in AUTO_TENSORS
+
+    untrained = tensors.keys() & (untrained or non_trainable_tensor_names(like))
+    copy_tensors(model, out, mark_tensors_non_trainable(target, untrained), write_zeros)
+    return out

@@ -1,0 +1,114 @@
+"""Nesterov momentum across merges, whose coefficient follows from the last three merged models.
+
+Members resume from z + beta (z - g), where z is the merged model and g its predecessor. A steady step thereby grows by
+the *gain* 1 / (1 - beta). The gain rises with each merge, and falls when training turns back against the swarm's previous
+direction. Members pass beta on in their updates, so the next model says how much of its change was momentum and how much
+was training. Nothing else is stored, so all members agree, also after a restart or a rollback.
+"""
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from swarmp2p.common.files import pwrite_all
+from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, extrapolate_model
+from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
+from swarmp2p.ml.merge.chunk_layout import TensorElementRange, iter_tensor_element_batches, read_in_compute_dtype
+from swarmp2p.ml.merge.floats import FLOATS
+from swarmp2p.ml.merge.mean_rules import AdaptiveServerOptimizer, FedAvgM
+from swarmp2p.ml.merge.method_tensors import MOMENTUM_TENSOR, uses_auto
+from swarmp2p.ml.merge.rule import Rule
+from swarmp2p.ml.merge.tensors import memory_map_model_file
+
+MAX_MOMENTUM = 0.9
+MAX_GAIN_PER_MERGE = 2.0
+INITIAL_GAIN = 2.0
+NEUTRAL_COSINE = -0.25
+"""The cosine at which the gain stays as it is. Noise alone makes it slightly negative."""
+MAX_MULTIPLE_OF_TRAINING = 9.0
+"""The longest extrapolation, relative to the change by training. Momentum thus ends with a learning rate schedule."""
+MAX_SHARE_OF_MODEL = 0.06
+"""The longest extrapolation, relative to the norm of the trained tensors."""
+
+
+class MergeGeometry(NamedTuple):
+    """The norms of a merged model, of its change, and of the part of that change that came from training.
+
+    `cosine` compares the last with the previous model's change, and is None if either is zero.
+    """
+
+    model: float
+    change: float
+    training: float
+    cosine: float | None
+
+
+def next_momentum(momentum: float, merge: MergeGeometry) -> float:
+    """Return the coefficient with which to extrapolate a model that was itself trained with `momentum`."""
+    if not merge.change or not merge.training:
+        return 0.0
+    gain = 1 / (1 - momentum)
+    if merge.cosine is None:
+        gain = max(gain, INITIAL_GAIN)
+    else:
+        gain = max(1.0, min(gain + MAX_GAIN_PER_MERGE, gain * math.exp(merge.cosine - NEUTRAL_COSINE)))
+    longest = min(MAX_MULTIPLE_OF_TRAINING * merge.training, MAX_SHARE_OF_MODEL * merge.model)
+    return min(1 - 1 / gain, MAX_MOMENTUM, longest / merge.change)
+
+
+def _measure_merge(models: Sequence[Path], momentum: float, weights: ModelFileSchema) -> MergeGeometry:
+    files = [memory_map_model_file(path) for path in models]
+    untrained = non_trainable_tensor_names(weights)
+    sums = np.zeros(5)
+    for part in iter_tensor_element_batches(weights):
+        if part.tensor.dtype in FLOATS and part.tensor.name not in untrained:
+            model, parent, grandparent = (read_in_compute_dtype(part, file).astype(np.float64) for file in files)
+            change = model - parent
+            earlier = parent - grandparent
+            training = change - momentum * earlier
+            pairs = (model, model), (change, change), (training, training), (earlier, earlier), (training, earlier)
+            sums += [np.einsum("i,i->", *pair) for pair in pairs]
+    model_norm, change_norm, training_norm, earlier_norm = np.sqrt(sums[:4]).tolist()
+    lengths = training_norm * earlier_norm
+    return MergeGeometry(model_norm, change_norm, training_norm, float(sums[4] / lengths) if lengths else None)
+
+
+class AdaptiveMomentumRule(MergedModelAdoptionRule):
+    """The apply rule of a swarm that uses `auto`."""
+
+    NAME = "auto"
+    replaces_weights = False
+    heads = 2
+
+    def extrapolate(self, ancestors: Sequence[Path], merged: Path, out: Path) -> None:
+        model = memory_map_model_file(merged)
+        tensor = model.schema.by_name()[MOMENTUM_TENSOR]
+        momentum = min(max(float(model.read(TensorElementRange(tensor, 0, 1))[0]), 0.0), MAX_MOMENTUM)
+        momentum = next_momentum(
+            momentum, _measure_merge([merged, ancestors[0], ancestors[-1]], momentum, model.schema)
+        )
+        extrapolate_model(ancestors[0], merged, out, momentum)
+        with out.open("r+b") as file:
+            pwrite_all(file.fileno(), np.array(momentum, "<f4").tobytes(), tensor.start)
+
+
+def effective_apply_rule(
+    agreed: MergedModelAdoptionRule, rule: Rule, model: ModelFileSchema, *, is_nested: bool
+) -> MergedModelAdoptionRule:
+    """Return the apply rule that members follow. `auto` leaves momentum to terms that have a server optimizer or an
+    apply rule of their own, and has none in nested swarms, whose members must resume from the merged model.
+    """
+    return AdaptiveMomentumRule() if uses_auto(model) and is_plain_averaging(agreed, rule) and not is_nested else agreed
+
+
+def is_plain_averaging(apply_rule: MergedModelAdoptionRule, rule: Rule) -> bool:
+    """Return whether neither rule extrapolates beyond the members' updates or mixes in local weights."""
+    return (
+        apply_rule.replaces_weights
+        and not rule.TRAINED_ONLY
+        and not isinstance(rule, FedAvgM | AdaptiveServerOptimizer)
+    )
