@@ -17,7 +17,6 @@ from pathlib import Path
 from statistics import mean, median
 
 import numpy as np
-import torch
 
 from benchmarks.learning.biased_sites.runs import SWARMS, Experiment, Outcome, Run
 from benchmarks.learning.biased_sites.scenarios import SCENARIOS, Scenario
@@ -29,7 +28,6 @@ BANKING77_SOURCE = "banking_data/ in the GitHub repository PolyAI-LDN/task-speci
 
 def perform(run: Run, banking77: Path) -> Outcome:
     logging.getLogger("swarmp2p").setLevel(logging.ERROR)
-    torch.set_flush_denormal(True)  # They are slow, and arise at sites that fit their few classes exactly.
     return Experiment(run, banking77).train()
 
 

@@ -1,5 +1,6 @@
 """One training run of the benchmark, through `simulate` and `TorchLearner`."""
 
+import math
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,6 @@ from swarmp2p import TorchLearner, simulate
 from swarmp2p.core.errors import InvalidUpdate
 
 DEFAULT_INTERVAL = 20
-MIN_ROUNDS = 6
 OPTIMIZERS: dict[str, Any] = {
     "SGD": torch.optim.SGD,
     "momentum": partial(torch.optim.SGD, momentum=0.9),
@@ -65,7 +65,7 @@ class Experiment:
         self._run = run
         self._task = load_task(run.scenario.task, banking77)
         self._split = split_task(self._task, run.scenario, run.seed)
-        self.rounds = max(MIN_ROUNDS, self._task.rounds * DEFAULT_INTERVAL // max(run.interval, DEFAULT_INTERVAL))
+        self.rounds = self._task.rounds if run.interval <= DEFAULT_INTERVAL else math.ceil(self._task.rounds / 4)
 
     def make_learner(self, member: int | None) -> TorchLearner:
         """Create a site's learner, or for None one with the rows of all sites."""
@@ -91,7 +91,7 @@ class Experiment:
                 schedule.step()
 
         def evaluate() -> dict[str, float]:
-            return {"accuracy": self._accuracy(model, validation)}
+            return {"loss": float(cross_entropy(model(self._split.x[validation]), task.y[validation]))}
 
         batches = ShuffledBatches(self._split.x[training], task.y[training], task.batch_size, drop_last=True)
         return TorchLearner(

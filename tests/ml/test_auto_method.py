@@ -1,0 +1,109 @@
+"""The arithmetic of `method="auto"`."""
+
+import math
+
+import numpy as np
+import pytest
+
+from swarmp2p.core.errors import SchemaMismatch
+from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors, SiteNormalization
+from swarmp2p.ml.auto_method.drift import correct_drift
+from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
+from swarmp2p.ml.auto_method.second_moments import MomentSummary
+from swarmp2p.ml.merge.method_tensors import MOMENTUM_TENSOR, require_same_method
+from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_weights
+
+
+def save(path, weight, momentum=0.0):
+    write_weights(
+        {"w": np.float64([weight]), MOMENTUM_TENSOR: np.float32([momentum])}, path, untrained=[MOMENTUM_TENSOR]
+    )
+    return path
+
+
+def run_rounds(folder, train, rounds=30):
+    """Return each merged model of one weight, which starts at 1,000, and the momentum with which it is extrapolated."""
+    models = [save(folder / "first", 1000)] * 2
+    results = []
+    start = read_weights(models[0])
+    for number in range(rounds):
+        weight = train(start["w"][0], number)
+        models.insert(0, save(folder / str(number), weight, start[MOMENTUM_TENSOR][0]))
+        AdaptiveMomentumRule().extrapolate(models[1:3], models[0], folder / "start")
+        start = read_weights(folder / "start")
+        results.append((weight, start[MOMENTUM_TENSOR][0]))
+    return np.array(results).T
+
+
+def test_momentum_grows_with_steady_progress_and_ends_with_it(tmp_path):
+    weights, momenta = run_rounds(tmp_path, lambda weight, number: weight + (number < 8), rounds=12)
+    assert momenta == pytest.approx([1 / 2, 3 / 4, 5 / 6, 7 / 8, 0.9, 0.9, 0.9, 0.9, 0, 0, 0, 0], abs=1e-5)
+    assert weights[:3] == pytest.approx([1001, 1002.5, 1004.625])
+
+
+@pytest.mark.parametrize("remaining", [-0.9, -0.6, -0.3, 0.0, 0.5, 0.9])
+def test_it_converges_wherever_averaging_does(tmp_path, remaining):
+    """Training leaves that share of the distance to the optimum. A fixed momentum of 0.9 diverges below -0.36."""
+    weights, _ = run_rounds(tmp_path, lambda weight, _: 1001 + remaining * (weight - 1001), rounds=40)
+    assert weights[-1] == pytest.approx(1001, abs=0.05)
+
+
+@pytest.mark.parametrize("claimed", [-1e30, 1.0, 1e30])
+def test_a_false_momentum_in_the_model_is_bounded(tmp_path, claimed):
+    AdaptiveMomentumRule().extrapolate(
+        [save(tmp_path / "old", 1000)], save(tmp_path / "new", 1001, claimed), tmp_path / "out"
+    )
+    assert 1001 <= read_weights(tmp_path / "out")["w"][0] <= 1001.9
+
+
+@pytest.mark.parametrize(("trained", "offset"), [(104, -2), (90, 5), (200, -0.05), (100, 0), (math.nan, 0)])
+def test_a_member_starts_against_its_drift_unless_it_has_overshot(tmp_path, trained, offset):
+    files = save(tmp_path / "merged", 100), save(tmp_path / "own", trained), save(tmp_path / "start", 101, 0.5)
+    correct_drift(*files, tmp_path / "out")
+    assert {name: value[0] for name, value in read_weights(tmp_path / "out").items()} == pytest.approx(
+        {"w": 101 + offset, MOMENTUM_TENSOR: 0.5}
+    )
+
+
+@pytest.mark.parametrize("shape", [(), (5,), (4, 7), (3, 1, 2, 5)])
+def test_a_product_of_factors_is_rebuilt_exactly(shape):
+    moments = np.asarray(math.prod(np.indices(shape) + 1.0) * 3.0)
+    summary = MomentSummary({"w": shape})
+    sent = summary.summarize("w", moments / 2, 0.5, np.zeros(summary.length))
+    assert summary.rebuild("w", sent) ** 2 == pytest.approx(moments, rel=1e-5)
+
+
+@pytest.mark.parametrize("received", [[0, 1, 1], [-1, 1, 1], [1, 0, 0], [1e30, 1, 1]])
+def test_an_unusable_summary_is_not_adopted(received):
+    assert MomentSummary({"w": (2,)}).rebuild("w", np.float32(received)) is None
+
+
+@pytest.mark.parametrize("shapes", [[(64, 64), (64,), (10, 64)], [(4, 768), (768, 4)] * 24, [(50_000, 8)]])
+def test_the_summary_adds_less_than_five_percent(shapes):
+    summary = MomentSummary({str(number): shape for number, shape in enumerate(shapes)})
+    assert summary.length < 0.05 * sum(map(math.prod, shapes))
+
+
+def test_sites_train_the_function_of_the_merged_layer_and_report_the_pooled_variance():
+    def predict(layer, x):
+        return (x - layer.mean) / np.sqrt(layer.variance + 0.1) * layer.scale + layer.shift
+
+    rng = np.random.default_rng(0)
+    sites = [rng.normal(mean, deviation, (100, 3)) for mean, deviation in ((0, 1), (2, 2))]
+    merged = BatchNormTensors(*rng.normal(size=(2, 3)), np.vstack(sites).mean(0), np.vstack(sites).var(0))
+    variances = []
+    for x in sites:
+        layer = SiteNormalization(0.1)
+        layer.measure(merged._replace(mean=x.mean(0), variance=x.var(0)), merged)
+        start = layer.to_site(merged)
+        assert predict(start._replace(mean=x.mean(0), variance=x.var(0)), x) == pytest.approx(predict(merged, x))
+        trained = start._replace(scale=start.scale + 0.3, shift=start.shift - 0.2)
+        update = layer.to_swarm(merged, start, trained)
+        assert predict(merged._replace(scale=update.scale, shift=update.shift), x) == pytest.approx(predict(trained, x))
+        variances.append(update.variance)
+    assert np.mean(variances, 0) == pytest.approx(merged.variance)
+
+
+def test_a_newer_recipe_is_named():
+    with pytest.raises(SchemaMismatch, match="newer version"):
+        require_same_method(*(infer_weights_schema({name: np.ones(1)}) for name in ("w", "swarmp2p.auto/2.momentum")))
