@@ -197,6 +197,10 @@ accept-sites: $(VENV) $(NODE) ## Train a CNN with a large, slow site, and mix sl
 	@tools/system-packages fashion-mnist
 	$(BIN)/python -m pytest interop/acceptance/sites/accept_unequal_sites.py -s -o faulthandler_timeout=3600 $(ARGS)
 
+accept-auto: $(VENV) ## Compare processes that use method="auto" with their simulation, also with a killed and a late member
+	@tools/system-packages fashion-mnist
+	OMP_NUM_THREADS=1 $(BIN)/python -m pytest interop/acceptance/sites/accept_auto_method.py -s -o faulthandler_timeout=3600 $(ARGS)
+
 accept-fine-tuning: $(VENV) ## Fine-tune pretrained text and image models at three sites, and load the exports without swarmp2p
 	@tools/system-packages fashion-mnist
 	@tools/system-packages fortunes

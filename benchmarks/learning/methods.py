@@ -1,7 +1,7 @@
-"""Compares training methods for non-IID data: `python -m benchmarks.learning.methods`.
+"""Compares personalized training methods: `python -m benchmarks.learning.methods`.
 
 The data, members, models and learning rates are those of `make accuracy`. The final models are evaluated on held-out
-data. For each task, mu and lambda are tuned on a part of the training data, with a separate seed.
+data. For each task, lambda is tuned on a part of the training data, with a separate seed.
 """
 
 import argparse
@@ -39,10 +39,8 @@ from swarmp2p.simulation.partitions import partition_data
 
 NESTEROV = "nesterov;momentum=0.9"
 TUNING_GRID = (0.01, 0.1, 1.0)
-"""The values tried for mu and lambda."""
+"""The values tried for lambda."""
 TUNING_SEED = 1000
-LONG_INTERVAL_FACTOR = 5
-"""The factor by which the sync interval grows in the runs with infrequent merges."""
 
 
 @dataclass(frozen=True)
@@ -139,24 +137,13 @@ class Variant:
 
     Attributes:
         method: The training method, or None for local-only training.
-        apply: The apply rule, or None for the task's own.
-        infrequent: Whether to train the same number of batches with fewer merges.
         batch_norm: Whether the model has BatchNorm layers.
     """
 
     method: str | None
-    apply: str | None = None
-    infrequent: bool = False
     batch_norm: bool = False
 
 
-ONE_MODEL = {
-    "`fedavg`": Variant("fedavg", "replace"),
-    "`fedprox`": Variant("fedprox", "replace"),
-    "`scaffold`": Variant("scaffold", "replace"),
-    "`fedavg`, `nesterov`": Variant("fedavg", NESTEROV),
-    "`scaffold`, `nesterov`": Variant("scaffold", NESTEROV),
-}
 PERSONAL = {
     "alone": Variant(None),
     "`fedavg`": Variant("fedavg"),
@@ -165,16 +152,11 @@ PERSONAL = {
     "with BatchNorm: `fedbn`": Variant("fedbn", batch_norm=True),
 }
 TABLES = {
-    "on all members' data": ("all", ONE_MODEL),
-    "the same, merging seldom": (
-        "all",
-        {name: replace(variant, infrequent=True) for name, variant in ONE_MODEL.items()},
-    ),
     "accuracy at home": ("home", PERSONAL),
     "the same models on all members' data": ("all", PERSONAL),
 }
 """The test data and the rows of each table, by title."""
-TUNED = {"fedprox": ("mu", "all"), "ditto": ("lambda", "home")}
+TUNED = {"ditto": ("lambda", "home")}
 """Each method's tuned parameter, and the test data on which it is selected."""
 
 
@@ -209,11 +191,10 @@ def train_members(task: Task, variant: Variant, split: Split, seed: int) -> list
             torch.manual_seed(seed + number)
             make_learner(split.train[0][rows], split.train[1][rows]).train(task.rounds * task.interval)
         return learners
-    factor = LONG_INTERVAL_FACTOR if variant.infrequent else 1
     simulate(
         make_learner, split.train, members=split.members, partition=split.partition, seed=seed,
-        rounds=task.rounds // factor, sync_interval=task.interval * factor,
-        method=variant.method, apply=variant.apply or task.apply,
+        rounds=task.rounds, sync_interval=task.interval,
+        method=variant.method, apply=task.apply,
     )  # fmt: skip
     return learners
 
@@ -254,7 +235,6 @@ class ResultCache:
 
     def result(self, name: str, variant: Variant, seed: int) -> Mapping[str, float]:
         task = TASKS[name]
-        variant = replace(variant, apply=variant.apply or task.apply)
         key = " ".join(map(str, (name, task.rounds, task.interval, *asdict(variant).values(), seed)))
         if key not in self._results:
             started_at = time.process_time()

@@ -270,7 +270,9 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
     metavar="FILE",
     help="Draft of the swarm to preview. The other options take precedence over it. Requires MODULE:LEARNER.",
 )
-@click.option("--method", metavar="TEXT", help="Local training method: fedavg, fedprox, scaffold, ditto or fedbn.")
+@click.option(
+    "--method", metavar="TEXT", help="Local training method: fedavg, auto, fedprox, scaffold, ditto or fedbn."
+)
 @click.option(
     "--overlap",
     is_flag=True,

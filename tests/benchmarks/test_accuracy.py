@@ -112,6 +112,6 @@ def test_method_comparison_reuses_saved_runs(
     monkeypatch.setattr("sys.argv", ["methods", "--seeds", "1", "--keep", str(tmp_path / "runs.json")])
     methods.main()
     first = capsys.readouterr()
-    assert len(re.findall(r"^\| .* \| [01]?\.\d{3}", first.out, re.MULTILINE)) == 20
+    assert len(re.findall(r"^\| .* \| [01]?\.\d{3}", first.out, re.MULTILINE)) == 10
     methods.main()
     assert tuple(capsys.readouterr()) == (first.out, "")

@@ -18,6 +18,7 @@ from statistics import mean, median
 
 import numpy as np
 
+from benchmarks.learning.biased_sites.costs import print_costs
 from benchmarks.learning.biased_sites.runs import SWARMS, Experiment, Outcome, Run
 from benchmarks.learning.biased_sites.scenarios import SCENARIOS, Scenario
 
@@ -53,7 +54,7 @@ def print_accuracy(results: Mapping[Run, Outcome], scenarios: Sequence[Scenario]
         """Return the share of the rounds after which `auto` has the accuracy of FedAvg's last model."""
         curves = [results[Run(row, "auto", seed)].curve for seed in seeds]
         goal = mean(results[Run(row, "FedAvg", seed)].latest for seed in seeds)
-        reached = np.flatnonzero(np.mean(curves, 0) >= goal) if all(curves) else []
+        reached = np.flatnonzero(np.mean(curves, 0) >= goal if all(curves) else [])
         return float(reached[0] + 1) / len(curves[0]) if len(reached) else math.inf
 
     def print_row(label: str, rows: Sequence[Scenario], last: str = "") -> None:
@@ -98,6 +99,7 @@ def main() -> int:
     )
     parser.add_argument("--only", default="", metavar="TEXT", help="run only the rows whose name contains this")
     parser.add_argument("--stress", action="store_true", help="try three times the learning rate, and other intervals")
+    parser.add_argument("--costs", action="store_true", help="compare the traffic and the CPU time with FedAvg")
     parser.add_argument("--seeds", type=int, metavar="N", help="default: 3, or 1 with --stress")
     parser.add_argument("--processes", type=int, default=2, metavar="N")
     parser.add_argument("--keep", type=Path, metavar="FILE", help="append each result to this file, and resume from it")
@@ -110,6 +112,9 @@ def main() -> int:
         parser.error(f"{options.banking77} has no train.csv. Pass a copy of {BANKING77_SOURCE}.")
     if not scenarios:
         parser.error(f"No row is left. The rows are: {'; '.join(map(str, SCENARIOS))}")
+    if options.costs:
+        print_costs(scenarios, options.banking77 or Path())
+        return 0
     seeds = range(options.seeds or (1 if options.stress else 3))
     trainers = ("FedAvg", "auto") if options.stress else TRAINERS
     runs = [Run(row, trainer, seed) for row in scenarios for trainer in trainers for seed in seeds]
@@ -126,7 +131,7 @@ def main() -> int:
         print_accuracy(results, scenarios, seeds)
     diverged = {run for run, outcome in results.items() if outcome.has_diverged}
     failures = [run for run in diverged if run.trainer == "auto" and run._replace(trainer="FedAvg") not in diverged]
-    print("Runs in which only auto diverges:", *sorted(failures) or ["none"], sep="\n")
+    print("Runs in which only auto diverges:", *sorted(map(str, failures)) or ["none"], sep="\n")
     return int(bool(failures))
 
 

@@ -83,7 +83,7 @@ class Experiment:
 
         def step(x: torch.Tensor, y: torch.Tensor) -> None:
             optimizer.zero_grad()
-            cross_entropy(model(x), y).backward()
+            cross_entropy(model(x), y).backward()  # type: ignore[no-untyped-call]
             if task.like_trainer:
                 torch.nn.utils.clip_grad_norm_(parameters, 1)
             optimizer.step()
@@ -100,7 +100,7 @@ class Experiment:
 
     @torch.no_grad()
     def _accuracy(self, model: torch.nn.Module, rows: Any) -> float:
-        logits = torch.cat([model(batch) for batch in self._split.x[rows].split(128)])
+        logits = torch.cat([model(batch) for batch in torch.split(self._split.x[rows], 128)])
         return float((logits.argmax(1) == self._task.y[rows]).float().mean())
 
     def test(self, weights: Any) -> float:

@@ -84,7 +84,7 @@ def _resnet() -> Task:
     frozen = nn.Sequential(resnet.conv1, resnet.bn1, resnet.act1, resnet.maxpool, resnet.layer1)
     x, y = (each[:4000] for each in fashion.load("t10k"))
     with torch.no_grad():
-        features = torch.cat([frozen(batch.expand(-1, 3, -1, -1)) for batch in x.split(100)])
+        features = torch.cat([frozen(batch.expand(-1, 3, -1, -1)) for batch in torch.split(x, 100)])
 
     def make_model() -> nn.Module:
         return nn.Sequential(deepcopy(resnet.layer2), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, 10)).train()
