@@ -33,6 +33,8 @@ COMPLIANCE_REVIEW_ARCHIVE_DIR = "reviews"
 INITIAL_MODEL_FILE, BEST_MODEL_FILE, BASELINE_MODEL_FILE = (
     f"{which}_model.safetensors" for which in ("first", "best", "alone")
 )
+STATEFUL_BEST_MODEL_FILE = "best_with_state.safetensors"
+"""The best model in the home of a study's run, with the state tensors that `best_model.safetensors` omits."""
 
 _OS_GENERATED_FILE_PATTERN = re.compile(
     r".*[:\uf03a](Zone\.Identifier|com\.dropbox\.\w+|SmartScreen|sec\.endpointdlp)|(eh)?thumbs(_vista)?\.db(:.*)?|desktop\.ini"

@@ -12,6 +12,7 @@ from pathlib import Path
 from swarmp2p.core.contributions import MIN_MERGES_FOR_WARNING
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.chunk_layout import TensorElementRange, TensorElementReader, iter_tensor_element_batches
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import memory_map_model_file
 from swarmp2p.ml.tabular.scaling import is_scaler_tensor
 from swarmp2p.ml.update_size import TensorRole, tensor_roles
@@ -100,7 +101,7 @@ def _list_trainable_parts(schema: ModelFileSchema) -> Iterable[TensorElementRang
     ignored_roles = {TensorRole.RUNNING_STATISTICS}
     if TensorRole.TRAINED in roles.values():  # With another model's optimizer, no tensor may be listed as trainable.
         ignored_roles.add(TensorRole.OTHER_STATE)
-    ignored = {
+    ignored = AUTO_TENSORS | {
         name
         for name in names
         if roles.get(name) in ignored_roles or name.endswith("num_batches_tracked") or is_scaler_tensor(name, names)

@@ -11,6 +11,7 @@ from swarmp2p.common.home import CONTENT_STORE_FOLDER
 from swarmp2p.common.project_dir import (
     BEST_MODEL_FILE,
     DATA_DICTIONARY_FILE,
+    STATEFUL_BEST_MODEL_FILE,
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_FILE,
     TRAINING_SCRIPT_VERSIONS_DIR,
@@ -255,9 +256,10 @@ def _read_small_model(manifest: Manifest, home: Path, project: Path, digest: Dig
     with suppress(SwarmError, OSError):
         store = StoreDirectoryReader(home / CONTENT_STORE_FOLDER)
         return b"".join(store.read_chunk(digest, index) for index in range(math.ceil(manifest.size / CHUNK_SIZE)))
-    with suppress(SwarmError, OSError):
-        if hash_file(project / BEST_MODEL_FILE).digest == digest:
-            return (project / BEST_MODEL_FILE).read_bytes()
+    for path in (project / BEST_MODEL_FILE, home / STATEFUL_BEST_MODEL_FILE):
+        with suppress(SwarmError, OSError):
+            if hash_file(path).digest == digest:
+                return path.read_bytes()
     return b""
 
 

@@ -428,6 +428,7 @@ class MemberFactory:
             given = "no data" if part is None else f"{len(arguments)} data argument(s)"
             raise ConfigError(
                 f"Cannot call `make_learner` with {given}: {error}.",
-                "`make_learner` must accept a member's part of `data` (one argument per array if `data` is a tuple).",
+                "`make_learner` must accept a member's part of `data` (one argument per array if `data` is a tuple). "
+                "To receive the member's number, name a parameter `member`.",
             ) from None
         return self.make_learner(*arguments, **keywords)

@@ -134,18 +134,46 @@ def test_a_schedule_accumulation_and_mixed_precision_keep_the_accuracy():
     assert accuracy(train(partial(make_learner, make_step=make_step)).final) >= undisturbed_accuracy() - 0.02
 
 
-def test_one_extreme_batch_does_not_slow_the_swarm():
-    faults = iter([*[1] * 170, 65535])
+def with_faulty_inputs(factors, member, **options):
+    """Create a learner. That of member 0 multiplies its first batches by `factors`."""
+    remaining = iter(() if member else factors)
 
     def make_step(model, optimizer):
         def step(x, y):
             optimizer.zero_grad()
-            cross_entropy(model(x * (fault := next(faults, 1))), y if fault == 1 else 9 - y).backward()
+            cross_entropy(model(x * next(remaining, 1)), y).backward()
             optimizer.step()
 
         return step
 
-    assert accuracy(train(partial(make_learner, make_step=make_step)).best) >= undisturbed_accuracy() - 0.03
+    return make_learner(member, make_step=make_step, **options)
+
+
+def test_one_extreme_batch_does_not_slow_the_swarm():
+    assert accuracy(train(partial(with_faulty_inputs, [*[1] * 40, 65535])).best) >= undisturbed_accuracy() - 0.03
+
+
+@pytest.mark.parametrize("factors", [[1e9], *long_cases([[255], [255] * 240])], ids=["overflow", "once", "always"])
+def test_a_site_with_other_units_harms_no_more_than_with_fedavg(factors):
+    make = partial(with_faulty_inputs, factors, members=3, owners=torch.arange(len(Y)))
+    plain, auto = (accuracy(train(make, members=3, method=method, codec="f16").final) for method in ("fedavg", "auto"))
+    assert auto >= plain - 0.01
+
+
+def test_training_that_changes_nothing_is_still_noticed(caplog):
+    train(
+        partial(make_learner, make=normed, make_step=lambda model, _: lambda x, y: model(x)), rounds=4, sync_interval=1
+    )
+    assert "changed no weight" in caplog.text
+
+
+def test_reloading_an_export_keeps_the_method(caplog):
+    learner = make_learner(0)
+    learner.set_weights(learner.get_weights())
+    learner.set_weights(learner.model.state_dict())  # `make_private` does this.
+    learner.train(1)
+    assert learner.get_weights()[MERGES_TENSOR] == 1
+    assert not caplog.records
 
 
 @pytest.mark.parametrize("codec", ["plain", "masked"])
@@ -214,7 +242,7 @@ def test_a_private_member_sends_no_moments_of_earlier_training():
         budget = PrivacyBudget(None, epsilon=8, noise_multiplier=2)
         learner = TorchLearner(model, batches, step, optimizer=optimizer, method="auto", privacy=budget)
         learner.train(5)
-        return learner.get_weights()[SECOND_MOMENTS_TENSOR].mean()
+        return learner.get_weights()[SECOND_MOMENTS_TENSOR][0]
 
     assert send(1e6) == pytest.approx(2 / 32, rel=0.2)  # This is the size of the noise.
 

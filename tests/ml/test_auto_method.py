@@ -70,12 +70,21 @@ def test_a_product_of_factors_is_rebuilt_exactly(shape):
     moments = np.asarray(math.prod(np.indices(shape) + 1.0) * 3.0)
     summary = MomentSummary({"w": shape})
     sent = summary.summarize("w", moments / 2, 0.5, np.zeros(summary.length))
-    assert summary.rebuild("w", sent) ** 2 == pytest.approx(moments, rel=1e-5)
+    assert summary.rebuild("w", moments, 1, sent) ** 2 == pytest.approx(moments, rel=1e-5)
 
 
-@pytest.mark.parametrize("received", [[0, 1, 1], [-1, 1, 1], [1, 0, 0], [1e30, 1, 1]])
+@pytest.mark.parametrize("received", [[0, 1, 1], [-1, 1, 1], [1, 0, 0]])
 def test_an_unusable_summary_is_not_adopted(received):
-    assert MomentSummary({"w": (2,)}).rebuild("w", np.float32(received)) is None
+    assert MomentSummary({"w": (2,)}).rebuild("w", np.ones(2), 1, np.float32(received)) is None
+
+
+@pytest.mark.parametrize(
+    ("received", "adopted"), [(np.arcsinh(0.1), 0.1), (np.arcsinh(2), 2), (np.arcsinh(4), 1), (1e30, 1)]
+)
+def test_a_member_keeps_its_own_scale_if_the_swarms_is_far_larger(received, adopted):
+    assert MomentSummary({"w": (2,)}).rebuild("w", np.ones(2), 1, np.float32([received, 1, 1])) == pytest.approx(
+        adopted
+    )
 
 
 @pytest.mark.parametrize("shapes", [[(64, 64), (64,), (10, 64)], [(4, 768), (768, 4)] * 24, [(50_000, 8)]])

@@ -61,9 +61,8 @@ class Split(NamedTuple):
 def split_task(task: Task, scenario: Scenario, seed: int) -> Split:
     """Assign the rows to sites. Each sets aside a quarter of its rows for the test, and a tenth for validation."""
     rng = np.random.default_rng(seed)
-    owners = _draw_owners(task, scenario, rng)
-    while np.bincount(owners, minlength=scenario.members).min() < MIN_SITE_ROWS:
-        owners = _draw_owners(task, scenario, rng)
+    draws = (_draw_owners(task, scenario, rng) for _ in range(1000))
+    owners = next(each for each in draws if np.bincount(each, minlength=scenario.members).min() >= MIN_SITE_ROWS)
     x = task.x
     if scenario.sites == "shifted":  # The first site's images are brighter, and have half the contrast.
         x = x.clone()
@@ -80,7 +79,8 @@ def _draw_owners(task: Task, scenario: Scenario, rng: np.random.Generator) -> An
         return np.unique(task.sources, return_inverse=True)[1]
     labels = task.y.numpy()
     members = np.arange(scenario.members)
-    is_own_class = rng.permutation(labels.max() + 1)[:, None] % len(members) == members
+    classes = rng.permutation(labels.max() + 1)
+    is_own_class = (classes[:, None] - members) % min(len(classes), len(members)) == 0
     odds = {
         "equal": np.ones(is_own_class.shape),
         "shifted": np.ones(is_own_class.shape),

@@ -64,6 +64,7 @@ class AutoTraining:
             SECOND_MOMENTS_TENSOR: np.zeros(self._summary.length, np.float32),
         }
         self._is_plain_model = False
+        self._has_received = False
         self._has_warned = False
         self._is_training = False
         self._round = 0
@@ -74,8 +75,9 @@ class AutoTraining:
 
     def on_weights_loaded(self, weights: Mapping[str, Any]) -> None:
         self._is_training = False
-        self._is_plain_model = not weights.keys() >= AUTO_TENSORS
-        if not self._is_plain_model:
+        self._has_received |= weights.keys() >= AUTO_TENSORS
+        self._is_plain_model = not self._has_received  # A member may reload an export of its own swarm.
+        if weights.keys() >= AUTO_TENSORS:
             self._received = {name: np.asarray(weights[name]).copy() for name in AUTO_TENSORS}
 
     def before_training(self) -> None:
@@ -106,11 +108,11 @@ class AutoTraining:
     def _adopt_second_moments(self) -> None:
         network = self._network
         for name, part in self._summary.slices.items():
-            state = network.adam_state(name)
-            if (
-                state
-                and (roots := self._summary.rebuild(name, self._received[SECOND_MOMENTS_TENSOR][part])) is not None
-            ):
+            if (state := network.adam_state(name)) is None:
+                continue
+            received = self._received[SECOND_MOMENTS_TENSOR][part]
+            roots = self._summary.rebuild(name, network.read(state.second), state.bias_correction, received)
+            if roots is not None:
                 network.write(state.second, np.square(roots) * state.bias_correction)
                 roots *= MAX_STEP
                 network.write(state.first, np.clip(np.nan_to_num(network.read(state.first)), -roots, roots))

@@ -22,6 +22,7 @@ from swarmp2p.common.project_dir import (
     INITIAL_MODEL_FILE,
     MANIFEST_FILE,
     PEER_HOME_DIR,
+    STATEFUL_BEST_MODEL_FILE,
     TRAINING_SCRIPT_DIR,
     ProjectDir,
     save_command_state,
@@ -46,8 +47,6 @@ from swarmp2p.studies.privacy_budget import carry_over_spending, choose_ledger, 
 from swarmp2p.studies.results.attempt_manifest import deployed_manifest
 from swarmp2p.studies.state import ATTEMPT_FILE, Attempt, RunState, read_attempt_note
 
-STATEFUL_BEST_MODEL_FILE = "best_with_state.safetensors"
-"""The best model with its aggregation rule's state tensors, which `best_model.safetensors` omits."""
 NODE_LOG_FILE = "node.log"
 
 
