@@ -45,6 +45,7 @@ UNTRIED = {
     "README.md": "`make accept-deploy` runs the installation in a minimal Debian, and "
     "`make accept-embedding` runs the Python example on three hosts",
     "docs/guides/training/boosting.md": "it needs the reader's table: interop/apps/test_predict.py runs the commands",
+    "docs/guides/training/non-iid-data.md": "it needs the reader's model: the page's simulation makes the same call",
     "docs/guides/results/statistics.md": "`make accept-statistics` analyzes the colon trial",
     "docs/guides/operations/containers.md": "`make accept-deploy` installs Podman and runs the page's commands",
     "docs/guides/advanced/simulate-at-scale.md": "`make accept-deploy` runs the commands in network namespaces",

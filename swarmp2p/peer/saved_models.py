@@ -27,9 +27,7 @@ from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
-from swarmp2p.ml.merge.weights_description import (
-    with_saved_description,
-)
+from swarmp2p.ml.merge.weights_description import with_saved_description
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
 
 _log = logging.getLogger(__name__)

@@ -25,6 +25,7 @@ from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.buffers import parse_json_string_list
+from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, parse_data_dictionary_text
 from swarmp2p.reporting.fitted_model import FittedModel
@@ -74,6 +75,7 @@ class ModelDescription:
         with suppress(SwarmError, ValueError):
             if text := files.get(DATA_DICTIONARY_FILE):
                 dictionary = parse_data_dictionary_text(text.decode("utf-8-sig"))
+        schema = None if schema is None else without_method_tensors(schema)
         return cls(schema, dictionary, files.get(TRAINING_SCRIPT_FILE, b""), fitted, manifest.public)
 
     def headline(self) -> dict[str, str]:

@@ -25,7 +25,7 @@ def test_method_is_normalized_and_completed_with_defaults(text: str, in_full: st
     [
         (None, "must be a string"),
         ("", "Unknown training method"),
-        ("fednova", "Available methods: fedavg, fedprox, scaffold, ditto, fedbn"),
+        ("fednova", "Available methods: fedavg, auto, fedprox, scaffold, ditto, fedbn"),
         ("ditto;mu=1", "Valid parameters: lambda"),
         ("scaffold;mu=1", "This method takes none"),
         ("fedprox;mu=1;mu=2", "more than once"),

@@ -71,6 +71,7 @@ class Peer:
             pinned_digests=frozenset(),
             record=RecordProgress(),
             is_large_swarm=False,
+            trains=False,
             expected_roster=lambda: context.view.wait_for | context.view.submitted,
             known_updates=lambda: Context.known_updates(context),
             forwarded_members=lambda: 0,
