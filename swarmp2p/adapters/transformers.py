@@ -114,8 +114,9 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         if hasattr(vocabulary, "get_vocab"):
             self._options.setdefault("vocabulary", vocabulary)
         self._kept_layers = normalization_layers_kept_in_evaluation_mode(at["model"])
+        optimizers = [at["optimizer"]] if "optimizer" in at else []
         control.should_training_stop = self._join_swarm(
-            at["model"], [at["optimizer"]], self._trainer.train_dataset, self._run_evaluation
+            at["model"], optimizers, self._trainer.train_dataset, self._run_evaluation
         )
         return control
 
