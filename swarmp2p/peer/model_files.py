@@ -1,7 +1,7 @@
 """Helpers for a swarm's models: their schemas, their ancestry, and the assembly of merged models."""
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
@@ -193,7 +193,9 @@ def save_learner_weights(learner: Learner, path: Path, schema: ModelFileSchema, 
 
 def detect_weights_form(weights: Weights) -> ArrayFramework | Path:
     """Return the value for `LearnerThread.weights_form`, which holds on to no tensor."""
-    return weights if isinstance(weights, Path) else detect_array_framework(weights)
+    if isinstance(weights, Path):
+        return weights
+    return detect_array_framework(weights) if isinstance(weights, Mapping) else "numpy"  # Using them names the mistake.
 
 
 def require_matching_learner(thread: LearnerThread, schema: ModelFileSchema) -> ArrayFramework | Path:

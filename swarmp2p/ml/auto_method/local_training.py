@@ -23,7 +23,7 @@ class AdamState(NamedTuple):
 
 
 class NetworkAccess(Protocol):
-    """What a framework supplies. Names are those among the shared weights."""
+    """The access to a framework's tensors. Names are those among the shared weights."""
 
     def tensor(self, name: str) -> Any:
         """Return a parameter or running statistic of the network."""
