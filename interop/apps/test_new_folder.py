@@ -15,6 +15,7 @@ from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p import ConfigError
 from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK
 from swarmp2p.common.ports import free_ports
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import read_weights
 from tests.long_runs import long_cases
 
@@ -59,7 +60,9 @@ def test_template_runs_directly_alone_in_simulation_and_in_a_swarm(
     opened.until(r"Saved the best model to best_model\.safetensors.*when training on your data alone")
     best = [site.folder / "best_model.safetensors" for site in (founder, partner)]
     assert best[0].read_bytes() == best[1].read_bytes()
-    assert read_weights(best[0]).keys() == read_weights(founder.folder / "first_model.safetensors").keys()
+    assert (
+        read_weights(best[0]).keys() == read_weights(founder.folder / "first_model.safetensors").keys() - AUTO_TENSORS
+    )
     assert "Traceback" not in said + opened.interrupt()
     if framework != "sklearn":
         predicted = re.findall(r"^(\d) \[", founder("python", "predict.py"), re.MULTILINE)
