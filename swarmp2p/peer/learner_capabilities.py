@@ -220,7 +220,7 @@ class LearnerCapabilities:
 
     @property
     def trains_plain_network(self) -> bool:
-        """Whether the learner uses plain FedAvg, although it supports `method="auto"`."""
+        """Whether the learner trains a PyTorch or Keras model with FedAvg, so that `method="auto"` can be suggested."""
         return getattr(self._learner, "trains_plain_network", None) is True
 
     @property

@@ -195,7 +195,9 @@ def detect_weights_form(weights: Weights) -> ArrayFramework | Path:
     """Return the value for `LearnerThread.weights_form`, which holds on to no tensor."""
     if isinstance(weights, Path):
         return weights
-    return detect_array_framework(weights) if isinstance(weights, Mapping) else "numpy"  # Using them names the mistake.
+    return (
+        detect_array_framework(weights) if isinstance(weights, Mapping) else "numpy"
+    )  # Validation rejects other types.
 
 
 def require_matching_learner(thread: LearnerThread, schema: ModelFileSchema) -> ArrayFramework | Path:

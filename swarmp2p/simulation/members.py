@@ -17,7 +17,6 @@ from swarmp2p.ml.merge.apply_rules import LocalTrainingDeltaRebaser, mixes_local
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, add_residual_share, uses_step_ahead
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
-    detect_array_framework,
     load_model_as_arrays_or_file,
     memory_map_model_file,
     require_weights_match_schema,
@@ -38,6 +37,7 @@ from swarmp2p.peer.learner import (
     validate_learner,
 )
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
+from swarmp2p.peer.model_files import detect_weights_form
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.train import write_validated_weights
 from swarmp2p.simulation.data import (
@@ -216,9 +216,7 @@ class SimulatedMember:
         if self._weights_kind is None:
             current_weights = learner.get_weights()
             require_weights_match_schema(schema, current_weights)
-            self._weights_kind = (
-                current_weights if isinstance(current_weights, Path) else detect_array_framework(current_weights)
-            )
+            self._weights_kind = detect_weights_form(current_weights)
         learner.set_weights(load_model_as_arrays_or_file(self._weights_kind, model, schema, lambda: self._spare))
         if LearnerCapabilities(learner).should_change_weights:
             self._unchanged_training.on_loaded(model, schema)

@@ -39,7 +39,7 @@ class NetworkAccess(Protocol):
 
 
 class AutoTraining:
-    """One member's state, all of which is safe to lose.
+    """The adjustment of a learner's Adam moments and BatchNorm layers. Its state is rebuilt after a restart.
 
     A loaded model stays exactly as it is until `before_training`, because most models are only evaluated.
 
