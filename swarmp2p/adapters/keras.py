@@ -23,6 +23,7 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     translate_hpe_arguments,
 )
 from swarmp2p.adapters.keras_auto_method import create_auto_training
+from swarmp2p.adapters.keras_optimizers import reset_optimizer
 from swarmp2p.adapters.keywords import CallbackKeywords, select_declared_classes
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import (
@@ -131,6 +132,12 @@ class KerasModel:
         self.trains_plain_network = self.method.is_plain
         self._auto = None if self.method.is_plain else create_auto_training(self._model(), self.variables)
         self._extra_names = sorted(AUTO_TENSORS) if self._auto else []
+
+    def reset_training_state(self) -> None:
+        """Reset the model's optimizer and the training method. A peer calls this after a rollback."""
+        reset_optimizer(self._model())
+        if self._auto is not None:
+            self._auto.reset()
 
     def before_training(self) -> None:
         """Let the training method prepare for the next batches."""

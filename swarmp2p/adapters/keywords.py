@@ -47,6 +47,7 @@ class LoopKeywords(OpenKeywords, _HpeKeywords, total=False):
     on_train_end: PostTrainingParticipationMode | None
     restore_best_weights: bool
     on_round: Callable[[Round], object] | None
+    on_reset: Callable[[], object] | None
     columns: Collection[Any] | None
     classes: Collection[Any] | None
     vocabulary: Any

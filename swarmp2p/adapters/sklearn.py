@@ -172,6 +172,15 @@ class FittedEstimatorAdapter(LoopModel):
         for name, value in arrays.items():
             np.copyto(value, weights[name])
 
+    def reset_training_state(self) -> None:
+        """Reset a multilayer perceptron's optimizer. A peer calls this after a rollback."""
+        optimizer = getattr(self.estimator, "_optimizer", None)
+        if hasattr(optimizer, "velocities"):  # SGD also holds the current learning rate, which must stay.
+            for velocity in self.estimator._optimizer.velocities:
+                velocity.fill(0)
+        elif optimizer is not None:
+            del self.estimator._optimizer
+
 
 class SwarmCallback(TrainingLoop):
     """A callback that merges an estimator with the swarm every `sync_interval` calls of `partial_fit`.

@@ -68,6 +68,9 @@ class TorchAutoMethod(FedAvg):
             {name: torch.as_tensor(weights[name]).cpu() for name in AUTO_TENSORS & weights.keys()}
         )
 
+    def reset(self) -> None:
+        self._training.reset()
+
     def before_training(self) -> None:
         self._training.before_training()
 

@@ -60,6 +60,9 @@ class FedAvg:
         module.
         """
 
+    def reset(self) -> None:
+        """Forget what earlier rounds have left for the next ones."""
+
     def before_training(self) -> None:
         """Prepare for some batches. An interval may be trained in several parts."""
 
@@ -207,6 +210,13 @@ class Scaffold(_GradientCorrectingTrainingMethod):
         self._gradient_sums: dict[str, Tensor] = {}
         self._steps = 0
 
+    def reset(self) -> None:
+        for variate in self._swarm_variates.values():
+            variate.zero_()
+        self._local_variates = None
+        self._gradient_sums = {}
+        self._steps = 0
+
     def _mean_gradients(self) -> dict[str, Tensor]:
         """Return the mean of each parameter's gradients since weights were last loaded."""
         return {
@@ -266,6 +276,9 @@ class Ditto(FedProx):
     def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
         super().attach(optimizer)
         self._inactive_optimizer_state: defaultdict[Tensor, Any] = defaultdict(dict)
+
+    def reset(self) -> None:
+        self._inactive_optimizer_state = defaultdict(dict)  # The personal model itself belongs to the member.
 
     def get_extra_tensors(self) -> dict[str, Tensor]:
         if self._is_personal:

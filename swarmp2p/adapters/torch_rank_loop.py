@@ -85,6 +85,8 @@ class MultiRankTrainingLoop(TrainingLoop):
         if any(replicas.gather_objects(on_round is not None)):
             report_on_all_ranks = replicas.on_all_ranks("on_round", report_round)
             options["on_round"] = lambda _: report_on_all_ranks(self._reported_rounds - 1)
+        on_reset = require_callable("on_reset", options.get("on_reset"))
+        options["on_reset"] = replicas.on_all_ranks("on_reset", on_reset or (lambda: None))
         initialize = partial(super().__init__, manifest, replicas, **options)
         if not replicas.is_rank_zero:
             self._mirrored = _LoopState()

@@ -56,6 +56,7 @@ class DataParallelReplicaGroup:
             "gather": self._gather_weights,
             "load": self._load_weights,
             "prepare": self._prepare_training,
+            "reset": model.reset_training_state,
             "evaluate": self._evaluate_on_this_rank,
             "state": self._transfer_state_on_this_rank,
         }
@@ -88,6 +89,10 @@ class DataParallelReplicaGroup:
         tensors = {name: torch.as_tensor(value) for name, value in weights.items()}
         layout = [(name, [*tensor.shape], tensor.dtype) for name, tensor in tensors.items()]
         self._run_step("load", layout, tensors=tensors)
+
+    def reset_training_state(self) -> None:
+        """Reset the optimizers and the training method on all ranks."""
+        self._run_step("reset")
 
     def before_training(self) -> None:
         """Let the training method prepare for the next batches on all ranks."""

@@ -158,6 +158,8 @@ class BaseTrainerSwarmCallback:
             evaluate = options.get("evaluate")
             loop_model = self._replicas = DataParallelReplicaGroup(replica, evaluate)
             options["evaluate"] = None if evaluate is None else loop_model.evaluate
+            if (on_reset := options.get("on_reset")) is not None:
+                options["on_reset"] = loop_model.on_all_ranks("on_reset", on_reset)
             if (predict := options.get("predict")) is not None:
                 options["predict"] = loop_model.predict_on_all_ranks(predict)
 

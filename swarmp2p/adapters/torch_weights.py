@@ -42,6 +42,7 @@ from swarmp2p.adapters.torch_names import (
     to_shared_name,
 )
 from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, unshared_tensor_name_prefixes
+from swarmp2p.adapters.torch_optimizers import reset_optimizers
 from swarmp2p.adapters.torch_pretrained import (
     describe_pretrained_model,
     find_pretrained_model,
@@ -363,6 +364,11 @@ class TorchModel:
         }
         # The members' own vectors may point in opposite directions, so their average could make a saved model explode.
         self._received_buffers |= {name: vector.cpu() for name, vector in vectors.items() if name in names}
+
+    def reset_training_state(self) -> None:
+        """Reset the module's optimizers and the training method. A peer calls this after a rollback."""
+        reset_optimizers(self._module)
+        self.by_method.reset()
 
     def before_training(self) -> None:
         """Let the training method prepare for the next batches."""

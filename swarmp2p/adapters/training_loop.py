@@ -113,6 +113,7 @@ class TrainingThreadProxyLearner:
         """A function that returns how much of the privacy budget the training has spent."""
         self.before_update: Callable[[], object] = lambda: None
         """A hook that is called before the weights are handed to the peer as an update."""
+        self.on_reset: Callable[[], object] | None = None
         self.belongs_to: Callable[[str, str, int], None] | None = None
         """A hook that is told which swarm and member the privacy ledger belongs to, as described in `Learner`."""
 
@@ -245,6 +246,12 @@ class TrainingThreadProxyLearner:
         if (use_plan := LearnerCapabilities(self._model).use_training_plan) is not None:
             self._call_in_training_thread(lambda: use_plan(plan))
 
+    def reset_training_state(self) -> None:
+        """Reset the model's and the user's state, in the training thread."""
+        self._final_weights = None
+        for reset in filter(None, (LearnerCapabilities(self._model).reset_training_state, self.on_reset)):
+            self._call_in_training_thread(reset)
+
     def train(self, interval: int) -> PartialTrainingResult | None:
         """Block until the user's loop has trained `interval` batches or has ended."""
         pending: Future[PartialTrainingResult | None] = Future()
@@ -373,7 +380,7 @@ class TrainingLoop:
 
     Use it as a context manager around the training, or call `on_train_begin` before it and `on_train_end` after it. The
     model is read, written and evaluated only in the training thread, while that thread is inside one of these methods,
-    so no lock is needed. Optimizer state is preserved.
+    so no lock is needed. Optimizer state is preserved from round to round.
 
     Args:
         manifest: The swarm's manifest file. It is `None` with `ticket` or `create`, and in a project's training script
@@ -400,6 +407,8 @@ class TrainingLoop:
             Without a `manifest`, and in `on_train_end()`, `None` means `"inactive"`.
         restore_best_weights: Whether to end with the best merged weights instead of the last ones.
         on_round: A function that is called with each `Round`, in the training thread.
+        on_reset: A function that resets your own training state, such as an Optax optimizer's, after a rollback. It is
+            called in the training thread. The optimizers of PyTorch, Keras and scikit-learn are reset without it.
         columns: The names of the data's columns, as in `save_initial_model`. A member is refused if its columns, classes
             or vocabulary differ from the swarm's.
         classes: The names of the model's classes.
@@ -453,6 +462,7 @@ class TrainingLoop:
         on_train_end: PostTrainingParticipationMode | None = None,
         restore_best_weights: bool = False,
         on_round: Callable[[Round], object] | None = None,
+        on_reset: Callable[[], object] | None = None,
         columns: Collection[Any] | None = None,
         classes: Collection[Any] | None = None,
         vocabulary: Any = None,
@@ -482,6 +492,7 @@ class TrainingLoop:
         """The number of entries in `history` that have been passed to `on_round`."""
         names = {"columns": columns, "classes": classes, "vocabulary": vocabulary}
         self._learner = TrainingThreadProxyLearner(model, require_callable("evaluate", evaluate), names)
+        self._learner.on_reset = require_callable("on_reset", on_reset)
         loop_weight = AggregationWeightProvider(weight, lambda: self._learner.has_no_contribution(self._may_end_early))
         selection = {"ticket": ticket, "create": create, "approve": approve, "experiment": experiment}
         self._access = SwarmAccess(manifest, options | selection)

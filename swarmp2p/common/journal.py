@@ -135,6 +135,11 @@ class CrashRecoveryJournal(SqliteStoreBase):
         row = self._get_row("update")
         return PublishedModelUpdate(base=row[1], digest=row[0], weight=row[2], round=row[3]) if row else None
 
+    def forget_update(self) -> None:
+        """Keep a restarted peer from submitting the recorded update again."""
+        with self._transaction(flush=True) as db:
+            db.execute("DELETE FROM own WHERE name = ?", ("update" + self._swarm_suffix,))
+
     def set_report(self, report: ModelValidationReport) -> None:
         """Record the result of validating a global model on this peer's own data."""
         self._set_row("report", report.head, b"", report.metric, int(report.flags))
@@ -169,6 +174,12 @@ class CrashRecoveryJournal(SqliteStoreBase):
                 row[0]
                 for row in self._db.execute(query, (f"{_RETAINED_FILE_DB_KEY_PREFIX}%", f"%{self._swarm_suffix}"))
             }
+
+    def has_only_other_swarms(self, salt: bytes) -> bool:
+        """Return whether the journal has entries of some swarm, but none of the one that `salt` identifies."""
+        with self._mutex:
+            names = [row[0] for row in self._db.execute("SELECT name FROM own WHERE name LIKE '% %'")]
+        return bool(names) and not any(name.endswith(_make_per_swarm_db_key_suffix(salt)) for name in names)
 
     def _set_row(self, name: str, digest: bytes, base: bytes, number: int, extra: int) -> None:
         with self._transaction() as db:

@@ -338,6 +338,8 @@ class LocalState:
     outpaced: SlowAggregationRecord | None = None
     head_round: int | None = None
     """The round that produced the most recently observed head."""
+    merged_rounds: int = 0
+    """The number of merges at that time, including discarded ones."""
     pace: int = 0
     """The agreed seconds from a merge to the next round's training. The contract does not know them."""
     sits_out_until: float | None = None

@@ -58,6 +58,11 @@ def update_state_from_contract(view: View, store: LocalState, config: Config, no
     _update_merge_signature_quorums(view, current, config, now)
 
 
+def has_head_moved_back(view: View, head_round: int, merged_rounds: int) -> bool:
+    """Return whether the head is older than in an earlier view, or is the same although rounds have merged since."""
+    return view.head_round < head_round or (view.head_round == head_round and view.merged_rounds > merged_rounds)
+
+
 def _track_global_model_round(view: View, store: LocalState) -> None:
     """Record the round of the latest merged model, and make the peer load a new one even if it equals the last.
 
@@ -67,13 +72,15 @@ def _track_global_model_round(view: View, store: LocalState) -> None:
     A rollback or reopening discards this member's update. If it was trained from the restored model, it belongs to the
     abandoned line of models, and its file may be gone.
     """
-    if store.head_round is not None and view.head_round < store.head_round:
+    has_moved_back = store.head_round is not None and has_head_moved_back(view, store.head_round, store.merged_rounds)
+    if has_moved_back:
         store.update = None
-    if store.head_round is not None and store.head_round != view.head_round and store.applied == view.head:
+    if (has_moved_back or store.head_round not in (None, view.head_round)) and store.applied == view.head:
         store.applied = store.loaded = None
         if store.update is not None and store.update.base == view.head:
             store.update = None
     store.head_round = view.head_round
+    store.merged_rounds = view.merged_rounds
 
 
 def _discard_stale_masked_update(view: View, store: LocalState) -> None:

@@ -232,6 +232,10 @@ class Context:
     """The latest head that was stored locally during a garbage collection. Its merge inputs have been deleted."""
     action_wrapper: Callable[[Action, Callable[[], Awaitable[None]]], Awaitable[None]] | None = None
     """A hook for nested swarms that receives each action and its handler, and decides when to call the handler."""
+    end_line: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    """Discards the state that was derived from the models so far (see `peer.round.line`)."""
+    publishes_models: bool = False
+    """Whether the store publishes `public_digests` to an IPFS node, so that it has to keep all of them."""
     pinned_digests: frozenset[Digest] = frozenset()
     """Files that stay in the store although no round needs them."""
     record: RecordProgress = field(default_factory=RecordProgress)

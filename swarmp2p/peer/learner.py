@@ -15,6 +15,7 @@ from functools import cache, partial
 from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -43,6 +44,8 @@ _PEER_MODULE_PREFIXES = (
     "safetensors.",
 )  # fmt: skip
 """The packages with which the peer reads and writes its files in the learner's thread."""
+_trained_learners: WeakValueDictionary[int, object] = WeakValueDictionary()
+"""The learners that any peer of this process has trained, by `id`, because they need not be hashable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,9 @@ class Learner(Protocol):
 
     Training that changes no weight also causes a warning, except for those learners. One that deliberately trains on
     nothing declares `only_evaluates = True`, and should have a weight of 1.
+
+    A learner with state besides its weights, such as momentum, should have a method `reset_training_state()`. It is called
+    before a model is loaded that does not continue the training, as after a rollback or in an unrelated experiment.
 
     A learner may have a method `privacy_spent`, which can be called from any thread. It returns the budget information
     that `swarmp2p status` shows, or None. If the swarm has a privacy budget and the learner lacks this method, the peer
@@ -265,6 +271,8 @@ class LearnerThread:
         self.weights_form: ArrayFramework | Path | None = None
         """The kind of array or the file that `get_weights` last returned. `set_weights` receives the same form."""
         self.state = TrainingState()
+        self.has_earlier_training = id(learner) in _trained_learners
+        """Whether another peer has trained this learner before."""
         self.seconds_per_batch: float | None = None
         """The seconds per batch in the most recent call of `train`."""
         self.training_seconds = 0.0
@@ -302,6 +310,12 @@ class LearnerThread:
         method = self.capabilities.privacy_spent
         return None if method is None else method()
 
+    def reset_training_state(self) -> None:
+        """Make the learner forget what it has derived from earlier models. Call this in the learner's thread."""
+        self.state.on_line_ended()
+        if reset := self.capabilities.reset_training_state:
+            reset()
+
     async def batches_trained_from(self, base: Digest) -> int:
         """Return how many batches were trained starting from the model `base` and are not yet part of a model update,
         including those of training calls whose caller was cancelled.
@@ -325,6 +339,8 @@ class LearnerThread:
                 use_plan(plan)
             if has_finished_training(learner):
                 return 0
+            with suppress(TypeError):  # A class with slots may allow no weak references.
+                _trained_learners[id(learner)] = learner
             started_at = time.monotonic()
             self._current_training = batches, started_at
             try:

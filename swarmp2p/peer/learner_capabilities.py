@@ -46,6 +46,13 @@ class PlanningLearner(Protocol):
         """Receive the plan before the first batch, and possibly an updated one before each later call of `train`."""
 
 
+class StatefulLearner(Protocol):
+    """A learner that carries state from one round's training to the next, such as an optimizer's momentum."""
+
+    def reset_training_state(self) -> None:
+        """Forget that state, because the next model does not descend from the last one."""
+
+
 class PrivateLearner(Protocol):
     """A learner that can train with differential privacy."""
 
@@ -144,6 +151,7 @@ class LearnerCapabilities:
     """
 
     use_training_plan = _OptionalMethod(PlanningLearner.use_training_plan)
+    reset_training_state = _OptionalMethod(StatefulLearner.reset_training_state)
     privacy_spent = _OptionalMethod(PrivateLearner.privacy_spent)
     belongs_to = _OptionalMethod(PrivateLearner.belongs_to)
     note_update = _OptionalMethod(PrivateLearner.note_update)

@@ -39,6 +39,7 @@ from swarmp2p.peer.round.assemble import ModelAssembler
 from swarmp2p.peer.round.attestations import RoundMessenger
 from swarmp2p.peer.round.bandwidth_receipts import TransferReceiptExchange
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
+from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from swarmp2p.peer.round.retention import ContentGarbageCollector
@@ -124,9 +125,10 @@ class PeerMainLoop:
         self._messages = messages = RoundMessenger(ctx, self._delivery)
         assemblies = MergedChunkSourceTracker(ctx.content, ctx.config)
 
+        line = ModelLine(ctx)
         self._overlap_trainer = DuringMergeTrainer(ctx)
         self._masking = masking = SecureAggregationMasker(ctx, self._prefetcher.announce)
-        self._training = LocalUpdateTrainer(ctx, self._overlap_trainer, masking, self._prefetcher.announce)
+        self._training = LocalUpdateTrainer(ctx, line, self._overlap_trainer, masking, self._prefetcher.announce)
         self._transactions = transactions = TransactionSender(
             ctx, self._announce_submission, messages.notify_chain_changed
         )
@@ -143,7 +145,9 @@ class PeerMainLoop:
         self.pace = PaceMonitor(ctx, self._work_timer)
         self._capacities = CapacityExchange(ctx, self._delivery)
         self._scores = ScoreExchange(ctx, self._delivery)
-        loader = ModelLoader(ctx, self._overlap_trainer, self._scores, applied, self._training.step_ahead_residual)
+        loader = ModelLoader(
+            ctx, line, self._overlap_trainer, self._scores, applied, self._training.step_ahead_residual
+        )
         self._handlers: dict[type[Action], Callable[[Any], Awaitable[None]]] = {
             act.Train: self._training.train,
             act.TrainOn: self._overlap_trainer.train,

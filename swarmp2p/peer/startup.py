@@ -58,6 +58,8 @@ from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer,
 from swarmp2p.dataplane.content.interface import (
     ContentStore,
     OpenStore,
+    Publishes,
+    PublishesPerSwarm,
     remove_file_from_store,
     store_with_fallback_methods,
 )
@@ -77,6 +79,7 @@ from swarmp2p.peer.chain_watcher import (
     update_network_allowlist,
 )
 from swarmp2p.peer.context import ChainCorrectedClock, Context
+from swarmp2p.peer.earlier_spending import find_recorded_budget, require_earlier_spending_recorded
 from swarmp2p.peer.ipfs import are_models_public, keep_publishing_files_to_ipfs, kubo_store_factory, run_bitswap_service
 from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
@@ -84,7 +87,8 @@ from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProv
 from swarmp2p.peer.reach import Reach
 from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
 from swarmp2p.peer.roster_file import RosterFile
-from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
+from swarmp2p.peer.round.line import LinePosition
+from swarmp2p.peer.round.residual import CompressionResidualStore
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManager, open_tls_connection_manager
 
@@ -265,6 +269,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             timeout_warning,
         )
     enforce_privacy_budget(options.learner, manifest.epsilon)
+    await _check_earlier_spending(layers, LearnerCapabilities(options.learner))
     disclosure = options.disclosure(manifest)
     if options.learner is not None and not is_subprocess_learner(options.learner):
         await trio.to_thread.run_sync(require_table_read_with_agreed_schema, manifest)
@@ -305,8 +310,12 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             disclosure=disclosure,
             max_storage_mb=options.max_storage_mb,
             roster=layers.roster,
+            publishes_models=public and isinstance(store, Publishes),
         )
         context.learner.plan_training = partial(_plan_training, context)
+        if isinstance(store, PublishesPerSwarm):
+            is_successor = await trio.to_thread.run_sync(home.journal.has_only_other_swarms, view.salt)
+            await trio.to_thread.run_sync(store.publish_for, view.salt.hex(), is_successor)
         await restore_local_state(context)
         await sync_learner_privacy_ledger(context)
         update_network_allowlist(context)
@@ -473,8 +482,11 @@ async def restore_local_state(context: Context) -> None:
     def read() -> None:
         journal.open_swarm(context.view.salt)
         update = journal.update()
-        if update is None:  # Without an update in the journal, any residual file belongs to another swarm.
-            (context.home.path / COMPRESSION_RESIDUAL_FILE).unlink(missing_ok=True)
+        position = LinePosition.load(context.home.path)
+        if position is not None and position.has_moved_back(context.view):
+            update = None
+        elif position is None and update is None:  # Release 0.4.0 recorded no position, and this is another swarm.
+            CompressionResidualStore(context.home.path).discard()
         if update is not None and _is_file_intact(content, update.digest):
             store.update = update
             store.held.add(update.digest)
@@ -501,6 +513,20 @@ def _plan_training(context: Context) -> TrainingPlan:
     me = view.member(context.store.me)
     place = 0 if me is None else place_among_trainers(view.members, me.index)
     return TrainingPlan(place, max(1, view.max_rounds - view.merged_rounds) * context.interval)
+
+
+async def _check_earlier_spending(layers: OpenedPeerResources, learner: LearnerCapabilities) -> None:
+    manifest = layers.manifest
+    roster = layers.roster.current
+    me = layers.contract.account
+    if find_recorded_budget(learner, manifest) is None:
+        return
+    on_chain = {}
+    if isinstance(contract := layers.contract, SwarmContract):
+        for key in roster.namesakes(me):
+            count = partial(contract.count_updates, key, manifest.transaction, masked=layers.config.mask_group != 0)
+            on_chain[key] = await retry_until_chain_reachable(count)
+    await trio.to_thread.run_sync(require_earlier_spending_recorded, learner, manifest, roster, me, on_chain)
 
 
 async def sync_learner_privacy_ledger(context: Context) -> None:

@@ -36,6 +36,11 @@ class TrainingState:
         """Give up the trained weights now, because a load that is cancelled still completes in its thread."""
         self.has_trained_weights = False
 
+    def on_line_ended(self) -> None:
+        """Record that nothing of the weights may be mixed into the next model."""
+        self.has_trained_weights = False
+        self.unpublished_base = None
+
     def on_stepped_ahead(self) -> None:
         self.has_stepped_ahead = True
 

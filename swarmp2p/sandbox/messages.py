@@ -142,6 +142,10 @@ class LoadModel(NamedTuple):
     """A request to load `MERGED_MODEL_FILE`."""
 
 
+class ResetTrainingState(NamedTuple):
+    """A call of `StatefulLearner.reset_training_state`, which also applies to the saved training state."""
+
+
 class Evaluate(NamedTuple):
     """A request for `Evaluation`."""
 
@@ -204,6 +208,7 @@ NodeRequest: TypeAlias = (
     | WriteWeights
     | StreamWeights
     | LoadModel
+    | ResetTrainingState
     | Evaluate
     | Predict
     | ListDevices
@@ -218,6 +223,7 @@ NODE_COMMANDS: Mapping[type, str] = {
     WriteWeights: "give",
     StreamWeights: "stream",
     LoadModel: "take",
+    ResetTrainingState: "reset",
     Evaluate: "judge",
     Predict: "predict",
     ListDevices: "devices",

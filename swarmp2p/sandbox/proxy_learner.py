@@ -291,6 +291,13 @@ class TrainingScriptProxyLearner:
         self._call_with_restarts(lambda channel: None)
         on_changed()
 
+    def reset_training_state(self) -> None:
+        """Make the script forget what it has derived from earlier models."""
+        self._updates += bool(self._batches)
+        self._batches = 0  # A restarted script must not repeat them.
+        request = messages.ResetTrainingState()
+        self._call_with_restarts(lambda channel: self._send_request(channel, request, messages.Done))
+
     # Control by the code that runs the script
 
     @property
@@ -571,6 +578,7 @@ class TrainingScriptProxyLearner:
 _SCRIPT_COMMAND_DESCRIPTIONS = {
     "give": "return its model weights",
     "take": "load a model",
+    "reset": "reset its training state",
     "judge": "evaluate the model",
     "belongs_to": "check its privacy ledger",
     "note_update": "record an update in its privacy ledger",

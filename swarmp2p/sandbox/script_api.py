@@ -387,6 +387,8 @@ class ScriptSidePeerProxy:
                 learner.set_weights(
                     model if isinstance(self._weights_kind, Path) else read_weights(model, self._weights_kind)
                 )
+            case messages.ResetTrainingState() if reset := self._capabilities.reset_training_state:
+                self._context.state_keeper.reset_with(reset)
             case messages.Evaluate():
                 return self._evaluate()
             case messages.ListDevices():

@@ -76,18 +76,30 @@ class TrainingStateKeeper:
         self.save()
         with model.open("rb") as file:
             self._base = hashlib.file_digest(file, "sha256").hexdigest()
-        earlier = self._checkpoints_before_interval()
+        self._restore(self._checkpoints_before_interval())
+
+    def reset_with(self, reset: Callable[[], object]) -> None:
+        """Apply `reset` to the latest state, and replace all checkpoints by the result. Schedules thus keep their place."""
+        if self._objects:
+            self._restore(self._read_index())
+        reset()
+        if self._objects:
+            self._add_checkpoint([], base="")
+
+    def _restore(self, earlier: list[dict[str, Any]]) -> None:
         if earlier and not self._has_trained and earlier[-1]["number"] != self._loaded:
             self._loaded = earlier[-1]["number"]
             self.transfer_on_all_ranks(False, self._loaded)
 
     def save(self) -> None:
         """Save the state if the script has trained since the last checkpoint."""
-        if not (self._objects and self._has_unsaved_training):
-            return
+        if self._objects and self._has_unsaved_training:
+            self._add_checkpoint(self._checkpoints_before_interval()[-1:], self._base)
+
+    def _add_checkpoint(self, earlier: list[dict[str, Any]], base: str) -> None:
         number = 1 + max((checkpoint["number"] for checkpoint in self._read_index()), default=0)
         self.transfer_on_all_ranks(True, number)
-        checkpoints = [*self._checkpoints_before_interval()[-1:], {"number": number, "base": self._base}]
+        checkpoints = [*earlier, {"number": number, "base": base}]
         index = self._directory / _INDEX_FILE
         write_atomically(index, json.dumps(self._identity | {"checkpoints": checkpoints}).encode())
         self._checkpoints, self._has_unsaved_training = checkpoints, False

@@ -269,6 +269,7 @@ def test_a_rollback_forgets_the_sites_statistics_but_an_absence_does_not():
     measured = shift_in_training(5)
     assert measured.any()
     assert_close(shift_in_training(9), measured)
+    learner.reset_training_state()
     assert not shift_in_training(2).any()
 
 

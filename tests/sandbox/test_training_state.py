@@ -40,6 +40,18 @@ def test_a_restart_resumes_before_an_interval_only_if_it_repeats_it(tmp_path, mo
     assert len([*(tmp_path / "state").glob("*.pickle")]) == 2
 
 
+@pytest.mark.parametrize("model", ["a", "b", "c"])
+def test_a_reset_reaches_the_saved_state_of_a_script_that_was_off(tmp_path, model):
+    first = Script(tmp_path)
+    first.state["momentum"] = 9
+    first.train("a", "b", "c")
+    second = Script(tmp_path)
+    second.keeper.reset_with(lambda: second.state.update(momentum=0))
+    for script in (second, Script(tmp_path)):
+        script.load(model)
+        assert script.state == {"step": 30, "momentum": 0}
+
+
 def test_arrays_and_lists_are_restored_in_place_and_removed_keys_stay_removed(tmp_path):
     first = Script(tmp_path)
     first.state |= {"velocity": np.full(2, 5.0), "losses": [np.ones(1), 2]}

@@ -6,6 +6,7 @@ has the entry at which it ends.
 
 import json
 import logging
+import sys
 import zlib
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -83,6 +84,14 @@ class RecordTally:
             except _READ_ERRORS as error:
                 _log.info("Could not read the latest merges from the blockchain: %s", error)
         return tally if tally.head_round == view.head_round else None
+
+    def read_stored(self) -> MergeTally:
+        """Return the tally of as much of the record as is readable. It may include discarded merges. This call blocks."""
+        progress = self._load()
+        with suppress(*_READ_ERRORS):
+            if not self._resume(progress, sys.maxsize):
+                progress = self._recount(MergeTally(), sys.maxsize)
+        return progress.tally
 
     async def _read_chain(self, rpc: RpcClient, after: int, last: int) -> list[SwarmContractEvent]:
         contract = self._manifest.contract

@@ -37,6 +37,8 @@ from swarmp2p.dataplane.relay.rpc_proxy import MEMBER_INVITATION_HTTP_HEADER
 if TYPE_CHECKING:
     from swarmp2p.dataplane.dialing.dialer import Dialer
 
+EARLIEST_PLAUSIBLE_TIME = 1_700_000_000
+"""A Unix time before the first release. A machine without a battery starts at an earlier one, such as 0."""
 MAX_CLOCK_SKEW = 60.0
 """The clock difference in seconds from which a clock counts as wrong.
 
@@ -86,10 +88,19 @@ class SkewCorrectedClock:
                 time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(timestamp)) for timestamp in (time.time(), node_time)
             )
             _log.warning(
-                "This machine's clock shows %s, but the blockchain node's clock shows %s. Correct the clock that is wrong.",
+                "This machine's clock shows %s, but the blockchain node's clock shows %s. %s",
                 local_text,
                 node_text,
+                _advise_on_clocks(time.time(), node_time),
             )
+
+
+def _advise_on_clocks(local_time: float, node_time: float) -> str:
+    if local_time < EARLIEST_PLAUSIBLE_TIME:
+        return "This machine's clock is not set. Synchronize it with NTP."
+    if node_time < EARLIEST_PLAUSIBLE_TIME:
+        return "The node's clock is not set. Tell its operator, who is usually the founder."
+    return "If this machine's time is right, tell the node's operator, who is usually the founder."
 
 
 class MedianNodeTimeClock:

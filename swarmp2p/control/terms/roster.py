@@ -16,6 +16,7 @@ from swarmp2p.control.terms.roster_facts import (
     Completion,
     Entry,
     Fact,
+    PrivateUpdates,
     Renewal,
     Revocation,
     VoteOrder,
@@ -137,6 +138,16 @@ class Roster:
     @cached_property
     def renewing_contracts(self) -> frozenset[Address]:
         return frozenset(fact.contract for fact in self.facts(AutomaticRenewal))
+
+    def namesakes(self, key: Address) -> list[Address]:
+        """Return the other keys with the name of `key`, such as those of the devices that it has replaced."""
+        return [other for other, name in self.names.items() if other != key and name == self.names.get(key)]
+
+    @cached_property
+    def private_updates(self) -> dict[tuple[Address, Address], int]:
+        """A lower bound on the number of updates with a privacy budget, by contract and key."""
+        facts = sorted(self.facts(PrivateUpdates), key=lambda fact: fact.count)
+        return {(fact.contract, fact.key): fact.count for fact in facts}
 
     # Orders
 

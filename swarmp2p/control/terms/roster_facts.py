@@ -89,6 +89,16 @@ class Withdrawal(Fact):
 
 
 @dataclass(frozen=True, slots=True)
+class PrivateUpdates(Fact):
+    """A key has spent a privacy budget on at least `count` updates in one swarm."""
+
+    KIND = "private-updates"
+    contract: bytes
+    key: bytes
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
 class VoteOrder(Fact):
     """The members should vote for `action`. It holds for one ballot of one contract, so it cannot be replayed."""
 
@@ -118,7 +128,8 @@ class Completion(Fact):
 
 
 _FACT_TYPES: dict[str, type[Fact]] = {
-    kind.KIND: kind for kind in (Admission, Renewal, AutomaticRenewal, Revocation, Withdrawal, VoteOrder, Completion)
+    kind.KIND: kind
+    for kind in (Admission, Renewal, AutomaticRenewal, Revocation, Withdrawal, PrivateUpdates, VoteOrder, Completion)
 }
 
 

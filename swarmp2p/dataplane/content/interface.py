@@ -400,6 +400,14 @@ class Publishes(Protocol):
 
 
 @runtime_checkable
+class PublishesPerSwarm(Protocol):
+    """An optional capability of a store that publishes, and that several swarms use one after the other."""
+
+    def publish_for(self, swarm: str, is_successor: bool) -> None:
+        """Make `publish` replace only the files of `swarm`. With `is_successor`, it has published none so far."""
+
+
+@runtime_checkable
 class ReportsPublishingProgress(Protocol):
     """An optional capability of a store that publishes, with which a closing peer detects a frozen service early."""
 

@@ -32,6 +32,7 @@ from swarmp2p.common.http_abort import RequestAborter
 from swarmp2p.common.http_client import configure_requests_session, describe_network_error
 from swarmp2p.common.http_proxies import ProxyConfigError, find_proxy_error_hint_template
 from swarmp2p.common.http_responses import ResponseTooLargeError, ResponseTooSlowError
+from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.common.retries import Backoff
 from swarmp2p.common.urls import redact_url
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, QuotaExceeded, StoreUnreachable
@@ -343,6 +344,8 @@ def _summarize_error(error: Exception) -> str:
 
 UPLOADED_FILE_METADATA_DIR = "kubo"
 """The subdirectory with the records of the files that were uploaded to the node."""
+OWNERS_FILE = "published.json"
+"""The file that lists each swarm's published files. A file is withdrawn when no swarm lists it."""
 PENDING_UNPIN_FILE_SUFFIX = ".gone"
 """The suffix of the record of a file that is no longer published, but has not been removed from the node yet."""
 INITIAL_CONNECT_TIMEOUT = 5.0
@@ -393,6 +396,7 @@ class KuboStore(EmbeddedStore):
         """
         self._warned_slow_removal = False
         self._is_connected = False
+        self._swarm = ""
         self._api = KuboApi(api, auth=auth, retry_timeout=patience)
         with contextlib.ExitStack() as undo:
             undo.callback(self._api.close)
@@ -445,8 +449,25 @@ class KuboStore(EmbeddedStore):
         """Return the number of requests that the node has completed."""
         return self._api.completed_requests
 
+    def publish_for(self, swarm: str, is_successor: bool) -> None:
+        """Choose the swarm whose files `publish` replaces.
+
+        Args:
+            swarm: The swarm's identifier.
+            is_successor: Whether the files that release 0.4.0 has published, without an owner, are another swarm's.
+        """
+        self._swarm = swarm
+        if is_successor and not (self._folder / OWNERS_FILE).exists():
+            self._record_owner("earlier", [path.name for path in self._initial_records if not path.suffix])
+
+    def _record_owner(self, swarm: str, names: Collection[str]) -> set[str]:
+        """Replace a swarm's list of files, and return the files of all swarms."""
+        owners = read_saved_command_state(self._folder / OWNERS_FILE).get("swarms", {}) | {swarm: sorted(names)}
+        save_command_state(self._folder / OWNERS_FILE, {"swarms": owners})
+        return {name for owned in owners.values() for name in owned}
+
     def publish(self, files: Collection[Digest]) -> None:
-        """Upload `files` to the IPFS node and pin them, and mark all other published files for removal by `withdraw`.
+        """Upload `files` to the IPFS node and pin them, and mark the swarm's other files for removal by `withdraw`.
         Files that are not stored are skipped.
 
         Raises:
@@ -460,7 +481,7 @@ class KuboStore(EmbeddedStore):
             except (ContentUnavailable, ContentCorrupt):
                 if self.has(digest):  # Skip a file that was removed in the meantime, or turned out to be damaged.
                     raise
-        names = {digest.hex() for digest in files}
+        names = self._record_owner(self._swarm, [digest.hex() for digest in files])
         for path in self._records_dir.iterdir():
             if path.suffix != PENDING_UNPIN_FILE_SUFFIX and path.name not in names:
                 path.rename(path.with_suffix(PENDING_UNPIN_FILE_SUFFIX))

@@ -58,6 +58,13 @@ class AutoTraining:
         self._network = network
         self._summary = MomentSummary(shapes)
         self._layers = {names: SiteNormalization(epsilon) for names, epsilon in batch_norms.items()}
+        self._has_warned = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Return to the state before the first model."""
+        for layer in self._layers.values():
+            layer.reset()
         self._received: dict[str, TensorElementArray] = {
             MERGES_TENSOR: np.zeros(1, np.int64),
             MOMENTUM_TENSOR: np.zeros(1, np.float32),
@@ -65,7 +72,6 @@ class AutoTraining:
         }
         self._is_plain_model = False
         self._has_received = False
-        self._has_warned = False
         self._is_training = False
         self._round = 0
         """The number of the merge for which this member trained last."""
@@ -93,9 +99,7 @@ class AutoTraining:
         merges = int(self._received[MERGES_TENSOR][0])
         for names, layer in self._layers.items():
             merged = self._read_layer(names)
-            if merges < self._round - 1:  # The swarm has rolled back. A member that was absent keeps its last measure.
-                layer.reset()
-            elif merges == self._round and names in self._trained:
+            if merges == self._round and names in self._trained:  # A member that was absent keeps its last measure.
                 layer.measure(self._trained[names], merged)
             for name, values in zip(names, layer.to_site(merged), strict=True):
                 self._network.write(self._network.tensor(name), values)

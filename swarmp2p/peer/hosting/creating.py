@@ -207,7 +207,10 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
             "Pass its safetensors file as `initial_model`, or set `file` in the [model] section of the draft.",
         )
     if source is None:
-        await LearnerThread(learner).call(save_weights)
+        thread = LearnerThread(learner)
+        if thread.has_earlier_training:  # Its weights would include the earlier swarm's moments or control variates.
+            await thread.call(lambda _: thread.reset_training_state())
+        await thread.call(save_weights)
     terms = await trio.to_thread.run_sync(complete_draft_manifest, draft, source or model)
     if source is not None:
         await require_learner_fits(learner, rule_from_draft(terms.rule).weights_schema(read_schema(source)))

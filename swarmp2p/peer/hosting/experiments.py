@@ -28,15 +28,12 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE
 from swarmp2p.peer.hosting.stored_role import lost_file_error
-from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_BACKUP_FILE, COMPRESSION_RESIDUAL_FILE
 from swarmp2p.peer.status_file import STATUS_FILE
 
 _FILES_OF_ONE_SWARM = (
     INVITATION_FILE,
     INITIAL_MODEL_FILE,
     SAVED_MODELS_FOLDER,
-    COMPRESSION_RESIDUAL_FILE,
-    COMPRESSION_RESIDUAL_BACKUP_FILE,
     STATUS_FILE,
 )
 

@@ -21,9 +21,11 @@ from swarmp2p.peer.hosting.approval import Approve, read_approved_rounds, review
 from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, FounderRunsOtherExperiment, watch_standing
 from swarmp2p.peer.hosting.founder_duties import FounderDuties
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.member_notices import MemberNotices, keep_founder_informed
 from swarmp2p.peer.hosting.membership_report import list_orders
 from swarmp2p.peer.hosting.orders import OrderService, find_order_to_continue
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange, verify_roster
+from swarmp2p.peer.hosting.spending_records import keep_spending_recorded
 
 _log = logging.getLogger(__name__)
 
@@ -61,6 +63,7 @@ class Membership:
         self._duties = FounderDuties(ctx, self.records, self.exchange, report, rounds)
         for service in (self.exchange, self._duties, self.orders):
             await nursery.start(service.run)
+        await nursery.start(keep_spending_recorded, ctx, MemberNotices(ctx))
         return self.records
 
     async def start_as_member(self, nursery: trio.Nursery, ask_founder: AskFounder, approve: Approve | None) -> None:
@@ -69,6 +72,7 @@ class Membership:
         for service in (self.exchange, self.orders):
             await nursery.start(service.run)
         nursery.start_soon(watch_standing, self._is_cut_off, partial(self._inquire, ask_founder))
+        nursery.start_soon(keep_founder_informed, ctx)
         if ctx.approved_rounds is not None:
             nursery.start_soon(review_further_rounds, ctx, approve)
         if ctx.view.phase is Phase.STOPPED:

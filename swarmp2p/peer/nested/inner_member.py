@@ -109,6 +109,7 @@ class NestedSwarmCoordinator:
         self._pinned_as_speaker: frozenset[Digest] = frozenset()
         self._untrained_model: Digest | None = None
         """The outer model that is loaded in the learner and has not been trained since."""
+        self._loaded_outer_round = 0
         self._final_model_holders: dict[Address, Digest] = {}
         """The final model that each member has announced that it has."""
         self._last_heartbeat_at = trio.current_time()
@@ -468,6 +469,9 @@ class NestedSwarmCoordinator:
         async with self._load_lock:
             in_time = model.is_final or self._is_first_inner_round()
             if in_time and ctx.trains:
+                if model.round < self._loaded_outer_round:
+                    await ctx.end_line()
+                self._loaded_outer_round = model.round
                 metrics = await self._load(model.digest, validate=model.round > 0)
                 self._untrained_model = model.digest
             self.applied_model, self.metrics = (model.digest, model.is_final), metrics

@@ -38,11 +38,11 @@ from swarmp2p.peer.learner import (
     parse_metrics,
 )
 from swarmp2p.peer.model_files import ScratchFiles, require_matching_learner, save_learner_weights
-from swarmp2p.peer.round.best_score import BestScore, to_millionths
+from swarmp2p.peer.round.best_score import to_millionths
+from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.score_exchange import ScoreExchange
 from swarmp2p.peer.score_warnings import (
     MERGES_BEFORE_LOCAL_MODEL_EVALUATION,
-    ScoreMonitor,
     warn_if_merged_model_much_worse,
 )
 
@@ -159,6 +159,7 @@ class ModelLoader:
     def __init__(
         self,
         context: Context,
+        line: ModelLine,
         overlap_trainer: DuringMergeTrainer,
         scores: ScoreExchange,
         applied: GlobalModelLoadedCallback,
@@ -174,9 +175,7 @@ class ModelLoader:
         """This member's validation metric for the loaded model."""
         self._merge_count = 0
         """The number of merged models that were loaded after training."""
-        self._best_score = BestScore(context.manifest.metric)
-        self._monitor = ScoreMonitor(context.manifest.metric)
-        self._applied_round = 0
+        self._line = line
         self._requested_best: Digest | None = None
 
     async def apply(self, action: Apply) -> None:
@@ -186,9 +185,8 @@ class ModelLoader:
         never accepted leaves no trace.
         """
         ctx, store = self._ctx, self._ctx.store
+        await self._line.follow()
         if store.loaded != action.digest:
-            if action.round < self._applied_round:  # A rollback or reopening has discarded the later models.
-                self._best_score.reset()
             await self._fetch_best(action.digest)
             ctx.report_step("apply", action.round)
             # A model can be loaded before the contract accepts it, or be outdated by the time that it is loaded.
@@ -205,7 +203,6 @@ class ModelLoader:
             needs_report = action.round > 0 and (store.report is None or store.report.head != action.digest)
             report = await self._make_report(action.digest, self._metric) if needs_report else None
             ctx.record_outcome(peer_action_outcomes.record_global_model_applied, ctx.store, action.digest, report)
-            self._applied_round = action.round
             ctx.emit("applied", action.round, metric=self._metric)
             self._applied(action.round, action.digest, self._metric)
         ctx.record_outcome(peer_action_outcomes.record_model_loaded, ctx.store, action.digest)
@@ -373,23 +370,24 @@ class ModelLoader:
         ctx = self._ctx
         view = ctx.view
         best = self._best_to_compare(model)
+        line = self._line.state
         is_last = view.phase is Phase.STOPPED or view.merged_rounds + (model != view.head) >= view.max_rounds
         is_decisive = is_last or 0 < ctx.config.patience <= view.stale + 1
 
         def rescore_best(metric: float | None) -> bool:
             weight = None if ctx.is_nested else ctx.store.weight  # An inner swarm's varies with turnout.
             # Members reopen a swarm, which raises its round limit, when they have new data.
-            self._best_score.set_data_version((weight, view.max_rounds, ctx.learner.capabilities.data_version()))
+            line.best_score.set_data_version((weight, view.max_rounds, ctx.learner.capabilities.data_version()))
             # New data can look like a collapse of the model.
-            must_be_right = is_decisive or (metric is not None and self._monitor.is_collapse(metric))
-            if best is None or not self._best_score.needs_rescoring(best, metric, is_decisive=must_be_right):
+            must_be_right = is_decisive or (metric is not None and line.monitor.is_collapse(metric))
+            if best is None or not line.best_score.needs_rescoring(best, metric, is_decisive=must_be_right):
                 return False
             try:  # The link keeps the file if another model becomes the best in the meantime.
                 link_or_copy(ctx.content.path(best), link := scratch.new_path())
             except (SwarmError, OSError) as error:
                 _log.info("Cannot score the best model on the current data: %s", error)
                 return False
-            self._best_score.record_rescoring(best, score(link))
+            line.best_score.record_rescoring(best, score(link))
             return True
 
         # A learner that reports no metric, such as a statistical analysis, must never receive an earlier model.
@@ -411,9 +409,10 @@ class ModelLoader:
         if ctx.learner.capabilities.manages_rounds:  # Such a learner selects its own model.
             improved = True
         else:
+            line = self._line.state
             suspects = ctx.oversized_updates.senders(view.head_round)
-            self._monitor.add(view.head_round, metric, view.best_round, self._best_score.of(view.best), suspects)
-            improved, gain = self._best_score.record(head, metric, view.best)
+            line.monitor.add(view.head_round, metric, view.best_round, line.best_score.of(view.best), suspects)
+            improved, gain = line.best_score.record(head, metric, view.best)
             self._scores.share(gain)
         reached = ctx.manifest.metric.has_reached_target(metric)
         flags = ValidationReportFlag.HAS_REPORT

@@ -127,6 +127,8 @@ class ContentGarbageCollector:
         ctx = self._ctx
         digests = {ctx.config.purpose}  # The swarm's terms, if they are a document that this home has.
         digests |= ctx.pinned_digests
+        if ctx.publishes_models:
+            digests |= ctx.public_digests()
         if ctx.view.phase is not Phase.STOPPED or ctx.view.head not in ctx.store.held:
             # Updates that were announced but not yet submitted.
             digests |= {hint.digest for hint in ctx.announcements.values() if hint.round == ctx.view.round}

@@ -7,8 +7,7 @@ import contextlib
 import logging
 import os
 import tempfile
-import uuid
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,7 @@ import trio
 
 from swarmp2p.common.files import replace_nonatomic, translate_disk_full_errors
 from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
+from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Train
 from swarmp2p.core.errors import InvalidUpdate, MalformedModel, SwarmError
@@ -31,7 +31,7 @@ from swarmp2p.core.pacing import (
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.unixfs import CHUNKS_PER_HASH_BATCH, HASH_SIZE, Hashed, each_chunk, leaf_hashes, root
-from swarmp2p.ml.auto_method.advice import DriftDetector, suggest_auto
+from swarmp2p.ml.auto_method.advice import suggest_auto
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.chunk_layout import MemoryMappedModelFile, TensorElementReader
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, uses_step_ahead
@@ -44,12 +44,14 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context, PeerState
+from swarmp2p.peer.earlier_spending import require_earlier_spending_recorded
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.learner_capabilities import StreamingLearner
 from swarmp2p.peer.model_files import ScratchFiles, detect_weights_form
 from swarmp2p.peer.round.apply import DuringMergeTrainer
+from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.round.masking import SecureAggregationMasker
-from swarmp2p.peer.round.update_limit import UpdateSizeCheck, create_update_guard
+from swarmp2p.peer.round.update_limit import UpdateSizeCheck
 
 _log = logging.getLogger(__name__)
 
@@ -99,81 +101,6 @@ class TrainingIntervalPlanner:
         )
         self.was_cut = not count
         return count
-
-
-COMPRESSION_RESIDUAL_FILE = "residual.safetensors"
-COMPRESSION_RESIDUAL_BACKUP_FILE = "residual-before.safetensors"
-"""The file that keeps the residual from before an update trained from a model that was not yet the head."""
-
-
-class CompressionResidualStore:
-    """The files in a peer's data directory that carry the compression error (the residual) of one model update over to
-    the next, for error feedback. All methods block.
-    """
-
-    def __init__(self, home: Path) -> None:
-        self._file, self._backup = home / COMPRESSION_RESIDUAL_FILE, home / COMPRESSION_RESIDUAL_BACKUP_FILE
-        self._speculative_base: Digest | None = None
-        """The model from which the last update was trained, while it is unknown whether that model becomes the head."""
-        for stale in home.glob(f"{self._file.stem}*.new"):  # These files were left behind by a killed process.
-            stale.unlink(missing_ok=True)
-
-    def new_path(self) -> Path:
-        """Return a unique path for the next compression error (residual) file, on the same disk as the current one."""
-        return self._file.with_suffix(f".{uuid.uuid4().hex}.new")
-
-    @property
-    def path(self) -> Path:
-        """The path of the file with the last update's compression error (the residual), which may not exist."""
-        return self._file
-
-    @property
-    def is_speculative(self) -> bool:
-        """Whether the stored compression error (the residual) comes from an update that was trained from a merged model
-        before the contract accepted that model.
-        """
-        return self._speculative_base is not None
-
-    def resolved_path(self, heads: Collection[Digest]) -> Path:
-        """Return the path of the residual that `resolve_speculation` would keep, which may not exist."""
-        return self._backup if self.is_speculative and self._speculative_base not in heads else self._file
-
-    def resolve_speculation(self, heads: Collection[Digest]) -> None:
-        """Restore the previous compression error (residual) from its backup, if the last update was trained from a
-        model that is not among the accepted global models (`heads`). Call this before the next compression.
-        """
-        if self.resolved_path(heads) == self._backup:
-            self._file.unlink(missing_ok=True)
-            if self._backup.exists():
-                self._backup.replace(self._file)
-        self._speculative_base = None
-
-    def check_out(self, next_residual: Path, speculative_base: Digest | None) -> Path | None:
-        """Return the path of the compression error (the residual) to add to the next update, or None if there is none.
-
-        The file is moved to `next_residual`, where the new residual overwrites it. If the update was trained from a
-        model that the contract has not accepted yet (`speculative_base`), the file stays in place, because it may be
-        needed again.
-        """
-        if not self._file.exists():
-            return None
-        if speculative_base is not None:
-            return self._file
-        self._file.replace(next_residual)
-        return next_residual
-
-    def commit(self, next_residual: Path, speculative_base: Digest | None) -> None:
-        """Make the file `next_residual` the stored compression error, after the update that produced it has been
-        recorded.
-
-        `speculative_base` is the model from which that update was trained, if the contract has not yet accepted it as
-        the global model.
-        """
-        self._backup.unlink(missing_ok=True)
-        if speculative_base is not None and self._file.exists():
-            self._file.replace(self._backup)
-        replace_nonatomic(next_residual, self._file)
-        self._speculative_base = speculative_base
 
 
 def write_validated_weights(
@@ -278,6 +205,7 @@ class LocalUpdateTrainer:
     def __init__(
         self,
         context: Context,
+        line: ModelLine,
         overlap_trainer: DuringMergeTrainer,
         masking: SecureAggregationMasker,
         announce: Callable[[Hint], None],
@@ -287,12 +215,10 @@ class LocalUpdateTrainer:
         self._overlap_trainer = overlap_trainer
         self._announce = announce
         self._interval = TrainingIntervalPlanner(context, context.interval, context.manifest.interval_seconds)
-        self._residual = CompressionResidualStore(context.home.path)
-        self._apply_rule = parse_model_adoption_rule(context.manifest.apply)
-        self._keeps_own = mixes_local_weights_into_merged(self._apply_rule)
-        self._guard = create_update_guard(context)
-        self._drift = DriftDetector(context.rule, self._apply_rule)
+        self._line = line
+        self._keeps_own = mixes_local_weights_into_merged(parse_model_adoption_rule(context.manifest.apply))
         self._cut_count = 0
+        self._checked_roster: Roster | None = None
 
     async def train(self, action: Train) -> None:
         """Train for one interval (the local batches between two merges), or as much of it as the round allows, and then
@@ -303,6 +229,7 @@ class LocalUpdateTrainer:
         ctx = self._ctx
         # The update is for the next round if its base model has yet to become the head.
         round_ = ctx.view.round + (action.base != ctx.view.head)
+        await self._check_earlier_spending()
         if not await self._has_data_for(action.base):
             self._sit_out()
             return
@@ -311,7 +238,7 @@ class LocalUpdateTrainer:
             ctx.notify_change()
         ctx.report_step("train", round_)
         trained = await self._train_interval(action.base, round_)
-        size_check = UpdateSizeCheck(ctx, self._guard, action.base, round_)
+        size_check = UpdateSizeCheck(ctx, self._line.state.guard, action.base, round_)
         write = await self._make_update_writer(action.base, round_, size_check, trained=trained > 0)
         with ScratchFiles(ctx.content.scratch) as scratch:
             max_weight = self._max_weight()
@@ -346,6 +273,17 @@ class LocalUpdateTrainer:
                 weight = 1
             await self._publish(written, PublishedModelUpdate(action.base, b"", weight, trained > 0))
 
+    async def _check_earlier_spending(self) -> None:
+        """Repeat the check of the peer's start, because a restored home learns the latest roster only from others."""
+        ctx = self._ctx
+        roster = ctx.roster.current
+        if roster.private_updates and roster is not self._checked_roster:
+            learner = ctx.learner.capabilities
+            await trio.to_thread.run_sync(
+                require_earlier_spending_recorded, learner, ctx.manifest, roster, ctx.store.me
+            )
+            self._checked_roster = roster
+
     async def _has_data_for(self, base: Digest) -> bool:
         ctx = self._ctx
         is_under_way = ctx.store.sits_out_until is None and ctx.learner.state.unpublished_base == base
@@ -368,12 +306,15 @@ class LocalUpdateTrainer:
             return None
         async with ctx.own_update_lock:  # An update that is being published is about to replace the residual.
             pass
-        return self._residual.resolved_path(await self._recent_heads())
+        return self._line.state.residual.resolved_path(await self._recent_heads())
 
     async def _recent_heads(self) -> list[Digest]:
         """Return the accepted global models from which a speculative update may have been trained."""
         view, models = self._ctx.view, self._ctx.models
-        return [view.head, *(await models.ancestors(view.head_round, 2) if self._residual.is_speculative else ())]
+        return [
+            view.head,
+            *(await models.ancestors(view.head_round, 2) if self._line.state.residual.is_speculative else ()),
+        ]
 
     def _max_weight(self) -> int:
         """Return the largest aggregation weight that this member may declare for its model update."""
@@ -484,9 +425,9 @@ class LocalUpdateTrainer:
                     weights = write_plain(learner_weights, scratch).path
             if scratch.closed:  # The call was abandoned, so the residual must stay as it is.
                 return _UnpublishedUpdateFile(scratch.new_path(), None)
-            update, next_residual = scratch.new_path(), scratch.remove_later(self._residual.new_path())
-            self._residual.resolve_speculation(heads)
-            residual = self._residual.check_out(next_residual, speculative_base)
+            update, next_residual = scratch.new_path(), scratch.remove_later(self._line.state.residual.new_path())
+            self._line.state.residual.resolve_speculation(heads)
+            residual = self._line.state.residual.check_out(next_residual, speculative_base)
             encoder = STEP_AHEAD_ENCODER if ctx.learner.state.has_stepped_ahead else codec
             encode = partial(encoder.encode, weights, ctx.content.path(base), again=self._keeps_own or not trained)
             try:
@@ -507,7 +448,7 @@ class LocalUpdateTrainer:
         if ctx.learner.capabilities.trains_plain_network and not ctx.is_nested and ctx.learner.state.loaded_model:
             base, merges = ctx.learner.state.loaded_model
             with contextlib.suppress(SwarmError, OSError):  # The model may have been superseded.
-                if self._drift.pulls_apart(weights, ctx.content.path(base), merges):
+                if self._line.state.drift.pulls_apart(weights, ctx.content.path(base), merges):
                     suggest_auto("this member")
 
     def _link_local_model(self, weights: Path) -> bool:
@@ -546,7 +487,7 @@ class LocalUpdateTrainer:
             stored = ctx.content.put_unflushed(written.path, written.hashed)  # There is no need to wait for the disk.
             ctx.home.journal.set_update(replace(update, digest=stored.digest))
             if written.next_residual is not None:
-                self._residual.commit(written.next_residual, written.speculative_base)
+                self._line.state.residual.commit(written.next_residual, written.speculative_base)
                 ctx.learner.state.on_residual_share_gone()
             return stored
 

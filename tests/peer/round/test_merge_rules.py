@@ -16,7 +16,7 @@ from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
 from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.registry import BUILTIN_RULES, rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
-from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
+from swarmp2p.peer.round.residual import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.testing.local_swarm import local_draft
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import MemorySwarm, run_all

@@ -14,7 +14,7 @@ from swarmp2p.core.contract_model import ContractModel
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, NO_DIGEST, Digest, ValidationReportFlag, VoteKind
-from swarmp2p.peer.round.train import CompressionResidualStore
+from swarmp2p.peer.round.residual import CompressionResidualStore
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.long_runs import long_cases

@@ -13,7 +13,7 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, STEP_AHEAD_SHARE, add_residual_share, is_usable_residual
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, write_weights
 from swarmp2p.ml.merge.top_k import decode_top_k
-from swarmp2p.peer.round.train import COMPRESSION_RESIDUAL_FILE
+from swarmp2p.peer.round.residual import COMPRESSION_RESIDUAL_FILE
 from tests.cli.in_process import swarmp2p
 from tests.long_runs import long_cases
 from tests.quick_swarm import open_quick_swarm

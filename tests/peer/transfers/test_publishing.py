@@ -15,6 +15,7 @@ from multiformats import CID
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.core.errors import ConfigError, StoreUnreachable
 from swarmp2p.core.types import Digest
+from swarmp2p.dataplane.content.kubo import OWNERS_FILE, KuboStore
 from swarmp2p.peer.ipfs import PUBLISH_RETRY_DELAY, are_models_public, keep_publishing_files_to_ipfs
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import run_all
@@ -80,6 +81,26 @@ async def test_ipfs_option_is_refused_before_the_member_enrolls(tmp_path, public
                 pass
         assert not node.asked
         assert not swarm.chain.model.member_of(swarm.keys["alice"].address).status.enrolled
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_owners", [True, False], ids=["current", "from 0.4.0"])
+async def test_each_experiment_keeps_its_initial_and_final_model_pinned(tmp_path, has_owners) -> None:
+    expected = set()
+    with fake_kubo() as node:
+        for start in (0, 100):
+            weights = {"mean": np.full(3, start, np.float32)}
+            options = {"rounds": 4, "folder": tmp_path, "public": True, "ipfs": node.multiaddr, "name": f"at-{start}"}
+            opening = open_quick_swarm(weights, ["alice"], **options)
+            async with opening as swarm, swarm.peer("alice", Average(1.0), weight=1) as peer:
+                await peer.run()
+                expected |= {*map(peer.context.cid, peer.context.public_digests())}
+            with closing(KuboStore(tmp_path / "alice/content", node.multiaddr)) as store:
+                while store.withdraw():
+                    pass
+            assert node.pins.keys() == expected
+            if not has_owners:
+                (tmp_path / "alice/content" / OWNERS_FILE).unlink()
 
 
 @pytest.mark.parametrize("has_stopped", [True, False])

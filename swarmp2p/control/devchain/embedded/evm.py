@@ -32,6 +32,7 @@ from swarmp2p.control.devchain.embedded.blocks import (
     StatePruner,
     Transaction,
 )
+from swarmp2p.control.devchain.embedded.clock import ChainClock
 from swarmp2p.control.devchain.embedded.interpreter import BlockHeader, make_py_evm_chain_class
 from swarmp2p.core.errors import ConfigError
 
@@ -84,7 +85,7 @@ class EmbeddedChain:
     Args:
         folder: The data directory, which is created if necessary.
         chain_id: The ID of the chain. It must match if the directory already holds a chain.
-        clock: A function that returns the Unix time in seconds. Block timestamps follow it and never run ahead of it.
+        clock: A function that returns the Unix time in seconds. Block timestamps follow it unless it is set back.
 
     Attributes:
         blocks: The chain's block history.
@@ -96,7 +97,7 @@ class EmbeddedChain:
 
     def __init__(self, folder: Path, chain_id: int = DEFAULT_CHAIN_ID, clock: Callable[[], float] = time.time) -> None:
         self.chain_id = chain_id
-        self._clock = clock
+        self.clock = ChainClock(clock)
         self._chain: Any = None  # py-evm's types are too narrow to be useful here.
         self._newly_mined: list[MinedTransaction] = []
         require_matching_chain_type(folder, EMBEDDED_CHAIN_KIND)
@@ -105,6 +106,7 @@ class EmbeddedChain:
             self._store = BlockStore(folder / "chain.sqlite")
             self._open(folder)
             self.blocks = BlockHistory(self._store, lambda: self._chain)
+            self.clock.block_time = self.blocks.head.timestamp
             self._states = StatePruner(self._store, lambda number: self.blocks.header(number).state_root)
         except BaseException:
             os.close(self._lock)
@@ -129,7 +131,7 @@ class EmbeddedChain:
             genesis = {
                 "difficulty": 1,
                 "gas_limit": BLOCK_GAS_LIMIT,
-                "timestamp": int(self._clock()),
+                "timestamp": int(self.clock()),
                 "base_fee_per_gas": INITIAL_BASE_FEE,
                 "extra_data": secrets.token_bytes(32),
             }
@@ -230,7 +232,8 @@ class EmbeddedChain:
 
     def _next_header(self) -> BlockHeader:
         head = self.blocks.head
-        timestamp = max(int(self._clock()), head.timestamp)
+        self.clock.block_time = head.timestamp
+        timestamp = max(int(self.clock()), head.timestamp)
         return self._chain.create_header_from_parent(head).copy(timestamp=timestamp)
 
     def send(self, raw_transactions: Sequence[bytes]) -> list[bytes | ChainRequestRefusedError]:

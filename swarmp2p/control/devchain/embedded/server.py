@@ -115,7 +115,7 @@ async def serve_chain(
         raise
     try:
         server = _JsonRpcHttpServer(
-            RpcDispatcher(chain), {"localhost", host.lower(), *(name.lower() for name in allowed_hosts)}
+            RpcDispatcher(chain), {"localhost", host.lower(), *(name.lower() for name in allowed_hosts)}, chain.clock
         )
         bound_port = listeners[0].socket.getsockname()[1]
         url_host = f"[{host}]" if ":" in host else host
@@ -145,7 +145,8 @@ async def _open_tcp_listeners(host: str, port: int) -> Sequence[trio.SocketListe
 
 
 class _JsonRpcHttpServer:
-    def __init__(self, methods: RpcDispatcher, hosts: Collection[str]) -> None:
+    def __init__(self, methods: RpcDispatcher, hosts: Collection[str], clock: Callable[[], float] = time.time) -> None:
+        self._clock = clock
         self._methods = methods
         self._hosts = hosts
         self._open_connections = 0
@@ -223,8 +224,10 @@ class _JsonRpcHttpServer:
             except _BadRequestError as error:
                 await _send_error_and_drain(stream, requests, error.status, str(error), error.retry_after)
                 return
+            headers, encoded = _encode_response(request, response)
+            headers["date"] = formatdate(self._clock(), usegmt=True)  # Clients take the chain's time from it.
             with trio.move_on_after(timeouts.adapt(REQUEST_TIMEOUT)) as scope:
-                await requests.send_response(200 if response else 204, *_encode_response(request, response))
+                await requests.send_response(200 if response else 204, headers, encoded)
             if scope.cancelled_caught:
                 raise trio.BrokenResourceError("timed out sending the response to the client")
 
@@ -274,7 +277,7 @@ class _JsonRpcHttpServer:
 
 
 def _response_headers(body: bytes) -> dict[str, str]:
-    return {"date": formatdate(usegmt=True)} | ({"content-type": "application/json"} if body else {})
+    return {"content-type": "application/json"} if body else {}
 
 
 def _encode_response(request: h11.Request, body: bytes) -> tuple[dict[str, str], bytes]:

@@ -1,0 +1,138 @@
+"""The state that a member derives from the current line of models, and the one place where that state ends.
+
+A *line* is a sequence of models of which each was trained from the one before. It ends when the head moves back, or when
+an experiment starts from any other model than its latest. The home records how far this member has followed the line,
+so it also notices an end that happened in its absence.
+"""
+
+import logging
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.core import peer_action_outcomes
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.local_state_updates import has_head_moved_back
+from swarmp2p.ml.auto_method.advice import DriftDetector
+from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.round.best_score import BestScore
+from swarmp2p.peer.round.residual import CompressionResidualStore
+from swarmp2p.peer.round.update_limit import create_update_guard
+from swarmp2p.peer.score_warnings import ScoreMonitor
+
+_log = logging.getLogger(__name__)
+
+LINE_FILE = "line.json"
+MAX_TRACED_MERGES = 100
+"""The number of missed merges that are searched for a rollback. Older state is not worth the requests, and is dropped."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinePosition:
+    """The fields of the view at which a member last loaded a model. The digests are hexadecimal."""
+
+    salt: str = ""
+    head: str = ""
+    head_round: int = 0
+    merged_rounds: int = 0
+    ballot: int = 0
+
+    @classmethod
+    def of(cls, view: View) -> Self:
+        return cls(view.salt.hex(), view.head.hex(), view.head_round, view.merged_rounds, view.ballot)
+
+    @classmethod
+    def load(cls, home: Path) -> Self | None:
+        """Return the home's position, if it has one. A damaged file gives a position on no line."""
+        try:
+            fields = read_saved_command_state(home / LINE_FILE)
+            return cls(**fields) if fields else None
+        except (SwarmError, OSError, TypeError):
+            return cls()
+
+    def has_moved_back(self, view: View) -> bool:
+        return self.salt == view.salt.hex() and has_head_moved_back(view, self.head_round, self.merged_rounds)
+
+
+class LineState:
+    """The peer's own state of one line. The learner holds the rest."""
+
+    def __init__(self, ctx: Context) -> None:
+        self.residual = CompressionResidualStore(ctx.home.path)
+        self.best_score = BestScore(ctx.manifest.metric)
+        self.monitor = ScoreMonitor(ctx.manifest.metric)
+        self.guard = create_update_guard(ctx)
+        self.drift = DriftDetector(ctx.rule, parse_model_adoption_rule(ctx.manifest.apply))
+
+
+class ModelLine:
+    """The holder of the current line's `state`, which it replaces when the line ends."""
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx = ctx
+        self._position = LinePosition.load(ctx.home.path)
+        self.state = LineState(ctx)
+        ctx.end_line = self.end
+
+    async def follow(self) -> None:
+        """Advance to the head, and end the line unless the head continues it. Call this before loading a model."""
+        ctx = self._ctx
+        view = ctx.view
+        position = LinePosition.of(view)
+        if position == self._position or not ctx.trains:  # Without its learner, a member cannot reset everything.
+            return
+        has_ended = not await self._is_continued_by(view)
+        if has_ended:
+            peer_action_outcomes.record_model_loading_started(ctx.store)
+            await self.end()
+        try:
+            await ctx.run_in_thread(
+                partial(save_command_state, ctx.home.path / LINE_FILE, asdict(position), flush=has_ended)
+            )
+        except (SwarmError, OSError) as error:  # An older position causes at most a needless reset.
+            _log.info("Could not record the latest model in %s: %s", LINE_FILE, error)
+        self._position = position
+
+    async def _is_continued_by(self, view: View) -> bool:
+        ctx = self._ctx
+        last = self._position
+        if last is None:
+            return not ctx.learner.has_earlier_training
+        if last.salt != view.salt.hex():
+            if last.head != ctx.config.genesis.hex():
+                return False
+            last = LinePosition(view.salt.hex(), last.head)
+        if last.has_moved_back(view):
+            return False
+        if last.ballot == view.ballot:  # Only a vote discards models.
+            return True
+        merges = view.merged_rounds - last.merged_rounds
+        if merges > MAX_TRACED_MERGES:
+            return False
+        # The count includes discarded merges, so the line is unbroken only if all of them are ancestors of the head.
+        round_ = view.head_round
+        for _ in range(merges):
+            if round_ <= last.head_round:
+                return False
+            round_ = (await ctx.contract.result(round_)).parent_round
+        return round_ == last.head_round
+
+    async def end(self) -> None:
+        """Discard everything that the peer and its learner have derived from the models so far."""
+        ctx = self._ctx
+        _log.info("Training continues from another model than before, so this member resets its training state")
+
+        def discard(_: object) -> None:
+            self.state.residual.discard()
+            self.state = LineState(ctx)
+            if ctx.store.update is None:
+                ctx.home.journal.forget_update()
+            ctx.learner.reset_training_state()
+
+        async with ctx.own_update_lock:  # An update that is being published is about to replace the residual.
+            pass
+        await ctx.learner.call(discard)  # It waits for training whose caller was cancelled.
