@@ -6,6 +6,8 @@ such a child never calls `exec`.
 """
 
 import os
+import socket
+import stat
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -19,8 +21,8 @@ try:
 except ModuleNotFoundError as error:
     raise ImportError(WINDOWS_ERROR) from error
 
-_descriptors_excluded_from_forks: dict[int, tuple[int, int]] = {}
-"""The descriptors that children must not keep, each with the device and inode that it referred to when it was added."""
+_descriptors_excluded_from_forks: dict[int, tuple[int, object]] = {}
+"""The descriptors that children must not keep, each with the identity of the file or socket behind it when it was added."""
 _fork_lock = threading.RLock()
 """A lock held during a fork, so that no descriptor is copied between being opened and being registered as private."""
 
@@ -80,12 +82,21 @@ def locked(path: Path) -> Iterator[None]:
 def exclude_descriptor_from_forks(descriptor: int) -> None:
     """Make sure that processes forked from now on do not keep the file or socket behind `descriptor` open."""
     with _fork_lock:
-        _descriptors_excluded_from_forks[descriptor] = _get_device_and_inode(descriptor)
+        _descriptors_excluded_from_forks[descriptor] = _identify(descriptor)
 
 
-def _get_device_and_inode(descriptor: int) -> tuple[int, int]:
+def _identify(descriptor: int) -> tuple[int, object]:
     status = os.fstat(descriptor)
-    return status.st_dev, status.st_ino
+    if status.st_ino or not stat.S_ISSOCK(status.st_mode):
+        return status.st_dev, status.st_ino
+    # On macOS, every TCP socket has inode 0, so only its address tells it from a later one with the same descriptor.
+    was_blocking = os.get_blocking(descriptor)
+    sock = socket.socket(fileno=descriptor)
+    try:
+        return status.st_dev, sock.getsockname()
+    finally:
+        sock.detach()
+        os.set_blocking(descriptor, was_blocking)  # A default timeout makes the constructor change the mode.
 
 
 def _release_descriptors_after_fork() -> None:
@@ -96,7 +107,7 @@ def _release_descriptors_after_fork() -> None:
     try:
         for descriptor, identity in _descriptors_excluded_from_forks.items():
             with suppress(OSError):  # It was closed in the meantime.
-                if _get_device_and_inode(descriptor) == identity:
+                if _identify(descriptor) == identity:
                     null = os.open(os.devnull, os.O_RDONLY)
                     os.dup2(null, descriptor, inheritable=False)
                     os.close(null)

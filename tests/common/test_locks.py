@@ -105,3 +105,24 @@ def test_a_file_system_without_locks_is_named_as_the_cause(tmp_path, monkeypatch
 def test_every_lock_is_taken_by_the_locks_module():
     sources = Path(swarmp2p.__file__).parent.rglob("*.py")
     assert [path.name for path in sources if re.search(r"\b(flock|lockf)\(", path.read_text("utf-8"))] == ["locks.py"]
+
+
+SOCKETS_WITHOUT_INODES = """
+import os, socket, stat
+from swarmp2p.common.locks import exclude_descriptor_from_forks
+
+fstat = os.fstat
+os.fstat = lambda descriptor: os.stat_result([fstat(descriptor).st_mode, *[0] * 9])
+ours, reused, apps = (socket.create_server(("127.0.0.1", 0)) for _ in range(3))
+for sock in (ours, reused):
+    exclude_descriptor_from_forks(sock.fileno())
+os.dup2(apps.fileno(), reused.fileno())
+if os.fork():
+    os.wait()
+else:
+    print([stat.S_ISSOCK(fstat(sock.fileno()).st_mode) for sock in (ours, reused)])
+"""
+
+
+def test_a_fork_keeps_the_apps_socket_where_sockets_have_no_inode_as_on_macos() -> None:
+    assert subprocess.check_output([sys.executable, "-c", SOCKETS_WITHOUT_INODES], text=True) == "[False, True]\n"
