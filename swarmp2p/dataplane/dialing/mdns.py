@@ -12,13 +12,13 @@ from ipaddress import IPv4Address
 
 import trio
 import zeroconf
+from multiaddr.utils import get_network_addrs
 from zeroconf import DNSOutgoing, DNSQuestion  # type: ignore[attr-defined]
 
 from swarmp2p.common.retries import Backoff
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.address_book import MAX_SUGGESTIONS_PER_KEY, AddressBook
 from swarmp2p.dataplane.dialing.relay_access import HostAndPort
-from swarmp2p.dataplane.network.addresses import addresses_to_announce, host_and_port, tcp_multiaddr
 
 _log = logging.getLogger(__name__)
 
@@ -30,6 +30,8 @@ RESTART_DELAY = 30.0
 _SRV_RECORD = 33
 _INTERNET_CLASS = 1
 _QUERY_FLAGS = 0
+_EMPTY_TXT_RECORD = b"\0"
+"""One empty string, because RFC 6763 (section 6.1) forbids a record without any."""
 
 
 def instance_name(contract: Address, member: Address) -> str:
@@ -50,7 +52,19 @@ def usable_endpoints(endpoints: Iterable[HostAndPort]) -> list[HostAndPort]:
 
 
 def _expand_wildcards(endpoints: Iterable[HostAndPort]) -> list[HostAndPort]:
-    return usable_endpoints(map(host_and_port, addresses_to_announce(tcp_multiaddr(*item) for item in endpoints)))
+    interfaces = get_network_addrs(4)
+    return usable_endpoints(
+        (address, port) for host, port in endpoints for address in (interfaces if host == "0.0.0.0" else [host])
+    )
+
+
+def nearest_first(endpoints: Iterable[HostAndPort], interfaces: Collection[str]) -> list[HostAndPort]:
+    """Sort by the prefix shared with an interface. This machine's own addresses, such as Docker's bridge, come last."""
+
+    def distance(endpoint: HostAndPort) -> float:
+        return min(int(IPv4Address(endpoint[0])) ^ int(IPv4Address(own)) for own in interfaces) or math.inf
+
+    return sorted(sorted(endpoints), key=distance)
 
 
 class LocalDiscovery:
@@ -120,7 +134,7 @@ class LocalDiscovery:
                     query_at = trio.current_time() + backoff.next_delay()
                 await trio.sleep(CHECK_INTERVAL)
                 for key in others:
-                    self._suggest_from_cache(responder, key)
+                    self._suggest_from_cache(responder, key, interfaces)
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(responder.close)
@@ -134,6 +148,7 @@ class LocalDiscovery:
             SERVICE_TYPE,
             self._service_name(self._me),
             port=port,
+            properties=_EMPTY_TXT_RECORD,
             server=f"{instance_name(self._contract, self._me)}.local.",
             parsed_addresses=[host for host, other_port in endpoints if other_port == port],
         )
@@ -146,8 +161,8 @@ class LocalDiscovery:
             query.add_question(DNSQuestion(self._service_name(key), _SRV_RECORD, _INTERNET_CLASS))
         responder.send(query)
 
-    def _suggest_from_cache(self, responder: zeroconf.Zeroconf, key: Address) -> None:
+    def _suggest_from_cache(self, responder: zeroconf.Zeroconf, key: Address, interfaces: Collection[str]) -> None:
         service = zeroconf.ServiceInfo(SERVICE_TYPE, self._service_name(key))
         service.load_from_cache(responder)
         endpoints = usable_endpoints((host, service.port or 0) for host in service.parsed_addresses())
-        self._book.suggest(key, sorted(endpoints)[:MAX_SUGGESTIONS_PER_KEY])
+        self._book.suggest(key, nearest_first(endpoints, interfaces)[:MAX_SUGGESTIONS_PER_KEY])

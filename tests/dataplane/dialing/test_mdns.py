@@ -73,3 +73,16 @@ def test_delayed_answers_leave_the_global_random_generator_alone(monkeypatch: py
     assert 0.02 <= delay <= 0.12
     send_answers()
     assert [record.port for call in send.mock_calls for record, _ in call.args[0].answers] == [4001]
+
+
+def test_every_interface_is_announced_with_a_valid_txt_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = ["10.0.0.2", "172.17.0.1", "192.168.1.2"]
+    monkeypatch.setattr(mdns, "get_network_addrs", lambda _: addresses)
+    discovery = mdns.LocalDiscovery(AddressBook(), MEMBER, CONTRACT, lambda: [("0.0.0.0", 4001)], set)
+    interfaces, endpoints = discovery._own_addresses()
+    discovery._announce(responder := Mock(), endpoints)
+    (service,) = responder.register_service.call_args.args
+    assert interfaces == sorted(service.parsed_addresses()) == addresses
+    assert service.dns_text().text == b"\0"
+    nearest = mdns.nearest_first(endpoints, ["172.17.0.1", "192.168.1.7"])
+    assert [host for host, _ in nearest] == ["192.168.1.2", "10.0.0.2", "172.17.0.1"]
