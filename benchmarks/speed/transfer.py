@@ -39,6 +39,7 @@ from swarmp2p.dataplane.content.exchange import (
 )
 from swarmp2p.dataplane.content.exchange.tls import tune_socket
 from swarmp2p.dataplane.content.unixfs import Hashed
+from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
@@ -149,7 +150,9 @@ async def measure_download(pins: PinnedCertificates, endpoints: dict[Address, En
     async def greet(peer: Address) -> Endpoint:
         return endpoints[peer]
 
-    links = TlsConnectionPool(pins, greet)
+    dialer = Dialer(CLIENT.secret)
+    dialer.pins = pins
+    links = TlsConnectionPool(dialer, greet)
     with tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder:
         store = EmbeddedStore(folder)
         fetchers = [

@@ -143,8 +143,8 @@ class ChainWatcher:
         if not states_equal_ignoring_block(view, before):
             ctx.activity.wake()
             for member in {*view.members} - {*before.members}:
-                if (view.submitted | view.active & ~before.active) >> member.index & 1:
-                    ctx.activity.record_present(member.address)
+                if ctx.tls is not None and (view.submitted | view.active & ~before.active) >> member.index & 1:
+                    ctx.tls.dialer.record_present(member.address)
         if before.members != view.members:
             update_network_allowlist(ctx)
         if (before.round, before.phase) != (view.round, view.phase):

@@ -15,6 +15,8 @@ IDLE_DELAY = 60.0
 """The same outside a pause, in addition to twice the expected training time."""
 CONNECTION_CHECK_LEAD = 35.0
 """Seconds before the end of a pause at which the connections are checked. It takes 25 s to give up a dead one."""
+LAST_CONNECTION_CHECK_LEAD = 12.0
+"""The same for a second check, which leaves the time to replace a connection after a change of network."""
 
 
 async def idle_between_rounds(ctx: Context) -> None:
@@ -43,6 +45,8 @@ async def idle_between_rounds(ctx: Context) -> None:
         activity.become_idle()
         if not await is_woken_within(pause_left() - lead if in_pause else math.inf):
             activity.check_connections()
-            await is_woken_within(pause_left())
+            if not await is_woken_within(pause_left() - timeouts.scale_for_latency(LAST_CONNECTION_CHECK_LEAD)):
+                activity.check_connections()
+                await is_woken_within(pause_left())
         activity.wake()
         ctx.contract.look()

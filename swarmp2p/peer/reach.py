@@ -82,7 +82,7 @@ class Reach:
         is_behind_service = running_since(self._home.path / STUDIES_DIR) is not None
         with unwrapped():
             async with trio.open_nursery() as nursery:
-                if self.dialer.book.relays and not is_behind_service:
+                if not is_behind_service:
                     await nursery.start(partial(tls.listen_at_relays, takes_guests=self._takes_guests))
                 yield
                 nursery.cancel_scope.cancel()

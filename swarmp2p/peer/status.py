@@ -170,6 +170,8 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
             plan = context.merge_plan()
             extra["mergers"] = [[*plan.mergers(slice_)] for slice_ in range(len(plan.lines))]
         if context.tls is not None:
+            extra["relays"] = context.tls.dialer.describe_relay_states()
+            extra["hole_punching"] = context.tls.dialer.puncher.is_enabled
             extra["dialled_by"] = [
                 f"0x{member.hex()}" for member in filter(context.tls.host.can_dial_us, context.host.connected())
             ]

@@ -1,8 +1,9 @@
 """The connection between the content exchange and the network: libp2p streams and direct TLS connections."""
 
 import logging
+import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import trio
@@ -79,15 +80,9 @@ class TlsConnectionManager:
         self._unserved: frozenset[Address] = frozenset()
         router = ProxyAndRelayRouter(host, dialer, self.relay, self._serve_relayed)
         self.path_to = router.path_to
-        host.set_fallback_router(router)
         self.links = TlsConnectionPool(
-            pins,
-            self._exchange_greetings,
-            find_routes=router.content_routes,
-            can_greet=lambda peer: peer in host.connected(),
+            dialer, self._exchange_greetings, can_greet=lambda peer: peer in host.connected()
         )
-        self.links.on_connected = dialer.confirm
-        self.links.should_replace = dialer.can_improve
         self.on_message: MemberMessageHandler | None = None
         """The handler for direct messages from members, or None if none is registered yet."""
         for protocol in (TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID):
@@ -104,7 +99,12 @@ class TlsConnectionManager:
             except trio.RunFinishedError:
                 tls_socket.close()
 
+        def adopt(member: Address, sock: socket.socket) -> None:
+            with suppress(trio.RunFinishedError):
+                token.run_sync_soon(self.dialer.adopt, member, sock)
+
         self.server.on_other_protocol = hand_over
+        self.server.on_admitted = adopt
         await self.relay.run(task_status=task_status)
 
     async def listen_at_relays(self, *, takes_guests: bool, task_status: trio.TaskStatus[None]) -> None:

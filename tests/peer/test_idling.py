@@ -15,7 +15,7 @@ from tests.core import builders
 @pytest.mark.parametrize(
     ("pace", "changes", "expected"),
     [
-        (300, {}, [(15, True), (100, False), (115, True), (265, True), (300, False), (370, True)]),
+        (300, {}, [(15, True), (100, False), (115, True), (265, True), (288, True), (300, False), (370, True)]),
         (0, {}, [(70, True), (100, False), (170, True)]),
         (0, {"submitted": 1}, []),
         (0, {"phase": Phase.MERGING}, []),

@@ -22,7 +22,7 @@ from swarmp2p.core.errors import MessageRefused, NoAnswer, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.content.exchange.tls import SecureSocket, SecureStream, abort_socket
-from swarmp2p.dataplane.content.exchange.tls_client import dial
+from swarmp2p.dataplane.dialing.sockets import dial
 from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate, create_member_tls_certificate
 

@@ -16,7 +16,6 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.connection_limits import RateLimiter
-from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.relay_access import HostAndPort
 from swarmp2p.dataplane.dialing.sockets import allow_port_reuse, proxy_url_for
 
@@ -27,6 +26,8 @@ MAX_RETRY_DELAY = 6 * 3600.0
 RETRY_DELAY_FACTOR = 4
 MAX_FAILURES_OF_WORKING_PATH = 3
 """The failures in a row after which a path that has worked is given up."""
+MIN_PATH_LIFETIME = 10.0
+"""Seconds for which a path must work. Some firewalls pass the start of a connection, until they have classified it."""
 ATTEMPTS_PER_SECOND = 10.0
 ATTEMPT_BURST = 500
 """Limits on all attempts, because a relay chooses the addresses that they go to."""
@@ -48,15 +49,72 @@ def parse_public_endpoint(text: str) -> HostAndPort | None:
 
 
 @dataclass(slots=True)
-class _History:
+class PunchHistory:
+    """The outcomes of the attempts with one member. An attempt succeeds only if the member proves its key on the path.
+
+    Attributes:
+        works: Whether recent attempts have succeeded.
+        running: The number of attempts in progress.
+    """
+
     works: bool = False
-    failures: int = 0
-    retry_at: float = -math.inf
-    retry_delay: float = FIRST_RETRY_DELAY
+    has_tried: bool = False
+    running: int = 0
+    _failures: int = 0
+    _retry_at: float = -math.inf
+    _retry_delay: float = FIRST_RETRY_DELAY
+    _distrusted_until: float = -math.inf
+    _distrust_seconds: float = FIRST_RETRY_DELAY
+
+    def is_due(self) -> bool:
+        """Return whether the next call to the member should include an attempt."""
+        return trio.current_time() >= max(self._retry_at, self._distrusted_until)
+
+    def patience(self, call_seconds: float) -> float:
+        """Return the seconds for which a caller holds back its relayed connection, which took `call_seconds` to open.
+
+        An attempt takes one round trip, and a call at least five, so the first one usually ends in time.
+        """
+        if not self.has_tried:
+            return min(call_seconds, PUNCH_TIMEOUT)
+        return math.inf if self.works else 0.0
+
+    def record(self, has_succeeded: bool) -> None:
+        """Note the outcome of an attempt, or that the other side declined one."""
+        self.has_tried = True
+        now = trio.current_time()
+        if has_succeeded:
+            self.works = now >= self._distrusted_until
+            self._reset_backoff()
+            return
+        self._failures += 1
+        if now >= self._retry_at and (not self.works or self._failures >= MAX_FAILURES_OF_WORKING_PATH):
+            self.works = False
+            self._retry_at = now + self._retry_delay
+            self._retry_delay = min(MAX_RETRY_DELAY, RETRY_DELAY_FACTOR * self._retry_delay)
+
+    def record_loss(self, direct_seconds: float | None) -> None:
+        """Start over, because either side may be on another network now.
+
+        `direct_seconds` is the time for which the lost session had worked, or None if it was not a punched one.
+        """
+        self.works = False
+        self._reset_backoff()
+        if direct_seconds is not None and direct_seconds >= MIN_PATH_LIFETIME:
+            self._distrust_seconds = FIRST_RETRY_DELAY
+        elif direct_seconds is not None and self.is_due():
+            self._distrusted_until = trio.current_time() + self._distrust_seconds
+            self._distrust_seconds = min(MAX_RETRY_DELAY, RETRY_DELAY_FACTOR * self._distrust_seconds)
+        self.has_tried = not self.is_due()
+
+    def _reset_backoff(self) -> None:
+        self._failures = 0
+        self._retry_at = -math.inf
+        self._retry_delay = FIRST_RETRY_DELAY
 
 
 class HolePuncher:
-    """One member's attempts, and what they have shown about each other member.
+    """One member's attempts, within its rate limits.
 
     Attributes:
         is_enabled: Whether this member takes part in any attempt.
@@ -64,42 +122,8 @@ class HolePuncher:
 
     def __init__(self) -> None:
         self.is_enabled = True
-        self._histories: dict[Address, _History] = {}
         self._attempts = RateLimiter(ATTEMPTS_PER_SECOND, ATTEMPT_BURST)
         self._failures = RateLimiter(FAILURES_PER_SECOND, FAILURE_BURST)
-
-    def works(self, peer: Address) -> bool:
-        """Return whether recent attempts with a member have succeeded."""
-        return peer in self._histories and self._histories[peer].works
-
-    def has_tried(self, peer: Address) -> bool:
-        return peer in self._histories
-
-    def is_due(self, peer: Address) -> bool:
-        """Return whether the next call to a member should include an attempt."""
-        return self.is_enabled and trio.current_time() >= self._histories.get(peer, _History()).retry_at
-
-    def patience(self, peer: Address, call_seconds: float) -> float:
-        """Return the seconds for which a caller holds back its relayed connection, which took `call_seconds` to open.
-
-        An attempt takes one round trip, and a call at least five, so the first one usually ends in time.
-        """
-        if peer not in self._histories:
-            return min(call_seconds, PUNCH_TIMEOUT)
-        return math.inf if self.works(peer) else 0.0
-
-    def record(self, peer: Address, has_succeeded: bool) -> None:
-        """Note the outcome of an attempt, or that the other side declined one."""
-        history = self._histories.setdefault(peer, _History())
-        if has_succeeded:
-            self._histories[peer] = _History(works=True)
-            return
-        history.failures += 1
-        now = trio.current_time()
-        if now >= history.retry_at and (not history.works or history.failures >= MAX_FAILURES_OF_WORKING_PATH):
-            history.works = False
-            history.retry_at = now + history.retry_delay
-            history.retry_delay = min(MAX_RETRY_DELAY, RETRY_DELAY_FACTOR * history.retry_delay)
 
     async def punch(self, local: Any, remote: HostAndPort) -> socket.socket | None:
         """Connect from `local`, the socket address of a call to a relay, while the other side does the same."""

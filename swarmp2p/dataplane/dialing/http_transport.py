@@ -12,10 +12,13 @@ import trio
 
 from swarmp2p.common.http_client import UnusableProxyError
 from swarmp2p.common.http_proxies import ProxyConfigError
+from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, SecureSocket, SecureStream
 from swarmp2p.dataplane.dialing.dialer import Dialer, NoRouteError
 from swarmp2p.dataplane.dialing.relay_access import HostAndPort
+from swarmp2p.dataplane.network.interface import Stream
+from swarmp2p.dataplane.network.sessions import Session
 
 IDLE_CONNECTION_SECONDS = 5.0
 
@@ -23,10 +26,12 @@ IDLE_CONNECTION_SECONDS = 5.0
 class KeyTransport(httpx.AsyncHTTPTransport):
     """An httpx transport that sends every request to one key, whatever its URL says, and only once the key is proved.
 
+    A key without an open port gets them in its session if there is one, so that they need no relay.
     A failure to connect is an `httpx.ConnectError` that a `NoRouteError` has caused.
     """
 
     def __init__(self, dialer: Dialer, key: Address, hints: Sequence[HostAndPort]) -> None:
+        self._check_path = partial(dialer.check, key)
         self._pool = httpcore.AsyncConnectionPool(
             ssl_context=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),  # It is unused, and the default is slow to load.
             max_connections=100,
@@ -37,6 +42,9 @@ class KeyTransport(httpx.AsyncHTTPTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         try:
             return await super().handle_async_request(request)
+        except httpx.TimeoutException:
+            self._check_path()
+            raise
         except NoRouteError as error:
             failures = error.failures.values()
             is_permanent = failures and all(isinstance(failure, ProxyConfigError) for failure in failures)
@@ -56,6 +64,11 @@ class _DialerBackend(httpcore.AsyncNetworkBackend):
         self._dialer = dialer
         self._key = key
         self._hints = hints
+        self._refusing_session: Session | None = None
+
+    def _usable_session(self) -> Session | None:
+        session = self._dialer.session_for_requests(self._key)
+        return None if session is self._refusing_session else session
 
     async def connect_tcp(
         self,
@@ -66,20 +79,28 @@ class _DialerBackend(httpcore.AsyncNetworkBackend):
         socket_options: Iterable[Any] | None = None,
     ) -> httpcore.AsyncNetworkStream:
         with _translate_errors(timeout, httpcore.ConnectTimeout, httpcore.ConnectError):
+            if (session := self._usable_session()) and self._dialer.open_http_stream is not None:
+                try:
+                    return _SecuredStream(await self._dialer.open_http_stream(self._key), session.ended.is_set)
+                except PeerUnreachable as error:
+                    if not isinstance(error.__cause__, trio.TooSlowError):  # Release 0.4.0 lacks the protocol.
+                        self._refusing_session = session
             secure = await self._dialer.connect(self._key, ALPN_HTTP, self._hints, "only")
-        return _SecuredStream(secure, partial(self._dialer.can_improve, self._key, secure))
+        return _SecuredStream(SecureStream(secure), partial(self._should_replace, secure))
+
+    def _should_replace(self, secure: SecureSocket) -> bool:
+        return not secure.is_idle() or self._usable_session() is not None or self._dialer.can_improve(self._key, secure)
 
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
 
 
 class _SecuredStream(httpcore.AsyncNetworkStream):
-    """A connection on which the dialer has already completed TLS."""
+    """An encrypted connection or stream on which the key has already proved itself."""
 
-    def __init__(self, secure: SecureSocket, should_replace: Callable[[], bool]) -> None:
-        self._secure = secure
+    def __init__(self, stream: SecureStream | Stream, should_replace: Callable[[], bool]) -> None:
+        self._stream = stream
         self._should_replace = should_replace
-        self._stream = SecureStream(secure)
 
     async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
         with _translate_errors(timeout, httpcore.ReadTimeout, httpcore.ReadError):
@@ -97,7 +118,7 @@ class _SecuredStream(httpcore.AsyncNetworkStream):
 
     def get_extra_info(self, info: str) -> Any:
         if info == "is_readable":  # The pool closes an idle connection that is readable, and opens another.
-            return not self._secure.is_idle() or self._should_replace()
+            return self._should_replace()
         return None
 
 

@@ -2,10 +2,12 @@
 
 import logging
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.common.retries import Backoff
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.types import Address
@@ -13,18 +15,24 @@ from swarmp2p.dataplane.content.exchange.tls import SecureStream
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.dialing.relay_access import RelayPass
 from swarmp2p.dataplane.dialing.relay_protocol import (
+    CALL,
     CALL_TOKEN_LENGTH,
     LISTEN,
     LISTEN_FOR_GUESTS,
     MAX_LISTED_MEMBERS,
+    PING,
+    PONG,
     receive_exactly,
 )
-from swarmp2p.dataplane.network.tcp import enable_keepalive
+from swarmp2p.dataplane.network.heartbeat import PING_INTERVAL, Heartbeat
+from swarmp2p.dataplane.network.tcp import IDLE_PING_INTERVAL, enable_keepalive
 
 _log = logging.getLogger(__name__)
 
 MIN_RECONNECT_DELAY = 0.5
-MAX_RECONNECT_DELAY = 30.0
+MAX_RECONNECT_DELAY = 8.0
+IDLE_RECONNECT_DELAY = 30.0
+"""Seconds that an idle member waits in addition, once a relay has failed several times."""
 STABLE_CONNECTION_SECONDS = 10.0
 FAILURES_BEFORE_WARNING = 3
 MAX_PENDING_CALLS = 256
@@ -59,10 +67,24 @@ class RelayListener:
             self._members_changed = trio.Event()
 
     async def run(self) -> None:
-        """Listen until cancelled."""
+        """Listen until cancelled, and follow `Dialer.set_relays`."""
+        scopes: dict[RelayPass, trio.CancelScope] = {}
+
+        async def listen_at(relay: RelayPass, scope: trio.CancelScope) -> None:
+            with scope:
+                await self._keep_listening(relay, nursery)
+
         async with trio.open_nursery() as nursery:
-            for relay in self._dialer.book.relays:
-                nursery.start_soon(self._keep_listening, relay, nursery)
+            while True:
+                for relay in scopes.keys() - {*self._dialer.book.relays}:
+                    scopes.pop(relay).cancel()
+                    self._dialer.relay_problems.pop(relay, None)
+                for relay in self._dialer.book.relays:
+                    if relay not in scopes:
+                        scopes[relay] = trio.CancelScope()
+                        self._dialer.record_relay_state(relay, "not connected yet")
+                        nursery.start_soon(listen_at, relay, scopes[relay])
+                await self._dialer.relays_changed.wait()
 
     async def _keep_listening(self, relay: RelayPass, nursery: trio.Nursery) -> None:
         backoff = Backoff(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY)
@@ -74,6 +96,7 @@ class RelayListener:
                 with unwrapped():
                     async with await self._dialer.open_relay_stream(relay, self._purpose) as stream:
                         connected_at = trio.current_time()
+                        self._dialer.record_relay_state(relay, "")
                         await self._listen(relay, stream, pending, nursery)
             except* (OSError, trio.BrokenResourceError) as errors:
                 if connected_at is not None and trio.current_time() > connected_at + STABLE_CONNECTION_SECONDS:
@@ -82,8 +105,13 @@ class RelayListener:
                 failures += 1
                 level = logging.WARNING if failures == FAILURES_BEFORE_WARNING else logging.INFO
                 name = self._dialer.describe_relay(relay)
-                _log.log(level, "Cannot take calls through %s: %s (retrying)", name, errors.exceptions[0])
+                problem = _describe(errors)
+                _log.log(level, "Cannot take calls through %s: %s (retrying)", name, problem)
+                self._dialer.record_relay_state(relay, problem)
             await trio.sleep(backoff.next_delay())
+            if self._dialer.activity.is_idle and failures > FAILURES_BEFORE_WARNING:
+                with trio.move_on_after(IDLE_RECONNECT_DELAY):
+                    await self._dialer.activity.check_due.wait()
 
     async def _listen(
         self, relay: RelayPass, stream: SecureStream, pending: trio.Semaphore, calls: trio.Nursery
@@ -94,20 +122,66 @@ class RelayListener:
             finally:
                 pending.release()
 
+        async def send(data: bytes) -> None:
+            async with send_lock:
+                await stream.send_all(data)
+
+        async def check_on_request() -> None:
+            while True:
+                await self._dialer.relay_check_due.wait()
+                heartbeat.check()
+                if not answers_pings:  # The only test of a connection to a relay of 0.4.0 is to replace it.
+                    await trio.sleep_until(connected_at + STABLE_CONNECTION_SECONDS)
+                    while not answers_pings and not await probe():
+                        await trio.sleep(MAX_RECONNECT_DELAY)
+                    if not answers_pings:
+                        raise ConnectionError("the connection is being renewed")
+
+        def give_up(_: float) -> None:
+            raise ConnectionError("the relay did not answer a ping")
+
+        connected_at = trio.current_time()
+        heartbeat = Heartbeat(self._dialer.activity)
+        probe = partial(self._probe, relay)
+        send_lock = trio.Lock()
+        answers_pings = False
         enable_keepalive(stream, idle=True)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(check_on_request)
             if relay.founder == self._me:
-                nursery.start_soon(self._send_members, stream)
+                nursery.start_soon(self._send_members, send)
             while True:
                 token = await receive_exactly(stream, CALL_TOKEN_LENGTH)
+                heartbeat.record_received()
+                self._dialer.record_relay_state(relay, "")
+                if token == PONG and not answers_pings:
+                    answers_pings = True
+                    nursery.start_soon(heartbeat.run, partial(send, PING), self._ping_interval, probe, give_up)
                 if token.isalnum() and pending.value:
                     pending.acquire_nowait()
                     calls.start_soon(answer, token.decode())
 
-    async def _send_members(self, stream: SecureStream) -> None:
+    def _ping_interval(self) -> float:
+        return IDLE_PING_INTERVAL if self._dialer.activity.is_idle else timeouts.scale_for_latency(PING_INTERVAL)
+
+    async def _probe(self, relay: RelayPass) -> bool:
+        try:
+            async with await self._dialer.open_relay_stream(relay, CALL):
+                return True
+        except OSError as error:
+            self._dialer.record_relay_state(relay, _describe(error))
+            return False
+
+    async def _send_members(self, send: Callable[[bytes], Awaitable[None]]) -> None:
         while True:
             changed = self._members_changed
             if self._members is not None:
                 members = sorted(self._members)[:MAX_LISTED_MEMBERS]
-                await stream.send_all(len(members).to_bytes(2) + b"".join(members))
+                await send(len(members).to_bytes(2) + b"".join(members))
             await changed.wait()
+
+
+def _describe(error: BaseException) -> str:
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return str(error) or type(error).__name__

@@ -20,6 +20,10 @@ CALL_TOKEN_LENGTH = 32
 """The number of characters in a call's token."""
 MAX_LISTED_MEMBERS = 1024
 """The limit on the members that a founder names to a relay. It sends their count in two bytes, and then their addresses."""
+PING = b"\xff\xff"
+"""A listener's request for a `PONG`. It takes the place of a count of members."""
+PONG = b"-" * CALL_TOKEN_LENGTH
+"""The answer, which takes the place of a token. A relay also starts with it, because one of 0.4.0 must get no `PING`."""
 
 
 async def receive_exactly(stream: SecureStream, count: int) -> bytes:

@@ -43,6 +43,24 @@ def format_host_port_and_proxy(host: str, port: int) -> str:
     return endpoint if proxy is None else f"{endpoint} through the proxy {redact_url(proxy)}"
 
 
+async def dial(host: str, port: int, timeout: float | None = None) -> socket.socket:
+    """Open a TCP connection. Raise `OSError` if that fails or times out."""
+    timeout = timeout or timeouts.adapt(timeouts.CONNECT)
+    with trio.move_on_after(timeout):
+        resolved = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        if len(resolved) == 1:  # Most hosts have one address, and `trio.open_tcp_stream` takes three times as long.
+            family, kind, protocol, _, address = resolved[0]
+            with trio.socket.socket(family, kind, protocol) as sock:
+                try:
+                    await sock.connect(address)
+                except OSError as error:
+                    raise ConnectionError(f"{host} port {port}: {os.strerror(error.errno or 0)}") from error
+                return socket.socket(fileno=sock.detach())
+        stream = await trio.open_tcp_stream(host, port)
+        return socket.socket(fileno=stream.socket.detach())
+    raise TimeoutError(f"no answer from {host} port {port} within {timeout:g} seconds")
+
+
 async def dial_through_proxy(proxy: str, host: str, port: int, threads: trio.CapacityLimiter) -> socket.socket:
     """Open a tunnel through an HTTP proxy, or raise `OSError`."""
     timeout = timeouts.adapt(timeouts.DIAL)

@@ -35,16 +35,6 @@ def host_and_port(address: Multiaddr) -> tuple[str, int]:
     return str(host), int(str(port))
 
 
-def is_direct_multiaddr(address: Multiaddr) -> bool:
-    """Return whether a multiaddr is only a host and a port, optionally with a PeerID, and involves no proxy or relay."""
-    return [protocol.name for protocol in address.protocols()][2:] in ([], ["p2p"])
-
-
-def is_relayed_multiaddr(address: Multiaddr) -> bool:
-    """Return whether a multiaddr is a route through a relay, in which case its host and port are the relay's."""
-    return "p2p-circuit" in [protocol.name for protocol in address.protocols()]
-
-
 def format_host_port(host: str, port: int) -> str:
     """Format a host and a port as `host:port`, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,4 +1,4 @@
-"""Dialing of known nodes until they are connected, and again after every disconnection.
+"""The schedule on which a host asks for sessions with known nodes: until they are connected, and after every loss.
 
 Handshakes use CPU time at both ends. If many members started all of theirs at once, none would finish in time and all
 would be retried. Each member therefore runs only a few at a time, and gives a started handshake a long timeout.
@@ -9,18 +9,19 @@ import os
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import swarmp2p.common.name_servers  # noqa: F401
 
 import trio
 from libp2p.abc import IHost
 from libp2p.exceptions import BaseLibp2pError
+from libp2p.io.trio import TrioTCPStream
+from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from swarmp2p import timeouts
-from swarmp2p.common.happy_eyeballs import race_connection_attempts
 from swarmp2p.common.retries import Backoff
 from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import ConfigError
@@ -29,12 +30,10 @@ from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.addresses import (
     format_host_port,
     host_and_port,
-    is_direct_multiaddr,
-    is_relayed_multiaddr,
 )
 from swarmp2p.dataplane.network.interface import Target
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id, parse_peer_info
-from swarmp2p.dataplane.network.tcp import ON_CONNECTED_CALLBACK_CONTEXTVAR
+from swarmp2p.dataplane.network.sessions import Connector, NoRouteError, SessionRequest
 
 _log = logging.getLogger(__name__)
 
@@ -62,29 +61,12 @@ HANDSHAKE_TIMEOUT_TO_SLOT_TIME_RATIO = 5
 """The timeout of a handshake, as a multiple of the time for which it may occupy a dial slot."""
 
 
-class IndirectRouteProvider(Protocol):
-    """A provider of indirect routes to nodes that cannot be dialed at their own addresses. A route is a multiaddr."""
-
-    def routes_to(self, peer_id: ID, multiaddrs: Sequence[Multiaddr]) -> Sequence[Multiaddr]:
-        """Return the indirect routes to a node that listens at `multiaddrs`, with the most promising first."""
-
-    async def dial(self, route: Multiaddr) -> trio.abc.Stream:
-        """Open a connection over `route`, ready for the libp2p handshake. Raise `OSError` or `PeerUnreachable` on
-        failure.
-        """
-
-    def describe(self, route: Multiaddr) -> str:
-        """Return a human-readable description of `route`."""
-
-
 class Bootstrap:
-    """A dialer that runs one task per known node, and keeps it connected for as long as the callback `admits` allows
-    that node to connect.
-    """
+    """One task per known node, which keeps it connected for as long as the callback `admits` allows that node."""
 
     def __init__(self, host: IHost, admits: Callable[[ID], bool], activity: Activity) -> None:
-        self.fallback_router: IndirectRouteProvider | None = None
-        """The provider of routes for nodes that do not respond at their own addresses."""
+        self.connector: Connector | None = None
+        """The owner of all routes. A host without one, which is not a member's, dials one address per attempt."""
         self.on_address: Callable[[Address, Multiaddr], object] = lambda address, multiaddr: None
         """Receives each address that is added for a node."""
         self._host = host
@@ -127,7 +109,7 @@ class Bootstrap:
                 self.on_address(address, multiaddr)
 
     def wake(self, address: Address) -> None:
-        """Dial a known node now unless it is connected, because `fallback_router` has a new route to it."""
+        """Dial a known node now unless it is connected, because `connector` has a new route to it."""
         if (target := self._targets.get(address)) is not None:
             target.wake.set()
 
@@ -156,16 +138,9 @@ class Bootstrap:
         target = self._targets.get(address)
         return [] if target is None else target.multiaddrs[::-1]
 
-    def peer_id_of(self, address: Address) -> ID:
-        """Return the PeerID of the known node with this account address."""
-        return self._targets[address].peer_id
-
     def dialable_nodes(self) -> list[Address]:
         """Return the connected nodes that were reached at their own addresses, directly or through a proxy."""
-        reached = [
-            t for t in self._targets.values() if t.last_route is not None and not is_relayed_multiaddr(t.last_route)
-        ]
-        return [t.address for t in reached if self._is_connected(t.peer_id)]
+        return [t.address for t in self._targets.values() if t.is_dialable and self._is_connected(t.peer_id)]
 
     def _is_connected(self, peer_id: ID) -> bool:
         return bool(self._network.get_connections(peer_id))
@@ -203,64 +178,52 @@ class Bootstrap:
                 with trio.move_on_after((idle_backoff if can_wait else backoff).next_delay()):
                     await target.wake.wait()
 
-    def _describe_route(self, route: Multiaddr) -> str:
-        return (
-            format_host_port(*host_and_port(route))
-            if self.fallback_router is None or is_direct_multiaddr(route)
-            else self.fallback_router.describe(route)
-        )
+    async def _handshake(self, target: "_DialState", timeout: float, stream: trio.abc.Stream) -> None:
+        done = trio.Event()
+        target.handshakes.append(done)
+        try:
+            with trio.fail_after(timeout):
+                connection = RawConnection(TrioTCPStream(stream), initiator=True)  # type: ignore[arg-type]
+                await self._network.upgrade_outbound_raw_conn(connection, target.peer_id)
+        except BaseException as error:
+            await trio.aclose_forcefully(stream)
+            if isinstance(error, trio.TooSlowError):
+                raise TimeoutError(f"no answer within {timeout:.0f} seconds") from None
+            if isinstance(error, BaseLibp2pError | RuntimeError | ValueError):
+                raise ConnectionError(str(error)) from error
+            raise
+        finally:
+            done.set()
+
+    async def _open_session(self, target: "_DialState", handshake_time: float) -> bool:
+        handshake = partial(self._handshake, target, HANDSHAKE_TIMEOUT_TO_SLOT_TIME_RATIO * handshake_time)
+        if self.connector is not None:
+            return await self.connector.open_session(SessionRequest(target.address, handshake, handshake_time))
+        endpoint = host_and_port(target.multiaddrs[-1 - target.attempts % len(target.multiaddrs)])
+        try:
+            with trio.fail_after(timeouts.adapt(timeouts.DIAL)):
+                stream = await trio.open_tcp_stream(*endpoint)
+            await handshake(stream)
+        except (OSError, ValueError, trio.TooSlowError) as error:
+            raise NoRouteError({format_host_port(*endpoint): error}) from None
+        return True
 
     async def _dial(self, target: "_DialState", handshake_time: float) -> bool:
-        """Try all routes to a node once, and return whether it is connected."""
-        # Dial each address separately. py-libp2p's own dialing always tries the same single TCP address of a peer,
-        # skips loopback addresses if there are others, and tries none for 60 seconds after a failure.
-        direct = target.multiaddrs[::-1]
-        indirect = [] if self.fallback_router is None else self.fallback_router.routes_to(target.peer_id, direct)
-        errors: dict[Multiaddr, str] = {}
+        """Ask for a session once, and return whether the node is connected."""
+        try:
+            target.is_dialable = await self._open_session(target, handshake_time)
+        except NoRouteError as error:
+            if not self._is_connected(target.peer_id):
+                self._record_failure(target, error)
+                return False
+        self.connection_changed()  # This node may serve as a relay to others.
+        return True
 
-        async def try_route(route: Multiaddr) -> bool | None:
-            await target.wait_for_handshakes(
-                handshake_time
-            )  # Further routes would take CPU time away from the running handshakes.
-            if self._is_connected(target.peer_id):
-                return True
-            done = trio.Event()
-
-            def on_connected() -> None:
-                target.handshakes.append(done)
-                timeout_scope.deadline = max(
-                    timeout_scope.deadline, trio.current_time() + HANDSHAKE_TIMEOUT_TO_SLOT_TIME_RATIO * handshake_time
-                )
-
-            ON_CONNECTED_CALLBACK_CONTEXTVAR.set(on_connected)
-            began = trio.current_time()
-            try:
-                with trio.fail_after(timeouts.adapt(timeouts.DIAL)) as timeout_scope:
-                    await self._network.dial_addr(route, target.peer_id)
-            except trio.TooSlowError:
-                errors[route] = f"no answer within {timeout_scope.deadline - began:.0f} seconds"
-                return None
-            except (BaseLibp2pError, OSError, RuntimeError, ValueError) as error:
-                errors[route] = _root_cause_message(error)
-                return None
-            finally:
-                done.set()
-            target.last_route = route
-            return True
-
-        routes = sorted([*direct, *indirect], key=lambda route: route != target.last_route)
-        if await race_connection_attempts(
-            [partial(try_route, route) for route in routes], lambda _: None
-        ) or self._is_connected(target.peer_id):
-            if target.last_route in target.multiaddrs:
-                target.multiaddrs.remove(target.last_route)
-                target.multiaddrs.append(target.last_route)  # This address is tried first next time.
-            self.connection_changed()  # This node may serve as a relay to others.
-            return True
-        target.problem = next((errors[route] for route in reversed(direct) if route in errors), "")
-        target.tried = tuple(
-            (self._describe_route(route), errors[route]) for route in [*direct, *indirect] if route in errors
-        )
+    def _record_failure(self, target: "_DialState", error: NoRouteError) -> None:
+        errors = {route: _root_cause_message(failure) for route, failure in error.failures.items()}
+        own_addresses = [format_host_port(*host_and_port(multiaddr)) for multiaddr in target.multiaddrs]
+        target.problem = next((errors[route] for route in (*own_addresses, *errors) if route in errors), "")
+        target.tried = (*errors.items(),)
         target.attempts += 1
         if target.attempts & (target.attempts - 1) == 0:  # Log only after 1, 2, 4, 8, ... failed attempts.
             addresses = ", ".join(map(str, target.multiaddrs))
@@ -270,7 +233,6 @@ class Bootstrap:
                 addresses,
                 target.problem,
             )
-        return False
 
 
 class _DialQueue:
@@ -331,8 +293,8 @@ class _DialState:
         self.attempts = 0
         self.problem = ""
         self.tried: tuple[tuple[str, str], ...] = ()
-        self.last_route: Multiaddr | None = None
-        """The route over which the node was last reached."""
+        self.is_dialable = False
+        """Whether the node was last reached at its own port."""
         self.handshakes: list[trio.Event] = []
         """One event for each route that connected in the latest attempt. It is set when that route's handshakes end."""
         self.wake = trio.Event()

@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import math
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
@@ -47,17 +48,25 @@ from swarmp2p.dataplane.network.addresses import (
     parse_listen_address,
 )
 from swarmp2p.dataplane.network.agent_version import announce_own_version
-from swarmp2p.dataplane.network.bootstrap import MAX_DIAL_SLOT_HANDSHAKE_SECONDS, Bootstrap, IndirectRouteProvider
+from swarmp2p.dataplane.network.bootstrap import MAX_DIAL_SLOT_HANDSHAKE_SECONDS, Bootstrap
 from swarmp2p.dataplane.network.gossip import GossipTopicService
-from swarmp2p.dataplane.network.interface import Messages, NetworkStatus, Stream, StreamHandler, Validator
+from swarmp2p.dataplane.network.heartbeat import PING_INTERVAL
+from swarmp2p.dataplane.network.interface import (
+    NOT_CONNECTED_TEXT,
+    Messages,
+    NetworkStatus,
+    Stream,
+    StreamHandler,
+    Validator,
+)
 from swarmp2p.dataplane.network.libp2p_patches import (
     ConnectionGate,
     disable_auto_connect,
     disable_auto_identify,
+    disable_yamux_pings,
     end_inbound_tasks_on_close,
     make_yamux_cancel_and_deadlock_safe,
     patch_yamux_to_batch_window_updates,
-    ping_according_to_activity,
     reset_streams_on_handler_errors,
     run_service_isolating_task_errors,
     scale_libp2p_timeouts,
@@ -74,7 +83,13 @@ from swarmp2p.dataplane.network.peer_ids import (
     parse_peer_info,
     peer_id_of,
 )
-from swarmp2p.dataplane.network.tcp import ConnectedSocketCallback, TcpTransport, share_libp2p_port_with_tls
+from swarmp2p.dataplane.network.sessions import Session
+from swarmp2p.dataplane.network.tcp import (
+    IDLE_PING_INTERVAL,
+    ConnectedSocketCallback,
+    TcpTransport,
+    share_libp2p_port_with_tls,
+)
 
 MAX_ATOMIC_WRITE_BYTES = 64 * 1024
 """The largest write that py-libp2p 0.8.1 sends atomically. Larger ones can interleave with another task's."""
@@ -234,13 +249,17 @@ def silence_libp2p_logging() -> None:
     swarm_connection.logging = logger  # type: ignore[assignment, attr-defined]
 
 
-NOT_CONNECTED_TEXT = "is not connected"
-"""Relays pass this text on, and their clients match on it."""
 MAX_CONNECTIONS = 900
 """The connection limit. It allows for two libp2p connections and one arriving TLS connection for each of 256 members.
 
 py-libp2p's own limit is 250 inbound connections.
 """
+MAX_PINGS_PER_SECOND = 2.0
+"""The rate above which a host with many sessions lengthens its ping interval."""
+ACCEPTOR_PING_DELAY = 1.0
+"""Seconds by which the side that accepted a connection pings later, so that usually only the other side pings."""
+SESSION_CLEANUP_TIMEOUT = 0.5
+"""Seconds that py-libp2p gets to notice by itself that a connection has ended."""
 CONNECTION_SHUTDOWN_TIMEOUT = 2.0
 """Seconds that the listeners and connections of a host may take to close."""
 
@@ -279,10 +298,6 @@ class Libp2pHost:
     def set_tls_handler(self, handler: ConnectedSocketCallback) -> None:
         """Share the listening port: pass inbound connections that start with TLS to `handler` from now on."""
         self._transport.tls_handler = handler
-
-    def set_fallback_router(self, router: IndirectRouteProvider) -> None:
-        """Use the routes of `router` for nodes that do not respond at their own addresses."""
-        self.bootstrap.fallback_router, self._transport.dial_indirect = router, router.dial
 
     def accept_connection(self, stream: trio.abc.Stream, *, dialled_here: bool) -> None:
         """Accept an inbound libp2p connection that arrived through a relay or inside TLS.
@@ -345,7 +360,7 @@ class Libp2pHost:
             self._gate.mark_connected(peer_id)
             address = account_address_from_peer_id(peer_id)
             if address is not None and (self.is_member(address) or peer_id in self._gate.guests):
-                self.activity.record_connection(address)
+                self.activity.wake()
         if not self._gate.admits(peer_id) and self._network.get_connections(peer_id):
             self._nursery.start_soon(self._disconnect, peer_id)
         self.bootstrap.connection_changed()
@@ -356,17 +371,39 @@ class Libp2pHost:
             await self._network.close_peer(peer_id)
         self.bootstrap.connection_changed()
 
-    def reconnect(self, address: Address) -> None:
-        """Close the connections with a known node, so that it is dialed again over the best route."""
+    def start_session(self, connection: INetConn) -> None:
+        """Watch a new connection until it ends."""
+        with contextlib.suppress(RuntimeError):  # The host has closed.
+            self._nursery.start_soon(self._run_session, connection)
 
-        async def close(peer_id: ID) -> None:
-            with contextlib.suppress(BaseLibp2pError, OSError):
-                await self._network.close_peer(peer_id)
-            self.bootstrap.connection_changed()
+    async def _run_session(self, connection: Any) -> None:
+        muxer = connection.muxed_conn
+        session: Session = muxer.secured_conn.session
+        session.muxer = muxer
+        session.ping_interval = partial(self._ping_interval, muxer)
+        address = account_address_from_peer_id(muxer.peer_id)
+        if address is None or self.bootstrap.connector is None:
+            await session.keep_alive()
+        else:
+            await self.bootstrap.connector.watch_session(address, session)
+        with trio.move_on_after(SESSION_CLEANUP_TIMEOUT):
+            await connection.event_closed.wait()
+        await _close_quietly(connection)
+        self._gossip.pubsub.replace_stream_on(muxer)
+        self.bootstrap.connection_changed()
 
-        if self.bootstrap.addresses(address):
-            with contextlib.suppress(RuntimeError):  # The host has closed.
-                self._nursery.start_soon(close, self.bootstrap.peer_id_of(address))
+    def _ping_interval(self, muxer: Any) -> float:
+        is_member = self._gate.is_member(muxer.peer_id)
+        if not (is_member or muxer.is_initiator_value):
+            return math.inf  # The answers would keep a visitor from timing out.
+        interval: float = IDLE_PING_INTERVAL
+        # A relaying node that is not a member never becomes idle, and must not cause traffic for members that do.
+        if not self.activity.is_idle and self.is_member(self.address):
+            shortest = max(
+                timeouts.scale_for_latency(PING_INTERVAL), len(self._network.connections) / MAX_PINGS_PER_SECOND
+            )
+            interval = min(interval, shortest)
+        return interval if muxer.is_initiator_value else interval + ACCEPTOR_PING_DELAY
 
     def know(self, multiaddrs: Iterable[str]) -> None:
         self.bootstrap.add_addresses(multiaddrs)
@@ -463,12 +500,15 @@ class _ConnectionEventListener(INotifee):
         self._host = host
 
     async def connected(self, network: INetwork, conn: INetConn) -> None:
+        self._host.start_session(conn)
+        self._host.connection_changed(conn.muxed_conn.peer_id)
+
+    async def disconnected(self, network: INetwork, conn: INetConn) -> None:
         self._host.connection_changed(conn.muxed_conn.peer_id)
 
     async def _ignore(self, *_: Any, **__: Any) -> None:
         pass
 
-    disconnected = connected
     opened_stream = closed_stream = listen = listen_close = _ignore
 
 
@@ -496,7 +536,7 @@ async def open_host(
     patch_yamux_to_batch_window_updates()
     make_yamux_cancel_and_deadlock_safe()
     limit_protocol_negotiation_size()
-    ping_according_to_activity()
+    disable_yamux_pings()
     announce_own_version()
     addresses = [parse_listen_address(text) for text in listen]
     keys = libp2p_key_pair_from_secret(secret)

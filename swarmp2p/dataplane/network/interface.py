@@ -20,6 +20,8 @@ MAX_MESSAGE = 32 * 1024
 
 PREFIX = "/swarmp2p/1"
 """The prefix of all gossip topic names and stream protocol IDs."""
+NOT_CONNECTED_TEXT = "is not connected"
+"""Relays pass this text on, and their clients match on it."""
 
 
 def topic_name(chain_id: int, contract: Address, name: str) -> str:

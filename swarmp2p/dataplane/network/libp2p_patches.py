@@ -5,12 +5,10 @@ Before an upgrade, also check those in `limits`, `tcp`, `gossip`, `host` and `ag
 """
 
 import logging
-import math
 import random
-import struct
 import weakref
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from importlib import import_module
 from itertools import product
@@ -38,11 +36,11 @@ from swarmp2p.common.connection_limits import MAX_NEW_CONNECTION_BURST, MAX_NEW_
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id
-from swarmp2p.dataplane.network.tcp import IDLE_PING_INTERVAL, enable_keepalive
+from swarmp2p.dataplane.network.sessions import Session
+from swarmp2p.dataplane.network.tcp import enable_keepalive
 
 _log = logging.getLogger(__name__)
 
-FIRST_PING_DELAY = 0.5
 _MALFORMED_FRAME_ERRORS = (
     BaseLibp2pError,
     OSError,
@@ -143,8 +141,8 @@ class ConnectionGate:
         """Check whether the remote node may connect after the security handshake of every inbound and outbound
         connection.
 
-        This also enables TCP keepalive, because a machine that loses power or its network does not close its
-        connections. Such a dead connection would be preferred to the new one that the machine opens when it returns.
+        This also attaches a `Session` and enables TCP keepalive, because a machine that loses power or its network does
+        not close its connections.
 
         py-libp2p's own gate filters only by IP address. Remove this patch when it has hooks for an authenticated PeerID
         and for socket options.
@@ -152,9 +150,8 @@ class ConnectionGate:
         upgrade = upgrader.upgrade_security
 
         async def upgrade_security(raw_conn: Any, is_initiator: bool, peer_id: ID | None = None) -> ISecureConn:
-            stream = getattr(raw_conn.stream, "stream", None)
-            if hasattr(stream, "setsockopt"):  # This also applies to a connection inside TLS.
-                enable_keepalive(stream)
+            enable_keepalive(raw_conn.stream.stream)
+            session = Session(raw_conn, self.activity)
             secured: ISecureConn = await upgrade(raw_conn, is_initiator, peer_id)
             remote = secured.get_remote_peer()
             if not self._try_admit(remote):
@@ -168,8 +165,7 @@ class ConnectionGate:
                     known for known in self.inbound_peers if self.is_member(known) or self.is_connected(known)
                 }
                 self.inbound_peers.add(remote)
-            if hasattr(stream, "setsockopt"):
-                secured.keepalive = self.activity, stream  # type: ignore[attr-defined]
+            secured.session = session  # type: ignore[attr-defined]
             return secured
 
         upgrader.upgrade_security = upgrade_security
@@ -345,35 +341,13 @@ def disable_auto_identify(host: Any) -> None:
     host._schedule_identify = lambda peer_id, *, reason: None
 
 
-def ping_according_to_activity() -> None:
-    """Replace the pings of the process's Yamux connections, which both sides would send every 30 seconds.
+def disable_yamux_pings() -> None:
+    """Stop the pings that both sides of the process's Yamux connections would send every 30 seconds. `Session` pings.
 
     That traffic would continue between rounds. Remove this patch when py-libp2p lets a caller change each connection's
     ping interval and request a ping.
     """
-    Yamux._measure_rtt_loop = keep_connection_alive  # type: ignore[method-assign, assignment]
-
-
-async def keep_connection_alive(muxer: Any) -> None:
-    """Ping periodically from the dialing side, and from either side when a check is due, until the connection ends.
-
-    The kernel closes a connection on which a ping stays unacknowledged.
-    """
-    activity, stream = getattr(muxer.secured_conn, "keepalive", (Activity(), None))
-    await trio.sleep(FIRST_PING_DELAY)
-    with suppress(Exception):  # Each layer of a closed connection raises its own errors.
-        while not muxer.event_shutting_down.is_set():
-            check_due = activity.check_due
-            muxer._ping_id += 1
-            await muxer._write_frame(
-                struct.pack(yamux.YAMUX_HEADER_FORMAT, 0, yamux.TYPE_PING, yamux.FLAG_SYN, 0, muxer._ping_id)
-            )
-            muxer._ping_sent_time = trio.current_time()
-            if stream is not None:
-                enable_keepalive(stream, idle=activity.is_idle)
-            interval = IDLE_PING_INTERVAL if activity.is_idle else yamux.RTT_MEASURE_INTERVAL
-            with trio.move_on_after(interval if muxer.is_initiator_value else math.inf):
-                await check_due.wait()
+    Yamux._measure_rtt_loop = staticmethod(trio.lowlevel.checkpoint)  # type: ignore[method-assign, assignment]
 
 
 def use_private_random_numbers() -> None:
@@ -463,7 +437,7 @@ class MembersOnlyPubsub(Pubsub):
 
     The membership checks are needed until `Pubsub` accepts an allowlist. Remove each other workaround when py-libp2p
     does the same itself: open one stream per peer, validate concurrent copies of a message once, survive an error in
-    one message, and write large frames atomically.
+    one message, write large frames atomically, and survive the end of one of two connections.
     """
 
     def __init__(self, *args: Any, is_member: Callable[[ID], bool], **kwargs: Any) -> None:
@@ -492,6 +466,17 @@ class MembersOnlyPubsub(Pubsub):
         """Start gossiping with an already connected node that has become a member."""
         if peer_id not in self.peers:
             self._schedule_peer_stream_retry(peer_id)
+
+    def replace_stream_on(self, muxer: Any) -> None:
+        """Move gossip from a connection that has ended to the peer's other one. py-libp2p would first lose a message."""
+        stream = self.peers.get(muxer.peer_id)
+        if stream is not None and stream.muxed_conn is muxer:
+            self._handle_dead_peer(muxer.peer_id)
+
+    def _forget_all_subscriptions(self, peer_id: ID) -> None:
+        """Keep the topics of a peer that has another connection, because it will not announce them again."""
+        if not self._peer_is_connected(peer_id):
+            super()._forget_all_subscriptions(peer_id)
 
     async def push_msg(self, msg_forwarder: ID, msg: rpc_pb2.Message) -> None:
         """Deliver and forward a message, once, however many copies arrive while it is being validated."""

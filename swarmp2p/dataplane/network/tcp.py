@@ -2,8 +2,7 @@
 
 import contextlib
 import socket
-from collections.abc import Awaitable, Callable, Iterable
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import swarmp2p.common.name_servers  # noqa: F401
@@ -19,8 +18,7 @@ from multiaddr import Multiaddr
 
 from swarmp2p import timeouts
 from swarmp2p.common.locks import exclude_descriptor_from_forks
-from swarmp2p.core.errors import PeerUnreachable
-from swarmp2p.dataplane.network.addresses import DNS_PROTOCOLS, host_and_port, is_direct_multiaddr
+from swarmp2p.dataplane.network.addresses import DNS_PROTOCOLS, host_and_port
 
 TLS_FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection (RFC 8446, section 5.1). A libp2p connection starts with the length 0x13."""
@@ -41,47 +39,33 @@ MAX_KEEPALIVE_OPTION_VALUES = {
     "TCP_USER_TIMEOUT": 2**31 - 1,
 }
 """The upper bound for each keepalive option when it is scaled for network latency."""
+_MACOS_OPTION_NAMES = {"TCP_KEEPIDLE": "TCP_KEEPALIVE"}
 
 ConnectedSocketCallback = Callable[[socket.socket], None]
 """A function that takes ownership of a connected socket. It must not block."""
-
-ON_CONNECTED_CALLBACK_CONTEXTVAR: ContextVar[Callable[[], None]] = ContextVar("answered", default=lambda: None)
-"""A callback that the dialing task can set. It is called when the connection is open and its handshakes begin."""
 
 
 class TcpTransport(TCP):
     """A TCP transport that resolves names through the operating system, including `/etc/hosts` and search domains.
 
     py-libp2p's own transport queries name servers directly, and only for the full name. Remove the resolution here when
-    it uses the system's resolver. The class is also needed for proxies and relays.
+    it uses the system's resolver.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.dial_indirect: Callable[[Multiaddr], Awaitable[trio.abc.Stream]] | None = None
-        """The dialer for multiaddrs that go through a proxy or a relay. See `IndirectRouteProvider`."""
         self.tls_handler: ConnectedSocketCallback | None = None
         """The handler for inbound connections that start with TLS."""
 
     async def dial(self, maddr: Multiaddr) -> IRawConnection:
         """Connect to a multiaddr. Raise `OpenConnectionError` on failure."""
-        connection = await self._connect(maddr)
-        ON_CONNECTED_CALLBACK_CONTEXTVAR.get()()
-        return connection
-
-    async def _connect(self, maddr: Multiaddr) -> IRawConnection:
-        dial_indirect = None if is_direct_multiaddr(maddr) else self.dial_indirect
-        if dial_indirect is None and maddr.protocols()[0].name not in DNS_PROTOCOLS:
+        if maddr.protocols()[0].name not in DNS_PROTOCOLS:
             return await super().dial(maddr)
         try:
-            stream = (
-                await trio.open_tcp_stream(*host_and_port(maddr))
-                if dial_indirect is None
-                else await dial_indirect(maddr)
-            )
-        except (OSError, PeerUnreachable) as error:
+            stream = await trio.open_tcp_stream(*host_and_port(maddr))
+        except OSError as error:
             raise OpenConnectionError(str(error)) from error
-        return RawConnection(TrioTCPStream(stream), initiator=True)  # type: ignore[arg-type]
+        return RawConnection(TrioTCPStream(stream), initiator=True)
 
 
 async def resolve_hosts(addresses: Iterable[tuple[str, int]]) -> list[tuple[str, int]]:
@@ -125,9 +109,10 @@ def enable_keepalive(sock: Any, *, idle: bool = False) -> None:
     """Enable TCP keepalive, so that the kernel closes the connection if the remote side disappears."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (IDLE_KEEPALIVE_OPTIONS if idle else KEEPALIVE_OPTIONS).items():
-        if hasattr(socket, name):  # Each platform supports a different subset of these options.
+        option = getattr(socket, name, None) or getattr(socket, _MACOS_OPTION_NAMES.get(name, name), None)
+        if option is not None:  # Each platform supports a different subset of these options.
             sock.setsockopt(
                 socket.IPPROTO_TCP,
-                getattr(socket, name),
+                option,
                 int(min(timeouts.scale_for_latency(value), MAX_KEEPALIVE_OPTION_VALUES[name])),
             )

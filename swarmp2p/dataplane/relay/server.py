@@ -36,7 +36,7 @@ from swarmp2p.dataplane.content.exchange.tls import SecureSocket, SecureStream
 from swarmp2p.dataplane.dialing.relay_protocol import CALL_TOKEN_LENGTH
 from swarmp2p.dataplane.dialing.sockets import CALLER_HEADER, DIRECT_HEADER
 from swarmp2p.dataplane.network.addresses import format_host_port
-from swarmp2p.dataplane.network.interface import PREFIX
+from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate
 from swarmp2p.dataplane.relay.rpc_proxy import (
     MAX_REQUEST_BYTES,
@@ -56,6 +56,8 @@ _log = logging.getLogger(__name__)
 
 REVERSE_DIAL_PROTOCOL_ID = f"{PREFIX}/call"
 """The libp2p protocol over which a relay announces a call to a member, by sending the token to connect back with."""
+CHAIN_PROTOCOL_ID = f"{PREFIX}/chain"
+"""The libp2p protocol that carries JSON-RPC requests over HTTP to a member without an open port."""
 _MAX_HTTP_HEAD_BYTES = 16 * 1024
 _MEMBER_REQUEST_TIMEOUT, _NON_MEMBER_REQUEST_TIMEOUT = 120.0, 20.0
 """Seconds within which the next request on a connection must arrive completely, for members and for non-members."""
@@ -137,6 +139,12 @@ class ConnectionAndRpcRelay:
         else:
             self._nursery.start_soon(self._serve, secure)
 
+    async def serve_stream(self, stream: Stream, client: Address) -> None:
+        """Answer the requests on a libp2p stream, within the same limits as on a connection. It cannot carry a call."""
+        session = _ClientSession(stream, _MAX_HTTP_HEAD_BYTES)  # type: ignore[arg-type]
+        with suppress(trio.BrokenResourceError), self._track_connection(session, client, client.hex()):
+            await self._serve_requests(session, client)
+
     async def reverse_dial(self, member: Address) -> socket.socket:
         """Ask a member to connect to this relay, and return the socket as if the member had been dialed.
 
@@ -161,7 +169,7 @@ class ConnectionAndRpcRelay:
         try:
             client = await trio.to_thread.run_sync(account_from_certificate, secure.certificate or b"")
             if client is not None:
-                with self._track_connection(session, client):
+                with self._track_connection(session, client, secure.source):
                     sockets = await self._serve_requests(session, client)
         except Exception as error:  # Any failure of a client or its link ends only this connection.
             _log.debug("A client's connection to the relay failed: %r", error)
@@ -172,12 +180,11 @@ class ConnectionAndRpcRelay:
             await self.splicer.copy(client, *sockets)
 
     @contextmanager
-    def _track_connection(self, session: "_ClientSession", client: Address) -> Iterator[None]:
+    def _track_connection(self, session: "_ClientSession", client: Address, source: str) -> Iterator[None]:
         """Count a client's connection against the connection limits during a `with` block.
 
         The block is canceled if the connection is evicted to make room for another.
         """
-        source = session.stream.source
         self._connections_by_key[client] += 1
         try:
             with session.scope:
@@ -235,6 +242,9 @@ class ConnectionAndRpcRelay:
                     return []
                 body = await session.receive_body(MAX_REQUEST_BYTES)
             if request.method == b"CONNECT":
+                if not isinstance(session.stream, SecureStream):
+                    await session.refuse(error_response(405, "a call needs a connection of its own"))
+                    return []
                 session.offers_direct = DIRECT_HEADER.encode() in dict(request.headers)
                 return await self._handle_connect(session, client, request.target)
             if body is None:

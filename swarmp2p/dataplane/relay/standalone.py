@@ -34,10 +34,12 @@ from swarmp2p.dataplane.dialing.relay_protocol import (
     LISTEN,
     LISTEN_FOR_GUESTS,
     MAX_LISTED_MEMBERS,
+    PING,
+    PONG,
     REFUSED,
     receive_exactly,
 )
-from swarmp2p.dataplane.network.host import NOT_CONNECTED_TEXT
+from swarmp2p.dataplane.network.interface import NOT_CONNECTED_TEXT
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate, create_member_tls_certificate
 from swarmp2p.dataplane.network.tcp import enable_keepalive
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
@@ -50,6 +52,8 @@ SWARMS_FOLDER = "swarms"
 MAX_PENDING_HANDSHAKES = 128
 MAX_LISTENERS_PER_KEY = 3
 """The newest one gets the calls. Older ones are usually from before a restart or a change of address."""
+MIN_PING_INTERVAL = 0.25
+"""Seconds after a ping for which nothing more is read from that listener."""
 MAX_UNLISTED_LISTENERS = 256
 """The number of keys per swarm that may listen before the founder has named them. The oldest makes room."""
 
@@ -60,6 +64,10 @@ class _Listener:
     takes_guests: bool
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     send_lock: trio.Lock = field(default_factory=trio.Lock)
+
+    async def send(self, data: bytes) -> None:
+        async with self.send_lock:
+            await self.stream.send_all(data)
 
 
 class _Swarm:
@@ -84,10 +92,8 @@ class _Swarm:
 
     async def _announce_call(self, callee: Address, token: bytes) -> None:
         if listeners := self.listeners.get(callee):
-            listener = listeners[-1]
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                async with listener.send_lock:
-                    return await listener.stream.send_all(token)
+                return await listeners[-1].send(token)
         raise PeerUnreachable(f"0x{callee.hex()} {NOT_CONNECTED_TEXT}.")
 
     async def listen(self, key: Address, listener: _Listener) -> None:
@@ -101,16 +107,22 @@ class _Swarm:
                 surplus.scope.cancel()
         try:
             with listener.scope:
-                while key == self.founder:
-                    await self._receive_members(listener.stream)
-                await listener.stream.receive_some(1)
+                await listener.send(PONG)
+                while True:
+                    head = await receive_exactly(listener.stream, len(PING))
+                    if head == PING:
+                        await listener.send(PONG)
+                        await trio.sleep(MIN_PING_INTERVAL)
+                    elif key == self.founder:
+                        await self._receive_members(listener.stream, int.from_bytes(head))
+                    else:
+                        return
         finally:
             listeners.remove(listener)
             if not listeners:
                 del self.listeners[key]
 
-    async def _receive_members(self, stream: SecureStream) -> None:
-        count = int.from_bytes(await receive_exactly(stream, 2))
+    async def _receive_members(self, stream: SecureStream, count: int) -> None:
         if count > MAX_LISTED_MEMBERS:
             raise trio.BrokenResourceError("the founder has named too many members")
         data = await receive_exactly(stream, count * ADDRESS_SIZE)

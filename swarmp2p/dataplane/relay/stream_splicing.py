@@ -29,7 +29,7 @@ _MAX_SPARE_PIPES = 16
 _MEMBERSHIP_POLL_INTERVAL = 1.0
 """Seconds between checks for connections whose member is no longer served."""
 IDLE_AFTER_SILENCE = 35.0
-"""Seconds of silence after which a connection gets fewer keepalive probes. A peer that is not idle pings every 30."""
+"""Seconds of silence after which a connection gets fewer keepalive probes. A peer that is not idle pings sooner."""
 MAX_PING_BYTES = 128
 """A bound on the size of an encrypted ping together with a reply. Anything larger restores the probes."""
 _BANDWIDTH_BURST_SECONDS = 0.125

@@ -90,6 +90,8 @@ async def run_health_checks(
                 ]
                 on_result(CheckResult("members", messages[0], tuple(messages[1:])))
             else:
+                # An app may have turned hole punching off with an argument, which its last status shows.
+                dialer.puncher.is_enabled = manifest.settings.hole_punching and peer_status.get("hole_punching", True)
                 on_result(await _check_members_reachable(manifest, contract, view, own_address or b"", dialer))
     except SwarmError as error:
         explained = explain_outage(error) if isinstance(error, ChainUnreachable) else error

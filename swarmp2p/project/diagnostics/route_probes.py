@@ -22,15 +22,13 @@ from swarmp2p.project.diagnostics.check_result import CheckResult
 
 
 def open_probing_dialer(home: Path, key: Key, on_result: Callable[[CheckResult], None]) -> Dialer:
-    """Return a dialer with a home's routes, which changes nothing there. Relays forward only a member's `key`."""
+    """Return a dialer like that of a home's peer, which changes nothing there. Relays forward only a member's `key`."""
     try:
         book = AddressBook(home, is_read_only=True)
     except ConfigError as error:
         on_result(CheckResult("relay", error.args[0], (error.hint,)))
         book = AddressBook()
-    dialer = Dialer(key.secret, book, proxy_use="first")
-    dialer.puncher.is_enabled = False
-    return dialer
+    return Dialer(key.secret, book)
 
 
 async def check_relay(dialer: Dialer, relay: RelayPass) -> CheckResult:

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import trio
 
+from swarmp2p.common.identity import Key
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import Endpoint, Fetcher, FetchLimits, PinnedCertificates, TlsConnectionPool
 from swarmp2p.dataplane.content.interface import Stream
+from swarmp2p.dataplane.dialing.dialer import Dialer
 
 
 async def fetch(folder: Path, port: int, origin: Address, certificate: bytes, digest: bytes, size: int) -> None:
@@ -31,7 +33,9 @@ async def fetch(folder: Path, port: int, origin: Address, certificate: bytes, di
             raise ConnectionRefusedError("not over a stream")
 
     store = EmbeddedStore(folder / "mine")
-    links = TlsConnectionPool(PinnedCertificates((folder / "chain.pem").read_bytes()), greet)
+    dialer = Dialer(Key.from_seed("killed").secret)
+    dialer.pins = PinnedCertificates((folder / "chain.pem").read_bytes())
+    links = TlsConnectionPool(dialer, greet)
     await Fetcher(store, Origin(), direct=links, limits=FetchLimits(chunks_per_request=1, window=2)).fetch_file(
         digest, size
     )

@@ -1,7 +1,6 @@
 """Concurrent callers share one greeting and one dial per member, even if some are cancelled."""
 
 import socket
-from collections.abc import Sequence
 
 import trio
 import trio.testing
@@ -12,9 +11,8 @@ from swarmp2p.dataplane.content.exchange import Endpoint, TlsConnectionPool
 from swarmp2p.dataplane.content.exchange.tls_client import (
     MAX_REDIAL_DELAY,
     SLOW_DIAL_FAILURE_SECONDS,
-    SocketDialer,
-    direct_tcp_dialers,
 )
+from swarmp2p.dataplane.dialing.dialer import Route
 from tests.dataplane.content.tls import Join
 
 
@@ -25,10 +23,12 @@ class SlowPeer:
         self.mine, self.other = join("mine"), join("other")
         self.now = 100.0
         self.answers = trio.Event()
-        self.ways: Sequence[SocketDialer] | None = None
-        """Overrides the dialers. None selects direct TCP."""
+        self.ways: list[Route] | None = None
+        """Overrides the routes. None selects direct TCP."""
         self.greeted = self.dialled = 0
-        self.links = TlsConnectionPool(self.mine.pins, self._greet, clock=lambda: self.now, find_routes=self._ways)
+        self._routes = self.mine.dialer._routes
+        self.mine.dialer._routes = self._ways
+        self.links = TlsConnectionPool(self.mine.dialer, self._greet, clock=lambda: self.now)
 
     async def _greet(self, _: Address) -> Endpoint:
         self.greeted += 1
@@ -36,9 +36,9 @@ class SlowPeer:
         self.other.pins.pin(self.mine.address, self.mine.certificate)
         return self.other.endpoint
 
-    def _ways(self, peer: Address, addresses: Sequence[tuple[str, int]]) -> Sequence[SocketDialer]:
+    def _ways(self, *args: object) -> list[Route]:
         self.dialled += 1
-        return direct_tcp_dialers(peer, addresses) if self.ways is None else self.ways
+        return self._routes(*args) if self.ways is None else self.ways
 
     async def tell(self, message: bytes) -> bool | None:
         return await self.links.send_message(self.other.address, "round", message, 30)
@@ -79,11 +79,13 @@ async def test_close_idle_keeps_the_most_recently_used_connections(join: Join) -
         others[peer].pins.pin(mine.address, mine.certificate)
         return others[peer].endpoint
 
-    def ways(peer: Address, addresses: Sequence[tuple[str, int]]) -> Sequence[SocketDialer]:
+    def ways(peer: Address, *args: object) -> list[Route]:
         dialled.append(peer)
-        return direct_tcp_dialers(peer, addresses)
+        return routes(peer, *args)
 
-    links, (a, b, c) = TlsConnectionPool(mine.pins, greet, find_routes=ways), others
+    routes = mine.dialer._routes
+    mine.dialer._routes = ways
+    links, (a, b, c) = TlsConnectionPool(mine.dialer, greet), others
     for peer in (a, b, c, a):
         assert await links.send_message(peer, "round", b"before", 30)
     links.close_idle(2)
@@ -96,12 +98,12 @@ async def test_close_idle_keeps_the_most_recently_used_connections(join: Join) -
 async def test_redial_after_a_slow_failure_does_not_block_callers(join: Join) -> None:
     slow = SlowPeer(join)
 
-    async def leads_nowhere() -> socket.socket | None:
+    async def leads_nowhere() -> socket.socket:
         slow.now += 2 * SLOW_DIAL_FAILURE_SECONDS
-        return None
+        raise TimeoutError
 
     slow.answers.set()
-    slow.ways = [leads_nowhere]
+    slow.ways = [Route("nowhere", leads_nowhere)]
     assert await slow.tell(b"in vain") is None
     slow.ways, slow.answers, slow.now = None, trio.Event(), slow.now + MAX_REDIAL_DELAY
     assert await slow.tell(b"at once") is None

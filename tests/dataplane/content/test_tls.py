@@ -114,7 +114,7 @@ async def test_fetch_falls_back_to_streams_if_the_peer_rejects_our_certificate(
     async def greet(peer: Address) -> Endpoint:
         return origin.endpoint  # and origin pins nothing
 
-    links = TlsConnectionPool(mine.pins, greet)
+    links = TlsConnectionPool(mine.dialer, greet)
     fetcher = Fetcher(
         mine.store,
         Memory(nursery, {origin.address: ContentServer(origin.store).serve}),
@@ -142,7 +142,7 @@ async def test_redial_uses_exponential_backoff(join: Join) -> None:
         other.pins.pin(mine.address, mine.certificate)
         return other.endpoint if lets_in else None
 
-    links = TlsConnectionPool(mine.pins, greet, clock=lambda: now)
+    links = TlsConnectionPool(mine.dialer, greet, clock=lambda: now)
     waits = []
     for _ in range(6):
         before, since = tries, now

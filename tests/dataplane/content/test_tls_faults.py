@@ -170,7 +170,7 @@ async def test_fetch_survives_a_faulty_source_and_bans_it_only_for_invalid_data(
         def reachable(self) -> list[Address]:
             return list(endpoints)
 
-    links = TlsConnectionPool(mine.pins, greet)
+    links = TlsConnectionPool(mine.dialer, greet)
     limits = FetchLimits(stall_timeout=1.0, hedge_delay=0.2, chunks_per_request=4, window=8)
     fetcher = Fetcher(mine.store, Both(), direct=links, limits=limits)  # type: ignore[arg-type]
     part = mine.store.begin(FILE.digest, FILE.size, FILE.leaf_list)

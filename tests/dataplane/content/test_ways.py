@@ -2,7 +2,7 @@
 
 import contextlib
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 
 import pytest
@@ -13,8 +13,11 @@ from swarmp2p.common.happy_eyeballs import CONNECTION_ATTEMPT_DELAY
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange import Endpoint, TlsConnectionPool
 from swarmp2p.dataplane.content.exchange.client import post_message
-from swarmp2p.dataplane.content.exchange.tls_client import HANDSHAKE_WAIT_BEFORE_NEXT_DIAL, SocketDialer, dial
+from swarmp2p.dataplane.dialing.dialer import HANDSHAKE_WAIT_BEFORE_NEXT_DIAL, Route
+from swarmp2p.dataplane.dialing.sockets import dial
 from tests.dataplane.content.tls import LOCAL, Join, Member
+
+SocketDialer = Callable[[], Awaitable[socket.socket]]
 
 
 class Silent:
@@ -52,21 +55,19 @@ def pool_with_dialers(mine: Member, other: Member, *ways: SocketDialer) -> TlsCo
         other.pins.pin(mine.address, mine.certificate)
         return other.endpoint
 
-    def given(peer: Address, addresses: Sequence[tuple[str, int]]) -> Sequence[SocketDialer]:
+    def given(peer: Address, addresses: Sequence[tuple[str, int]], _: object) -> list[Route]:
         asked.append((peer, addresses))
         assert asked == [(other.address, other.endpoint.addresses)]
-        return ways
+        return [Route(str(way), way) for way in ways]
 
-    return TlsConnectionPool(mine.pins, greet, find_routes=given)
+    mine.dialer._routes = given
+    return TlsConnectionPool(mine.dialer, greet)
 
 
 async def test_next_route_is_tried_if_one_fails_or_reaches_the_wrong_peer(join: Join) -> None:
     mine, other, third = join("mine"), join("other"), join("third")
     third.pins.pin(mine.address, mine.certificate)
     mine.pins.pin(third.address, third.certificate)
-
-    async def leads_nowhere() -> None:
-        pass
 
     async def fails() -> socket.socket:
         raise ConnectionRefusedError("the relay does not know it")
@@ -77,7 +78,7 @@ async def test_next_route_is_tried_if_one_fails_or_reaches_the_wrong_peer(join: 
     async def right() -> socket.socket:
         return await dial(LOCAL, other.listener.port)
 
-    links = pool_with_dialers(mine, other, leads_nowhere, fails, to_third, right)
+    links = pool_with_dialers(mine, other, fails, to_third, right)
     assert await links.send_message(other.address, "round", b"hello", 30)
     assert other.heard == [(mine.address, "round", b"hello")]
     assert third.heard == []
@@ -131,10 +132,10 @@ async def test_pending_dial_is_aborted_when_the_pool_closes_or_drops_the_member(
 
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         if waits_for_thread:
-            links.threads.total_tokens = 1
-            await stack.enter_async_context(links.threads)
+            mine.dialer._threads.total_tokens = 1
+            await stack.enter_async_context(mine.dialer._threads)
         nursery.start_soon(connect)
-        threads = links.threads.statistics
+        threads = mine.dialer._threads.statistics
         while not (threads().tasks_waiting if waits_for_thread else threads().borrowed_tokens):
             await trio.sleep(0.001)
         end(links)

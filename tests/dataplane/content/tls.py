@@ -19,7 +19,7 @@ from swarmp2p.dataplane.content.exchange import (
 )
 from swarmp2p.dataplane.content.interface import Stream
 from swarmp2p.dataplane.content.unixfs import Hashed
-from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
+from swarmp2p.dataplane.dialing.dialer import Dialer
 
 LOCAL = "127.0.0.1"
 REFUSED = b"nonsense"
@@ -63,8 +63,9 @@ class Member:
         return self.key.address
 
     def start(self) -> None:
-        self.certificate, chain = create_member_tls_certificate(self.key.secret)
-        self.pins = PinnedCertificates(chain)
+        self.dialer = Dialer(self.key.secret)
+        self.certificate = self.dialer.certificate
+        self.pins = self.dialer.pins
         self.listener = Listener(self.pins, self._limits)
         self.live = LiveRegistry()
         self.heard: list[tuple[Address, str, bytes]] = []
@@ -88,7 +89,7 @@ class Member:
             return other.endpoint if listening else None
 
         self.greeted: list[Address] = []
-        return TlsConnectionPool(self.pins, greet)
+        return TlsConnectionPool(self.dialer, greet)
 
     def put(self, data: bytes) -> Hashed:
         return self.store.put(data)

@@ -7,10 +7,8 @@ import pytest
 import trio
 
 from swarmp2p.dataplane.dialing import hole_punching
-from swarmp2p.dataplane.dialing.hole_punching import FAILURE_BURST, HolePuncher, parse_public_endpoint
+from swarmp2p.dataplane.dialing.hole_punching import FAILURE_BURST, HolePuncher, PunchHistory, parse_public_endpoint
 from swarmp2p.dataplane.dialing.sockets import dial_from_reusable_port
-
-PEER = bytes(20)
 
 
 @pytest.mark.parametrize(
@@ -31,28 +29,49 @@ def test_ordinary_addresses_are_accepted():
 
 
 async def test_failures_back_off_and_never_hold_up_a_caller_again(autojump_clock):
-    puncher, attempts = HolePuncher(), []
-    assert puncher.patience(PEER, 0.2) == 0.2
+    history, attempts = PunchHistory(), []
+    assert history.patience(0.2) == 0.2
     while trio.current_time() < 86_400:
-        if puncher.is_due(PEER):
+        if history.is_due():
             attempts.append(trio.current_time())
             for _ in range(3):  # Simultaneous attempts count once.
-                puncher.record(PEER, False)
-            assert puncher.patience(PEER, 0.2) == 0
+                history.record(False)
+            assert history.patience(0.2) == 0
         await trio.sleep(60)
     assert attempts[:4] == [0, 60, 300, 1260]
     assert len(attempts) < 10
 
 
 async def test_a_working_path_survives_two_failures(autojump_clock):
-    puncher = HolePuncher()
-    puncher.record(PEER, True)
+    history = PunchHistory()
+    history.record(True)
     for _ in range(3):
-        assert puncher.is_due(PEER)
-        assert puncher.patience(PEER, 0.2) == math.inf
-        puncher.record(PEER, False)
-    assert not puncher.works(PEER)
-    assert not puncher.is_due(PEER)
+        assert history.is_due()
+        assert history.patience(0.2) == math.inf
+        history.record(False)
+    assert not history.works
+    assert not history.is_due()
+
+
+async def test_a_path_that_keeps_dying_at_once_is_tried_ever_more_rarely(autojump_clock):
+    history = PunchHistory()
+    attempts = []
+    while trio.current_time() < 2000:
+        if history.is_due():
+            attempts.append(trio.current_time())
+            history.record(True)
+            history.record_loss(direct_seconds=1)
+        await trio.sleep(60)
+    assert attempts == [0, 60, 300, 1260]
+
+
+@pytest.mark.parametrize("direct_seconds", [None, 600])
+async def test_a_change_of_network_allows_an_attempt_at_once(direct_seconds):
+    history = PunchHistory()
+    history.record(direct_seconds is not None)
+    history.record_loss(direct_seconds)
+    assert history.is_due()
+    assert history.patience(0.2) == 0.2
 
 
 @pytest.fixture
@@ -78,7 +97,6 @@ async def test_failing_attempts_are_bounded(autojump_clock, attempts):
 async def test_no_attempt_bypasses_a_proxy_or_the_setting(monkeypatch, attempts):
     puncher = HolePuncher()
     puncher.is_enabled = False
-    assert not puncher.is_due(PEER)
     await puncher.punch(("127.0.0.1", 0), ("127.0.0.1", 1))
     monkeypatch.setattr(hole_punching, "proxy_url_for", lambda *_: "http://proxy.example")
     await HolePuncher().punch(("127.0.0.1", 0), ("127.0.0.1", 1))

@@ -3,6 +3,7 @@
 import logging
 import random
 import socket
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -34,7 +35,9 @@ from swarmp2p.dataplane.network.libp2p_patches import (
     run_service_isolating_task_errors,
 )
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id, peer_id_of
-from swarmp2p.dataplane.network.tcp import KEEPALIVE_OPTIONS, ON_CONNECTED_CALLBACK_CONTEXTVAR
+from swarmp2p.dataplane.network.sessions import NoRouteError, SessionRequest
+from swarmp2p.dataplane.network.tcp import KEEPALIVE_OPTIONS
+from swarmp2p.peer.transfers import open_tls_connection_manager
 from tests.dataplane.network.host_support import SEED, TOPIC, converse, echo, hosts, key
 
 
@@ -58,17 +61,19 @@ async def test_every_address_of_a_member_is_tried(autojump_clock: Clock) -> None
                 await b.wait_connected([a.address])
 
 
-async def test_the_address_that_a_member_names_first_is_tried_first(autojump_clock: Clock) -> None:
+async def test_the_address_that_a_member_names_first_is_tried_first(
+    autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The last address may belong to a network that is internal to the member's machine."""
     dialled: list[str] = []
 
-    async def note(address: object, _: object) -> None:
-        dialled.append(str(address))
+    async def note(host: str, port: int, timeout: float) -> None:
+        dialled.append(f"/ip4/{host}/tcp/{port}")
         raise OSError("nobody there")
 
-    async with open_host(key("b").secret) as b:
-        b._network.dial_addr = note
-        addresses = [f"/ip4/192.0.2.{number}/tcp/1" for number in (1, 2)]
+    monkeypatch.setattr("swarmp2p.dataplane.dialing.dialer.dial", note)
+    async with open_host(key("b").secret) as b, open_tls_connection_manager(b, key("b").secret):
+        addresses = [f"/ip4/127.0.0.{number}/tcp/1" for number in (1, 2)]
         b.know([f"{each}/p2p/{peer_id_of(key('a').public)}" for each in addresses])
         with trio.fail_after(10):
             while len(dialled) < 2:
@@ -81,13 +86,18 @@ def placeholder_addresses(count: int) -> list[str]:
     return [f"/ip4/127.0.0.1/tcp/1/p2p/{peer_id_of(key(f'member {number}').public)}" for number in range(count)]
 
 
+async def connect_at_once(request: SessionRequest) -> None:
+    with suppress(OSError):
+        await request.handshake(trio.testing.memory_stream_pair()[0])
+    raise NoRouteError({})
+
+
 async def test_slow_handshakes_are_limited_in_concurrency_but_not_aborted(autojump_clock: Clock) -> None:
     begun: list[Address | None] = []
     ended, most = [], 0
 
     async def shake_hands(_: object, peer_id: ID) -> None:
         nonlocal most
-        ON_CONNECTED_CALLBACK_CONTEXTVAR.get()()
         begun.append(account_address_from_peer_id(peer_id))
         most = max(most, len(begun) - len(ended))
         await trio.sleep(timeouts.DIAL + 1)
@@ -95,7 +105,8 @@ async def test_slow_handshakes_are_limited_in_concurrency_but_not_aborted(autoju
         raise OSError("and yet in vain")
 
     async with open_host(key("b").secret) as b:
-        b._network.dial_addr = shake_hands
+        b._network.upgrade_outbound_raw_conn = shake_hands
+        b.bootstrap.connector = SimpleNamespace(open_session=connect_at_once)
         b.know(placeholder_addresses(4 * MAX_PEERS_FOR_FULL_MESH))
         while len(ended) < 4 * MAX_PEERS_FOR_FULL_MESH:
             await trio.sleep(timeouts.DIAL)
@@ -118,12 +129,11 @@ async def test_silent_or_stalled_peer_releases_its_dial_slot(
 
     async def hang(*_: object) -> None:
         begun.append(trio.current_time())
-        if answers:
-            ON_CONNECTED_CALLBACK_CONTEXTVAR.get()()
         await trio.sleep_forever()
 
     async with open_host(key("b").secret) as b:
-        b._network.dial_addr = hang
+        b._network.upgrade_outbound_raw_conn = hang
+        b.bootstrap.connector = SimpleNamespace(open_session=connect_at_once if answers else hang)
         b.know(placeholder_addresses(2 * MAX_CONCURRENT_DIALS))
         await trio.sleep(timeouts.DIAL - 1)
     assert [at - begun[0] for at in begun] == pytest.approx([0] * MAX_CONCURRENT_DIALS + [holds] * MAX_CONCURRENT_DIALS)

@@ -13,9 +13,8 @@ from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.dataplane.content.exchange import tls
 from swarmp2p.dataplane.content.exchange.tls import SecureSocket
-from swarmp2p.dataplane.dialing import dialer
+from swarmp2p.dataplane.dialing import dialer, key_state
 from swarmp2p.dataplane.network.host import open_host
-from swarmp2p.dataplane.network.peer_ids import peer_id_of
 from swarmp2p.dataplane.relay import routes
 from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
 
@@ -24,19 +23,19 @@ MEMBER, RELAY, OTHER = (Key.from_seed(name) for name in ("member", "relay", "oth
 
 @asynccontextmanager
 async def connected() -> AsyncIterator[tuple[routes.ProxyAndRelayRouter, TlsConnectionManager]]:
-    """Yield a member's fallback router and the connection manager of its relay."""
+    """Yield a member's router and the connection manager of its relay."""
     async with (
         open_host(RELAY.secret) as there,
         open_tls_connection_manager(there, RELAY.secret) as relay,
         open_host(MEMBER.secret) as here,
-        open_tls_connection_manager(here, MEMBER.secret),
+        open_tls_connection_manager(here, MEMBER.secret) as member,
     ):
         here.know(there.multiaddrs())
         with trio.fail_after(30):
             await here.wait_connected([RELAY.address])
             while not here.relays():
                 await trio.sleep(0.01)
-            made: Any = here.bootstrap.fallback_router
+            made: Any = member.dialer.neighbors
             yield made, relay
 
 
@@ -48,7 +47,7 @@ async def test_connection_through_a_silent_relay_times_out(monkeypatch: pytest.M
     async with connected() as (router, relay):
         monkeypatch.setattr(relay.relay, "handle_connection", taken.append)
         with pytest.raises(TimeoutError, match="did not respond within"):
-            await router._dialer.call(RELAY.address, OTHER.address)
+            await router._dialer._call(RELAY.address, OTHER.address, "request")
     taken[0].close()
 
 
@@ -57,7 +56,7 @@ async def test_member_of_an_earlier_release_is_dropped_as_a_relay(monkeypatch: p
     async with connected() as (router, _):
         assert router.relays_to(OTHER.address) == [RELAY.address]
         with pytest.raises(ConnectionError, match="older swarmp2p release"):
-            await router._dialer.call(RELAY.address, OTHER.address)
+            await router._dialer._call(RELAY.address, OTHER.address, "request")
         assert router.relays_to(OTHER.address) == []
 
 
@@ -65,7 +64,7 @@ async def test_relay_rejects_everyone_until_it_knows_the_members() -> None:
     """A peer may wait long for the chain, or for money to enrol with."""
     async with connected() as (router, _):
         with pytest.raises(PeerUnreachable, match="only members"):
-            await router._dialer.call(RELAY.address, OTHER.address)
+            await router._dialer._call(RELAY.address, OTHER.address, "request")
 
 
 async def test_relay_is_not_asked_again_at_once_for_an_offline_member(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,12 +75,12 @@ async def test_relay_is_not_asked_again_at_once_for_an_offline_member(monkeypatc
         monkeypatch.setattr(relay.relay, "handle_connection", lambda secure: [asked.append(secure), take(secure)])
         for _ in range(2):
             with pytest.raises(PeerUnreachable, match=r"the relay says 0x.* is not connected"):
-                await router.dial(router._circuit_address(RELAY.address, peer_id_of(OTHER.public)))
+                await router._dialer._call(RELAY.address, OTHER.address, "session")
         assert len(asked) == 1
 
 
 async def test_absent_member_costs_one_request_and_calls_through_the_relay_when_it_returns(monkeypatch) -> None:
-    monkeypatch.setattr(routes, "_OFFLINE_MEMBER_RETRY_DELAY", 0)
+    monkeypatch.setattr(key_state, "OFFLINE_MEMBER_RETRY_DELAY", 0)
     asked: list[SecureSocket] = []
     async with connected() as (router, relay):
         here = router._host
@@ -90,9 +89,10 @@ async def test_absent_member_costs_one_request_and_calls_through_the_relay_when_
         monkeypatch.setattr(relay.relay, "handle_connection", lambda secure: [asked.append(secure), take(secure)])
         for _ in range(3):
             with pytest.raises(PeerUnreachable, match="is not connected"):
-                await router.dial(router._circuit_address(RELAY.address, peer_id_of(OTHER.public)))
+                await router._dialer._call(RELAY.address, OTHER.address, "session")
+        with pytest.raises(dialer.NoRouteError, match="is not connected"):
+            await router._dialer.connect(OTHER.address, tls.ALPN_HTTP)
         assert len(asked) == 1
-        assert not router.content_routes(OTHER.address, [])
 
         here.activity.become_idle()
         woken = here.activity.woken
@@ -103,6 +103,6 @@ async def test_absent_member_costs_one_request_and_calls_through_the_relay_when_
                 other.know([*relay.host.multiaddrs(), unreachable])
                 await woken.wait()
             assert OTHER.address in here.connected()
-            assert router.content_routes(OTHER.address, [])
-            for connection in here._network.get_connections():
-                assert connection.muxed_conn.secured_conn.keepalive[0] is here.activity
+            while not router._dialer.session_for_requests(OTHER.address):
+                await trio.sleep(0.01)
+            (await router._dialer.connect(OTHER.address, tls.ALPN_HTTP)).close()

@@ -111,7 +111,9 @@ async def test_a_member_cannot_change_the_list_and_the_list_outlasts_the_founder
         assert swarm.members == {FOUNDER.address, MEMBER.address, OTHER.address}
         async with await dialer_with(REVOKED).open_relay_stream(swarm.relay_pass, b"l") as stream:
             await stream.send_all((1).to_bytes(2) + REVOKED.address)
-            await until(lambda: swarm.relay.stats().connected == 1 and stream._sock.is_idle() is False)
+            with suppress(trio.BrokenResourceError):
+                while await stream.receive_some():
+                    pass
         assert REVOKED.address not in swarm.members
         assert await swarm.call(OTHER, MEMBER) == SECRET
 

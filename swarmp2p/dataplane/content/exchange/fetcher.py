@@ -391,7 +391,8 @@ class Fetcher:
         """Connect to `peer` and return the result of `use`, or a string that describes how the peer failed.
 
         `use` receives the stall timeout, and returns its result and whether the connection can be reused. Only a
-        preferred source gets more time for being slow, so that a frozen bystander does not prolong every pass.
+        preferred source gets more time for being slow, so that a frozen bystander does not prolong every pass. If a reused
+        connection gives no answer at all, `use` runs once more on a new one.
         """
         policy, minimum = self._policies[peer], self._limits.stall_timeout
         timeout = policy.timeout(minimum) if is_preferred else timeouts.scale_for_load(minimum)
@@ -401,7 +402,17 @@ class Fetcher:
         try:
             with trio.fail_after(timeout):
                 connection = await self._connect(peer, direct=direct)
-            result, reusable = await use(connection, timeout)
+            try:
+                result, reusable = await use(connection, timeout)
+            except (trio.TooSlowError, *CONNECTION_ERRORS):
+                if self._direct is None or not (isinstance(connection, TlsConnection) and connection.is_stale):
+                    raise
+                self._direct.discard_stale(peer)
+                await connection.release(reusable=False)
+                started_at = trio.current_time()
+                with trio.fail_after(timeout):
+                    connection = await self._connect(peer, direct=direct)
+                result, reusable = await use(connection, timeout)
             chunks = max(1, (self.received.get(peer, 0) - received_before) // CHUNK_SIZE)
             policy.record_response((trio.current_time() - started_at) / chunks if is_preferred else None)
             self._stalled.discard(peer)

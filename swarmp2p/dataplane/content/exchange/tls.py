@@ -85,6 +85,8 @@ class SecureSocket:
         self._closed = False
         self._low_watermark = 1
         self._corked = False
+        self.has_received = False
+        """Whether any data has arrived since this attribute was last reset."""
         # A blocking socket would need fewer calls, but a peer that trickles bytes could keep OpenSSL waiting forever.
         raw.setblocking(False)
         self._connection = SSL.Connection(context, raw)
@@ -161,6 +163,7 @@ class SecureSocket:
             self._check_open()
             while True:
                 offset, result = _read_available_bytes(self._ssl, view, offset)
+                self.has_received |= offset > 0
                 if offset >= min_bytes:
                     if offset < size:
                         _openssl_lib.ERR_clear_error()  # Any failure is left for the next call to detect.
@@ -182,6 +185,7 @@ class SecureSocket:
             while (result := _openssl_lib.SSL_read(self._ssl, buffer, len(record))) <= 0:
                 if not self._wait_for_retry(result, deadline):
                     return b""
+        self.has_received = True
         return bytes(memoryview(record)[:result])
 
     @property
@@ -371,6 +375,7 @@ class SecureStream(trio.abc.Stream):
         self._closed = False
         self.setsockopt = sock.setsockopt
         self.source = sock.source
+        self.raw = sock.raw
         self.getpeername = sock.raw.getpeername
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
@@ -489,6 +494,8 @@ def _min_rtt(sock: socket.socket) -> float:
         return math.inf
 
 
+ALPN_CONTENT = b""
+"""The content exchange negotiates no protocol, and requires pinned certificates."""
 ALPN_LIBP2P, ALPN_HTTP = b"libp2p", b"http/1.1"
 UNPINNED_CERT_ALPN_PROTOCOLS = (ALPN_LIBP2P, ALPN_HTTP)
 """The ALPN protocols that a member accepts besides the content exchange: libp2p, and HTTP requests to a relay."""

@@ -1,26 +1,21 @@
-"""A pool of outbound TLS connections to members. Each is dialed over whichever route connects first."""
+"""A pool of outbound TLS connections to members. The dialer chooses their routes, and reports losses."""
 
 import logging
 import math
-import os
-import socket
-import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from typing import TypeAlias, TypeVar
+from typing import Protocol, TypeVar
 
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.happy_eyeballs import CONNECTION_ATTEMPT_DELAY, race_connection_attempts
+from swarmp2p.common.happy_eyeballs import CONNECTION_ATTEMPT_DELAY
 from swarmp2p.common.retries import Backoff
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.client import post_message
 from swarmp2p.dataplane.content.exchange.io import (
-    CONNECTION_ERRORS,
     BadMessage,
     BlockingTlsByteStream,
     RequestResponseRoutine,
@@ -28,106 +23,15 @@ from swarmp2p.dataplane.content.exchange.io import (
     run_in_trio_thread,
 )
 from swarmp2p.dataplane.content.exchange.tls import (
+    ALPN_CONTENT,
     Endpoint,
     PinnedCertificates,
     SecureSocket,
     SecureStream,
     TlsError,
-    abort_socket,
-    tune_socket,
 )
 
 _log = logging.getLogger(__name__)
-
-HANDSHAKE_WAIT_BEFORE_NEXT_DIAL = 1.0
-"""Seconds that further routes wait for a running handshake. On a busy CPU all are slow, and more would make it worse."""
-
-SocketDialer: TypeAlias = Callable[[], Awaitable[socket.socket | None]]
-"""An async function that returns a connected socket. If it fails, it returns None or raises `OSError`."""
-SocketDialerFinder: TypeAlias = Callable[[Address, Sequence[tuple[str, int]]], Sequence[SocketDialer]]
-"""A function that lists the routes to a member, given its hosts and ports, with the most promising first."""
-
-
-def direct_tcp_dialers(_: Address, addresses: Sequence[tuple[str, int]]) -> Sequence[SocketDialer]:
-    """Return, for each address in order, an async function that opens a direct TCP connection to it."""
-    return [partial(dial, *address) for address in addresses]
-
-
-async def dial(host: str, port: int) -> socket.socket:
-    """Open a TCP connection. Raise `OSError` if that fails or times out."""
-    with trio.move_on_after(timeouts.adapt(timeouts.CONNECT)):
-        resolved = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        if len(resolved) == 1:  # Most hosts have one address, and `trio.open_tcp_stream` takes three times as long.
-            family, kind, protocol, _, address = resolved[0]
-            with trio.socket.socket(family, kind, protocol) as sock:
-                try:
-                    await sock.connect(address)
-                except OSError as error:
-                    raise ConnectionError(f"{host} port {port}: {os.strerror(error.errno or 0)}") from error
-                return socket.socket(fileno=sock.detach())
-        stream = await trio.open_tcp_stream(host, port)
-        return socket.socket(fileno=stream.socket.detach())
-    raise TimeoutError(f"no answer from {host} port {port} within {timeouts.adapt(timeouts.CONNECT):g} seconds")
-
-
-async def connect_tls(
-    routes: Sequence[SocketDialer],
-    peer: Address,
-    pins: PinnedCertificates,
-    threads: trio.CapacityLimiter,
-) -> SecureSocket | None:
-    """Open a TLS connection to a member over the first route that succeeds, or return None if none does."""
-    handshakes: list[trio.Event] = []
-
-    async def try_route(route: SocketDialer) -> SecureSocket | None:
-        with trio.move_on_after(timeouts.adapt(HANDSHAKE_WAIT_BEFORE_NEXT_DIAL)):
-            for handshake in list(handshakes):
-                await handshake.wait()
-        done = trio.Event()
-        try:
-            raw = await route()
-            if raw is None:
-                return None
-            handshakes.append(done)
-            return await _client_handshake(raw, peer, pins, threads)
-        except CONNECTION_ERRORS as error:
-            _log.info("Could not open a TLS connection to member 0x%s: %s", peer.hex(), error)
-            return None
-        finally:
-            done.set()
-
-    if len(routes) == 1:
-        return await try_route(routes[0])
-    return await race_connection_attempts([partial(try_route, route) for route in routes], SecureSocket.close)
-
-
-async def _client_handshake(
-    raw: socket.socket, peer: Address, pins: PinnedCertificates, threads: trio.CapacityLimiter
-) -> SecureSocket:
-    """Perform the TLS handshake with `peer`. Close the socket and raise `OSError` if it fails or another member answers."""
-    ownership = threading.Lock()  # The thread that acquires this lock closes the connection.
-
-    def handshake() -> SecureSocket:
-        if not ownership.acquire(blocking=False):
-            raise ConnectionError("the connection attempt was canceled before the TLS handshake")
-        try:
-            tune_socket(raw)
-            secure = pins.wrap_socket(raw, server=False, timeout=timeouts.adapt(timeouts.HANDSHAKE))
-            if pins.member_of(secure.certificate) != peer:
-                raise ConnectionError("the peer at this network address is not the expected member")
-            return secure
-        except BaseException:
-            raw.close()
-            raise
-
-    try:
-        return await trio.to_thread.run_sync(handshake, limiter=threads, abandon_on_cancel=True)
-    except BaseException:
-        abort_socket(raw)  # The thread then sees a broken connection and closes it.
-        if ownership.acquire(blocking=False):
-            raw.close()
-        raise
-
 
 _ResultT = TypeVar("_ResultT")
 
@@ -149,9 +53,27 @@ MAX_CONCURRENT_DIALS = 3
 """The number of dial attempts to one member at a time. On a full link, more would only make all of them fail."""
 MAX_IDLE_CONNECTIONS = 8
 """The maximum number of idle connections that are kept per member."""
+MIN_NAT_TIMEOUT = 20.0
+"""Seconds without traffic after which a NAT may have forgotten a connection."""
+STALE_CONNECTION_TIMEOUT_SHARE = 1 / 3
+"""The part of a message's timeout that such a connection gets, which leaves time for a new one."""
 
 TlsEndpointExchanger = Callable[[Address], Awaitable[Endpoint | None]]
 """An async function that sends our certificate to a member over libp2p and returns its TLS endpoint, or None."""
+
+
+class MemberDialer(Protocol):
+    """The part of `dialing.dialer.Dialer` that a pool uses."""
+
+    pins: PinnedCertificates
+    on_lost: list[Callable[[Address], object]]
+    on_found: list[Callable[[Address], object]]
+
+    async def connect(self, key: Address, protocol: bytes, hints: Sequence[tuple[str, int]]) -> SecureSocket: ...
+
+    def can_improve(self, key: Address, secure: SecureSocket) -> bool: ...
+
+    def check(self, key: Address) -> None: ...
 
 
 class TlsConnection:
@@ -166,6 +88,13 @@ class TlsConnection:
         self._in_use = False
         self.fresh_until = -math.inf
         """The time, on the pool's clock, until which this new connection is handed out without an idle check."""
+        self.idle_since = math.inf
+        """The time, on the pool's clock, at which the previous use ended. It is infinite for a new connection."""
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the connection was reused and failed without any answer, which says nothing about the member."""
+        return self._broken and self.idle_since < math.inf and not self.sock.has_received
 
     async def run(self, conversation: RequestResponseRoutine[_ResultT]) -> _ResultT:
         """Run `conversation`, an async function that exchanges HTTP messages on this connection, in a worker thread.
@@ -245,29 +174,27 @@ class TlsConnectionPool:
     next use. On a slow system, dialing would otherwise be restarted repeatedly and never finish.
 
     Args:
-        pins: The members' certificates.
+        dialer: Opens the connections, and holds the members' certificates.
         greet: Asks a member for its TLS endpoint.
         threads: The maximum number of request-response exchanges that run at the same time.
         clock: A monotonic clock in seconds.
-        find_routes: Lists the routes to a member's addresses. Several are tried in parallel if the first is slow.
         can_greet: Returns whether a member is connected, so that it can be asked for its endpoint.
     """
 
     def __init__(
         self,
-        pins: PinnedCertificates,
+        dialer: MemberDialer,
         greet: TlsEndpointExchanger,
         *,
         threads: int = 64,
         clock: Callable[[], float] = time.monotonic,
-        find_routes: SocketDialerFinder = direct_tcp_dialers,
         can_greet: Callable[[Address], bool] = lambda peer: True,
     ) -> None:
         self._clock = clock
-        self._pins = pins
+        self._dialer = dialer
+        self._pins = dialer.pins
         self._greet = greet
         self._can_greet = can_greet
-        self._find_routes = find_routes
         self.threads = trio.CapacityLimiter(threads)
         self._endpoints: dict[Address, Endpoint] = {}
         self._refused: set[Address] = set()
@@ -281,10 +208,8 @@ class TlsConnectionPool:
         self._waiters: defaultdict[Address, trio.lowlevel.ParkingLot] = defaultdict(trio.lowlevel.ParkingLot)
         """The tasks that wait for a connection to each member. They wake when one becomes idle or a dial attempt ends."""
         self._closed = False
-        self.on_connected: Callable[[Address, SecureSocket], object] = lambda peer, sock: None
-        """Receives each new connection."""
-        self.should_replace: Callable[[Address, SecureSocket], bool] = lambda peer, sock: False
-        """Returns whether a used connection should be closed, because a new one may take a better route."""
+        dialer.on_lost.append(self._disconnect)
+        dialer.on_found.append(lambda peer: self._backoffs.pop(peer, None))
 
     async def connect(self, peer: Address, *, for_message: bool = False) -> TlsConnection | None:
         """Return the first connection to `peer` that becomes idle, reused or new, or None if it cannot be dialed now."""
@@ -364,13 +289,14 @@ class TlsConnectionPool:
         return sock
 
     async def _dial(self, peer: Address, endpoint: Endpoint) -> SecureSocket | None:
-        sock = await connect_tls(self._find_routes(peer, endpoint.addresses), peer, self._pins, self.threads)
-        if sock is not None:
-            self.on_connected(peer, sock)
+        try:
+            return await self._dialer.connect(peer, ALPN_CONTENT, endpoint.addresses)
+        except OSError as error:
+            _log.info("Could not open a TLS connection to member 0x%s: %s", peer.hex(), error)
         # Keep the endpoint if the member has announced a new one in the meantime.
-        if sock is None and self._endpoints.get(peer) == endpoint:
+        if self._endpoints.get(peer) == endpoint:
             del self._endpoints[peer]
-        return sock
+        return None
 
     def _back_off(self, peer: Address, *, took_long: bool = False) -> None:
         now, backoff = self._clock(), self._backoffs.setdefault(peer, _DialBackoff())
@@ -383,20 +309,42 @@ class TlsConnectionPool:
         seconds.
         """
         with trio.move_on_after(timeout):
-            connection = await self.connect(peer, for_message=True)
-            if connection is None:
-                return None
-            accepted: bool | None = None
-            self._messages_in_flight[peer] += 1
-            try:
-                accepted = await connection.run_on_loop(lambda pipe: post_message(pipe, topic, message, timeout))
-            except (BadMessage, OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
-                _log.info("Could not deliver a message to member 0x%s: %s", peer.hex(), error)
-            finally:
-                self._messages_in_flight[peer] -= 1
-                await connection.release(reusable=accepted is not None)
-            return accepted
+            while connection := await self.connect(peer, for_message=True):
+                accepted = await self._post(connection, topic, message, timeout)
+                if not connection.is_stale:
+                    return accepted
+                self.discard_stale(peer)
         return None
+
+    async def _post(self, connection: TlsConnection, topic: str, message: bytes, timeout: float) -> bool | None:
+        peer = connection.peer
+        if self._clock() > connection.idle_since + MIN_NAT_TIMEOUT:
+            timeout *= STALE_CONNECTION_TIMEOUT_SHARE
+        accepted: bool | None = None
+        self._messages_in_flight[peer] += 1
+        try:
+            accepted = await connection.run_on_loop(lambda pipe: post_message(pipe, topic, message, timeout))
+        except (BadMessage, OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
+            _log.info("Could not deliver a message to member 0x%s: %s", peer.hex(), error)
+        finally:
+            self._messages_in_flight[peer] -= 1
+            await connection.release(reusable=accepted is not None)
+        return accepted
+
+    def discard_stale(self, peer: Address) -> None:
+        """Prepare for a retry after a connection has turned out to be stale. The idle ones have probably died with it."""
+        self._close_idle_to(peer)
+        self._dialer.check(peer)
+
+    def _close_idle_to(self, peer: Address) -> None:
+        for connection in self._idle.pop(peer, []):
+            connection.sock.close()
+
+    def _disconnect(self, peer: Address) -> None:
+        for attempt in self._attempts.get(peer, []):
+            attempt.scope.cancel()
+        self._backoffs.pop(peer, None)
+        self._close_idle_to(peer)
 
     def _store_endpoint(self, peer: Address, endpoint: Endpoint) -> None:
         self._pins.pin(peer, endpoint.certificate)
@@ -424,8 +372,10 @@ class TlsConnectionPool:
         self._refused.discard(connection.peer)
         self._backoffs.pop(connection.peer, None)
         connection.fresh_until = -math.inf
+        connection.idle_since = self._clock()
+        connection.sock.has_received = False
         # A waiting task needs the connection now.
-        if not self._waiters[connection.peer] and self.should_replace(connection.peer, connection.sock):
+        if not self._waiters[connection.peer] and self._dialer.can_improve(connection.peer, connection.sock):
             connection.sock.close()
         else:
             self._add_idle(connection)
@@ -452,12 +402,8 @@ class TlsConnectionPool:
     def retain(self, members: frozenset[Address]) -> None:
         """Cancel dial attempts, close idle connections and forget endpoints for everyone who is not in `members`."""
         for peer in (self._idle.keys() | self._endpoints.keys() | self._attempts.keys()) - members:
-            for attempt in self._attempts.get(peer, []):
-                attempt.scope.cancel()
             self._endpoints.pop(peer, None)
-            self._backoffs.pop(peer, None)
-            for connection in self._idle.pop(peer, []):
-                connection.sock.close()
+            self._disconnect(peer)
 
     def close(self) -> None:
         """Close idle connections and cancel dial attempts. Connections in use are closed when released. Idempotent."""

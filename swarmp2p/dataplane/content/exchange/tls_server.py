@@ -67,6 +67,8 @@ class TlsServer:
         self._on_message: MemberMessageHandler | None = None
         self.on_other_protocol: TlsConnectionHandler | None = None
         """The handler that takes over connections with an ALPN protocol other than the content exchange, if any."""
+        self.on_admitted: Callable[[Address, socket.socket], object] = lambda member, sock: None
+        """Receives, in a thread, each content connection on which a member has proved its key."""
         self.connection_rate: RateLimiter | None = None
         """The port's rate limit on new connections. Connections from members are refunded to it."""
         self._handshakes = UnauthenticatedConnectionLimiter(BASE_CONCURRENT_HANDSHAKE_LIMIT)
@@ -213,6 +215,7 @@ class TlsServer:
                 if member is not None and responder is not None:
                     if self.connection_rate is not None:
                         self.connection_rate.refund(secure.source)
+                    self.on_admitted(member, raw)
                     self._serve_member(member, secure, responder)
         except OSError as error:
             _log.debug("An incoming TLS connection failed: %s", error)
