@@ -7,7 +7,18 @@ from pathlib import Path
 
 from swarmp2p.common.files import write_new_private_file
 
-_SECRET_NAMES = ("key", "*.ticket", "relays.json", "tickets/", "chain/", "validator/", "outer/")
+_SECRET_NAMES = (
+    "key",
+    "*.ticket",
+    "relays.json",
+    "roster.json",
+    "access.json",
+    "relay.txt",
+    "tickets/",
+    "chain/",
+    "validator/",
+    "outer/",
+)
 """The entries of a home or a ticket directory that hold secrets, as patterns for Git."""
 _OTHER_NAMES = (
     "lock", "*.lock", "*.tmp", "*.sqlite", "*.sqlite-*", "status.*", "events.jsonl", "job.txt", "purpose*",
@@ -15,7 +26,7 @@ _OTHER_NAMES = (
     "accepted.json", "device.json", "invitation.json", "manifest.json", "metrics.json", "node.json", "orders.json",
     "privacy_share.json", "reviews.json", "seats.json", "study_run.json", "table_codes.json", "codec_advice.json",
     "bytecode", "content", "evidence", "models", "output", "packages", "papers", "pretrained", "programs", "record",
-    "addresses.json", "scans", "swarms", "scratch", "sites", "studies", "role.json", "roster.json",
+    "addresses.json", "scans", "swarms", "scratch", "sites", "studies", "role.json", "line.json",
 )  # fmt: skip
 """The other entries of a home. A directory with any entry that neither list has counts as the user's."""
 _HEADER = "# Written by swarmp2p, to keep secrets out of Git.\n"

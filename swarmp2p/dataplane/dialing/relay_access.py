@@ -27,6 +27,8 @@ RelayArgument: TypeAlias = str | Path | Sequence[str | Path]
 SECRET_BYTES = 16
 MAX_RELAYS = 4
 MAX_ENDPOINTS_PER_RELAY = 4
+RETIREMENT_SECONDS = 30 * 86_400
+"""The longest time for which members can use a replaced relay or secret to learn of its successor."""
 _LABEL = "relay"
 _VERSION = 1
 
@@ -82,7 +84,7 @@ class RelayString:
 
     @classmethod
     def of(cls, key: Key, endpoints: Sequence[HostAndPort]) -> Self:
-        """Return the string of the relay that runs with `key`. Its secret lasts as long as that key."""
+        """Return the string that the relay with `key` has until its secret is changed."""
         secret = hmac.digest(key.secret, b"swarmp2p relay secret", "sha256")[:SECRET_BYTES]
         return cls(key.address, (*endpoints[:MAX_ENDPOINTS_PER_RELAY],), secret)
 

@@ -110,6 +110,10 @@ class ConnectionAndRpcRelay:
         """A further condition on a member's call to another key."""
         self.may_connect_directly: Callable[[Address, Address], bool] = lambda caller, callee: True
         """Returns whether two keys may learn each other's public address."""
+        self.only_forwards = False
+        """Whether anything but a CONNECT without a body is refused before it is read."""
+        self.on_refusal: Callable[[str, Address], object] = lambda reason, client: None
+        """Receives a key of `refusals.REASONS` for each refused call."""
         self._limits = limits or RelayLimits()
         self.splicer = SocketPairForwarder(self._limits, is_member)
         self._pending_calls: dict[bytes, tuple[Address, trio.MemorySendChannel[_ClientSession]]] = {}
@@ -137,7 +141,7 @@ class ConnectionAndRpcRelay:
         if self._nursery is None:
             secure.close()
         else:
-            self._nursery.start_soon(self._serve, secure)
+            self._nursery.start_soon(self.serve, secure)
 
     async def serve_stream(self, stream: Stream, client: Address) -> None:
         """Answer the requests on a libp2p stream, within the same limits as on a connection. It cannot carry a call."""
@@ -163,11 +167,12 @@ class ConnectionAndRpcRelay:
         finally:
             await stream.aclose()
 
-    async def _serve(self, secure: SecureSocket) -> None:
+    async def serve(self, secure: SecureSocket, client: Address | None = None) -> None:
+        """Serve and close a connection, including the call that it makes. `client` is its key, if that is verified."""
         session = _ClientSession(SecureStream(secure), _MAX_HTTP_HEAD_BYTES)
         sockets: list[socket.socket] = []
         try:
-            client = await trio.to_thread.run_sync(account_from_certificate, secure.certificate or b"")
+            client = client or await trio.to_thread.run_sync(account_from_certificate, secure.certificate or b"")
             if client is not None:
                 with self._track_connection(session, client, secure.source):
                     sockets = await self._serve_requests(session, client)
@@ -218,6 +223,7 @@ class ConnectionAndRpcRelay:
         """
         max_connections = _MAX_MEMBER_CONNECTIONS if self._is_member(client) else _MAX_NON_MEMBER_CONNECTIONS
         if self._connections_by_key[client] > max_connections:
+            self.on_refusal("call_limit", client)
             with trio.move_on_after(timeouts.scale_for_latency(_REFUSED_CLIENT_LINGER_SECONDS)):
                 if await session.receive_head() is not None:
                     await session.refuse(
@@ -233,6 +239,7 @@ class ConnectionAndRpcRelay:
                 try:
                     request = await session.receive_head()
                 except h11.RemoteProtocolError as error:
+                    self.on_refusal("request", client)
                     message = (
                         f"the request is not HTTP, or its headers exceed the limit of {_MAX_HTTP_HEAD_BYTES:,} bytes"
                     )
@@ -240,7 +247,11 @@ class ConnectionAndRpcRelay:
                     return []
                 if request is None:
                     return []
-                body = await session.receive_body(MAX_REQUEST_BYTES)
+                if self.only_forwards and (request.method != b"CONNECT" or await session.receive_body(0) is None):
+                    self.on_refusal("request", client)
+                    await session.refuse(error_response(405, "this relay takes only CONNECT requests without a body"))
+                    return []
+                body = b"" if self.only_forwards else await session.receive_body(MAX_REQUEST_BYTES)
             if request.method == b"CONNECT":
                 if not isinstance(session.stream, SecureStream):
                     await session.refuse(error_response(405, "a call needs a connection of its own"))
@@ -304,17 +315,21 @@ class ConnectionAndRpcRelay:
             return []
         callee = _parse_member_address(target)
         if callee is None or not self._is_member(client) or not self.may_call(client, callee):
+            if callee is not None:  # Otherwise, it answers a call that has ended.
+                self.on_refusal("not_member", client)
             await session.send_response(403, {}, b"only members of the swarm can be connected through this relay")
             return []
         self._mark_verified(session)
-        if self._is_full(client):
+        account = self.splicer.account_of(client)
+        if self._is_full(account):
+            self.on_refusal("call_limit", client)
             await session.send_response(503, {}, b"too many connections are already open through this relay")
             return []
-        self._calls_by_caller[client] += 1
+        self._calls_by_caller[account] += 1
         try:
             return await self._pair_with_callee(session, client, callee)
         finally:
-            self._calls_by_caller[client] -= 1
+            self._calls_by_caller[account] -= 1
 
     def _is_full(self, caller: Address) -> bool:
         pairs = self._calls_by_caller + Counter({member: usage.pairs for member, usage in self.splicer.traffic.items()})
@@ -346,16 +361,19 @@ class ConnectionAndRpcRelay:
                 await _send_connect_ok_response(stream, headers)
                 sockets.append(await stream.unwrap())
 
-        with trio.move_on_after(timeouts.adapt(self._limits.call_timeout)):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(detach, session.stream, for_caller)
-                nursery.start_soon(detach, answer.stream, for_callee)
-        if len(sockets) == 2:
-            return sockets
-        for sock in sockets:
-            sock.close()
-        await answer.stream.aclose()
-        return []
+        is_paired = False
+        try:
+            with trio.move_on_after(timeouts.adapt(self._limits.call_timeout)):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(detach, session.stream, for_caller)
+                    nursery.start_soon(detach, answer.stream, for_callee)
+            is_paired = len(sockets) == 2
+            return sockets if is_paired else []
+        finally:
+            if not is_paired:  # The caller may also have been evicted.
+                for sock in sockets:
+                    sock.close()
+                await answer.stream.aclose()
 
     async def _await_callee(self, member: Address) -> "_ClientSession":
         """Ask a member to connect back to this relay and return its connection, or raise `PeerUnreachable`."""

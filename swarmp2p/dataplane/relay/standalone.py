@@ -4,11 +4,12 @@ Each swarm has its own `ConnectionAndRpcRelay` and its own limits, and no call c
 forwards TLS sessions between two keys, so it can read neither models nor requests to a member's chain.
 """
 
-import hmac
 import logging
 import socket
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 
 import trio
@@ -26,7 +27,7 @@ from swarmp2p.common.project_dir import read_saved_command_state, save_command_s
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import PinnedCertificates, SecureSocket, SecureStream, abort_socket
-from swarmp2p.dataplane.dialing.relay_access import SECRET_BYTES, RelayString
+from swarmp2p.dataplane.dialing.relay_access import SECRET_BYTES
 from swarmp2p.dataplane.dialing.relay_protocol import (
     ACCEPTED,
     ALPN_RELAY,
@@ -42,20 +43,26 @@ from swarmp2p.dataplane.dialing.relay_protocol import (
 from swarmp2p.dataplane.network.interface import NOT_CONNECTED_TEXT
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate, create_member_tls_certificate
 from swarmp2p.dataplane.network.tcp import enable_keepalive
+from swarmp2p.dataplane.relay.access_policy import AccessPolicy, members_file
+from swarmp2p.dataplane.relay.refusals import UNKNOWN_SWARM, Refusals
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
-from swarmp2p.dataplane.relay.stream_splicing import RelayLimits, SocketPairForwarder
+from swarmp2p.dataplane.relay.stream_splicing import RelayLimits, SocketPairForwarder, Throttle
 
 _log = logging.getLogger(__name__)
 
-SWARMS_FOLDER = "swarms"
-"""The directory in a relay's home with the members that each founder has last named."""
 MAX_PENDING_HANDSHAKES = 128
 MAX_LISTENERS_PER_KEY = 3
 """The newest one gets the calls. Older ones are usually from before a restart or a change of address."""
 MIN_PING_INTERVAL = 0.25
 """Seconds after a ping for which nothing more is read from that listener."""
-MAX_UNLISTED_LISTENERS = 256
-"""The number of keys per swarm that may listen before the founder has named them. The oldest makes room."""
+MAX_GUEST_CONNECTIONS = 256
+"""The connections of any kind that all keys of a swarm share while the founder does not list them. An old one makes room."""
+GUEST_CALLS_PER_SECOND = 50.0
+"""The rate at which those keys can make a member answer calls."""
+GUEST_CALL_BURST = 128
+POLICY_POLL_INTERVAL = 1.0
+_GUESTS: Address = b""
+"""The account for the traffic of those keys, which together get one member's bandwidth."""
 
 
 @dataclass(eq=False, slots=True)
@@ -70,19 +77,68 @@ class _Listener:
             await self.stream.send_all(data)
 
 
+@dataclass(eq=False, slots=True)
+class _Connection:
+    key: Address
+    source: str
+    token: bytes
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    refusal: str = ""
+
+    def end(self, refusal: str = "guest_limit") -> None:
+        self.refusal = refusal
+        self.scope.cancel()
+
+
 class _Swarm:
     """The keys that have shown one founder's pass, and the calls between them."""
 
-    def __init__(self, founder: Address, file: Path, limits: RelayLimits) -> None:
+    def __init__(self, founder: Address, file: Path, limits: RelayLimits, refusals: Refusals) -> None:
         self.founder = founder
+        self.name = f"0x{founder.hex()}"
+        self.connections: set[_Connection] = set()
+        self._refusals = refusals
+        self._guests = UnauthenticatedConnectionLimiter(min(MAX_GUEST_CONNECTIONS, limits.max_pairs // 4))
+        self._guest_calls = RateLimiter(GUEST_CALLS_PER_SECOND, GUEST_CALL_BURST)
         self.listeners: dict[Address, list[_Listener]] = {}
         self.relay = ConnectionAndRpcRelay(self._announce_call, lambda _: True, limits)
         self.relay.may_call = self._may_call
         self.relay.may_connect_directly = lambda caller, callee: {caller, callee} <= self.members
+        self.relay.only_forwards = True
+        self.relay.on_refusal = lambda reason, key: refusals.record(self.name, reason, f"0x{key.hex()}")
+        self.relay.splicer.account_of = lambda key: key if key in self.members else _GUESTS
         self._file = file
+        self._save_lock = trio.Lock()
         self.members = {founder}
         with suppress(SwarmError, OSError, ValueError, TypeError):  # The founder names them again when it connects.
             self.members.update(map(bytes.fromhex, read_saved_command_state(file).get("members", ())))
+
+    def count_guest_connections(self) -> int:
+        return sum(connection.key not in self.members for connection in self.connections)
+
+    @contextmanager
+    def track(self, connection: _Connection) -> Iterator[None]:
+        """Count a connection during a block, which is cancelled if the connection has to end."""
+        self.connections.add(connection)
+        try:
+            with connection.scope:
+                self._classify(connection)
+                yield
+        finally:
+            self.connections.remove(connection)
+            self._guests.release(connection.end)
+            if connection.refusal:
+                self._refusals.record(self.name, connection.refusal, _describe(connection.key, connection.source))
+
+    def _classify(self, connection: _Connection) -> None:
+        if connection.key in self.members:
+            self._guests.release(connection.end)
+        elif not connection.refusal:
+            self._guests.acquire(connection.source, connection.end)
+
+    async def wait_for_turn(self, caller: Address) -> None:
+        if caller not in self.members:
+            await self._guest_calls.wait()
 
     def _may_call(self, caller: Address, callee: Address) -> bool:
         """A former member keeps its pass, so one side of every call must be a member by the founder's latest word."""
@@ -102,9 +158,6 @@ class _Swarm:
         listeners.append(listener)
         for surplus in listeners[:-MAX_LISTENERS_PER_KEY]:
             surplus.scope.cancel()
-        for unlisted in [other for other in self.listeners if other not in self.members][:-MAX_UNLISTED_LISTENERS]:
-            for surplus in self.listeners[unlisted]:
-                surplus.scope.cancel()
         try:
             with listener.scope:
                 await listener.send(PONG)
@@ -129,44 +182,81 @@ class _Swarm:
         members = {self.founder, *(data[start : start + ADDRESS_SIZE] for start in range(0, len(data), ADDRESS_SIZE))}
         if members != self.members:
             self.members = members
-            try:
-                state = {"members": sorted(member.hex() for member in members)}
+            self.relay.splicer.reassign()
+            for connection in self.connections:
+                self._classify(connection)
+            await self.save()
+
+    async def save(self) -> None:
+        try:
+            async with self._save_lock:
+                state = {"members": sorted(member.hex() for member in self.members)}
                 await trio.to_thread.run_sync(save_command_state, self._file, state)
-            except (SwarmError, OSError) as error:
-                _log.warning(
-                    "Could not store a swarm's members, which a restart needs if its founder is lost: %s", error
-                )
+        except (SwarmError, OSError) as error:
+            _log.warning("Could not store a swarm's members, which a restart needs if its founder is lost: %s", error)
+
+
+def _describe(key: Address, source: str) -> str:
+    return f"0x{key.hex()} at {source}"
 
 
 class StandaloneRelayServer:
     """The server behind a standalone relay's port.
 
     Args:
-        key: The relay's key, from which its secret is derived.
+        key: The relay's key.
         home: The relay's home directory.
         limits: The limits for each swarm.
-        nursery: Runs the swarms' forwarding.
+        total_rate: The bytes per second that all swarms share.
     """
 
-    def __init__(self, key: Key, home: Path, limits: RelayLimits, nursery: trio.Nursery) -> None:
-        self._access = RelayString.of(key, ())
+    def __init__(self, key: Key, home: Path, limits: RelayLimits, total_rate: float) -> None:
+        self._key = key
+        self._home = home
+        self.policy = AccessPolicy.load(home, key)
+        self.refusals = Refusals()
         self._pins = PinnedCertificates(create_member_tls_certificate(key.secret)[1], (ALPN_RELAY,))
-        self._folder = home / SWARMS_FOLDER
         self._limits = limits
-        self._nursery = nursery
-        self._swarms: dict[Address, _Swarm] = {}
-        self._swarms_lock = trio.Lock()
+        self._total = Throttle(total_rate)
+        self.swarms: dict[Address, _Swarm] = {}
         self._handshakes = UnauthenticatedConnectionLimiter(MAX_PENDING_HANDSHAKES)
         self._threads = trio.CapacityLimiter(MAX_PENDING_HANDSHAKES)
         self._connection_rate = RateLimiter(MAX_NEW_CONNECTIONS_PER_SECOND, MAX_NEW_CONNECTION_BURST)
 
     @property
     def listening_keys(self) -> int:
-        return sum(len(swarm.listeners) for swarm in self._swarms.values())
+        return sum(len(swarm.listeners) for swarm in self.swarms.values())
 
     @property
     def forwarders(self) -> list[SocketPairForwarder]:
-        return [swarm.relay.splicer for swarm in self._swarms.values()]
+        return [swarm.relay.splicer for swarm in self.swarms.values()]
+
+    async def follow_policy(self) -> None:
+        """Apply the operator's changes, also to open connections, until cancelled."""
+        is_readable = True
+        while True:
+            await trio.sleep(POLICY_POLL_INTERVAL)
+            try:
+                self.policy = await trio.to_thread.run_sync(AccessPolicy.load, self._home, self._key)
+                is_readable = True
+            except (SwarmError, OSError) as error:
+                if is_readable:
+                    _log.warning("The relay keeps its present secret and dropped swarms: %s", error)
+                is_readable = False
+            find_refusal = cache(self._find_refusal)
+            for swarm in self.swarms.values():
+                for connection in swarm.connections:
+                    if refusal := find_refusal(swarm.founder, connection.token, connection.key):
+                        connection.end(refusal)
+
+    def _find_refusal(self, founder: Address, token: bytes, key: Address) -> str | None:
+        def is_member() -> bool:
+            is_known = founder in self.swarms or members_file(self._home, founder).exists()
+            return is_known and key in self._swarm_of(founder).members
+
+        if not self.policy.accepts(founder, token, is_member):
+            return "pass"
+        return "dropped" if founder in self.policy.dropped else None
 
     async def accept(self, stream: trio.SocketStream) -> None:
         """Serve one connection to the relay's port."""
@@ -180,34 +270,45 @@ class StandaloneRelayServer:
     async def _serve(self, raw: socket.socket, source: str) -> None:
         with ExitStack() as cleanup:
             cleanup.callback(abort_socket, raw)
-            with (
-                trio.fail_after(2 * timeouts.adapt(timeouts.HANDSHAKE)) as scope,
-                self._handshakes.hold(source, scope.cancel),
-            ):
-                await self._connection_rate.wait(source)
-                secure, key = await trio.to_thread.run_sync(
-                    self._handshake, raw, limiter=self._threads, abandon_on_cancel=True
-                )
-                cleanup.pop_all()
-                cleanup.callback(secure.close)
-                stream = SecureStream(secure)
-                founder = await receive_exactly(stream, ADDRESS_SIZE)
-                token = await receive_exactly(stream, SECRET_BYTES)
-                purpose = await receive_exactly(stream, 1)
-                is_valid = hmac.compare_digest(token, self._access.pass_for(founder).token)
-                if not is_valid or purpose not in (CALL, LISTEN, LISTEN_FOR_GUESTS):
-                    await stream.send_all(REFUSED)
-                    return
-                await stream.send_all(ACCEPTED)
-            swarm = await self._swarm_of(founder)
+            try:
+                with (
+                    trio.fail_after(2 * timeouts.adapt(timeouts.HANDSHAKE)) as scope,
+                    self._handshakes.hold(source, scope.cancel),
+                ):
+                    await self._connection_rate.wait(source)
+                    secure, key = await trio.to_thread.run_sync(
+                        self._handshake, raw, limiter=self._threads, abandon_on_cancel=True
+                    )
+                    cleanup.pop_all()
+                    cleanup.callback(secure.close)
+                    stream = SecureStream(secure)
+                    founder = await receive_exactly(stream, ADDRESS_SIZE)
+                    token = await receive_exactly(stream, SECRET_BYTES)
+                    purpose = await receive_exactly(stream, 1)
+            except (trio.TooSlowError, TimeoutError):  # A client that hangs up has often just found a better route.
+                self.refusals.record(UNKNOWN_SWARM, "handshake", source)
+                return
+            refusal = self._find_refusal(founder, token, key)
+            if refusal or purpose not in (CALL, LISTEN, LISTEN_FOR_GUESTS):
+                name = UNKNOWN_SWARM if refusal == "pass" and founder not in self.swarms else f"0x{founder.hex()}"
+                self.refusals.record(name, refusal or "request", _describe(key, source))
+                await stream.send_all(REFUSED)
+                return
+            is_new = founder not in self.swarms
+            swarm = self._swarm_of(founder)
             if key in swarm.members:
                 self._connection_rate.refund(source)
-            if purpose == CALL:
-                cleanup.pop_all()
-                swarm.relay.handle_connection(secure)
-            else:
-                enable_keepalive(stream, idle=True)
-                await swarm.listen(key, _Listener(stream, takes_guests=purpose == LISTEN_FOR_GUESTS))
+            with swarm.track(_Connection(key, source, token)):
+                if is_new:  # The file is how the operator's commands know of the swarm.
+                    await swarm.save()
+                await stream.send_all(ACCEPTED)
+                if purpose == CALL:
+                    await swarm.wait_for_turn(key)
+                    cleanup.pop_all()
+                    await swarm.relay.serve(secure, key)
+                else:
+                    enable_keepalive(stream, idle=True)
+                    await swarm.listen(key, _Listener(stream, takes_guests=purpose == LISTEN_FOR_GUESTS))
 
     def _handshake(self, raw: socket.socket) -> tuple[SecureSocket, Address]:
         try:
@@ -220,10 +321,8 @@ class StandaloneRelayServer:
             raise
         return secure, key
 
-    async def _swarm_of(self, founder: Address) -> _Swarm:
-        async with self._swarms_lock:
-            if founder not in self._swarms:
-                swarm = _Swarm(founder, self._folder / f"{founder.hex()}.json", self._limits)
-                await self._nursery.start(swarm.relay.run)
-                self._swarms[founder] = swarm
-        return self._swarms[founder]
+    def _swarm_of(self, founder: Address) -> _Swarm:
+        if founder not in self.swarms:
+            self.swarms[founder] = _Swarm(founder, members_file(self._home, founder), self._limits, self.refusals)
+            self.swarms[founder].relay.splicer.total = self._total
+        return self.swarms[founder]

@@ -28,6 +28,8 @@ _MAX_SPARE_PIPES = 16
 """The number of empty pipes that are kept for reuse. The OS limits the total capacity of a user's pipes."""
 _MEMBERSHIP_POLL_INTERVAL = 1.0
 """Seconds between checks for connections whose member is no longer served."""
+HALF_CLOSED_TIMEOUT = 120.0
+"""Seconds without traffic after which a connection is closed once one side has stopped sending."""
 IDLE_AFTER_SILENCE = 35.0
 """Seconds of silence after which a connection gets fewer keepalive probes. A peer that is not idle pings sooner."""
 MAX_PING_BYTES = 128
@@ -82,25 +84,45 @@ files.
 """
 
 
+class Throttle:
+    """A bandwidth limit that several connections share. The one that has waited longest goes first."""
+
+    def __init__(self, bytes_per_second: float = math.inf) -> None:
+        self._rate = bytes_per_second
+        self._lock = trio.Lock()
+        self._free_at = -math.inf
+        self.max_bytes = math.ceil(min(_MAX_BYTES_PER_SPLICE, bytes_per_second * _BANDWIDTH_BURST_SECONDS))
+        """The size of the largest single transfer."""
+
+    async def wait(self) -> None:
+        while self._free_at > trio.current_time():
+            async with self._lock:
+                await trio.sleep_until(self._free_at)
+
+    def charge(self, count: int) -> None:
+        self._free_at = max(self._free_at, trio.current_time() - _BANDWIDTH_BURST_SECONDS) + count / self._rate
+
+
 @dataclass(eq=False)
 class MemberRelayUsage:
-    """The relayed connections and traffic of one member, and the state of its bandwidth limit."""
+    """The relayed connections and traffic of one member, and its bandwidth limit."""
 
+    throttle: Throttle = field(repr=False)
     pairs: int = 0
     """The number of connection pairs that are currently open."""
     bytes_copied: int = 0
     """The total number of bytes relayed."""
-    throttle_lock: trio.Lock = field(default_factory=trio.Lock, repr=False)
-    """A lock that is held while waiting for the bandwidth limit, so that the longest waiter goes first."""
-    free_at: float = field(default=-math.inf, repr=False)
-    """The trio time at which the bandwidth limit allows the next transfer."""
 
 
 @dataclass(eq=False)
 class _RelayedConnectionState:
     member: Address
     traffic: MemberRelayUsage
-    scope: trio.CancelScope
+    idle_timeout: float
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+    def restart_timeout(self) -> None:
+        self.scope.deadline = trio.current_time() + timeouts.scale_for_latency(self.idle_timeout)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,10 +150,25 @@ class SocketPairForwarder:
     def __init__(self, limits: RelayLimits, serves: Callable[[Address], bool]) -> None:
         self._limits = limits
         self._serves = serves
-        self.traffic: defaultdict[Address, MemberRelayUsage] = defaultdict(MemberRelayUsage)
+        self.traffic: defaultdict[Address, MemberRelayUsage] = defaultdict(
+            lambda: MemberRelayUsage(Throttle(limits.bytes_per_second))
+        )
+        self.total = Throttle()
+        """A further limit on all members together, which other forwarders may share."""
+        self.account_of: Callable[[Address], Address] = lambda key: key
+        """Returns the entry of `traffic` whose limits apply to a key. Call `reassign` when a result changes."""
         self._pairs: set[_RelayedConnectionState] = set()
         self._spare_pipes: list[UserspaceBuffer | KernelPipe] = []
         """Empty pipes that are kept for reuse."""
+
+    def reassign(self) -> None:
+        for pair in self._pairs:
+            pair.traffic.pairs -= 1
+            pair.traffic = self.traffic[self.account_of(pair.member)]
+            pair.traffic.pairs += 1
+
+    def count_pairs(self) -> int:
+        return len(self._pairs)
 
     def total_bytes_copied(self) -> int:
         """Return the number of bytes relayed for all members together."""
@@ -149,12 +186,12 @@ class SocketPairForwarder:
 
     async def copy(self, member: Address, first: socket.socket, second: socket.socket) -> None:
         """Copy between two sockets until both directions end, then close them. The traffic is attributed to `member`."""
-        scope = trio.CancelScope(deadline=trio.current_time() + timeouts.scale_for_latency(self._limits.idle_timeout))
-        pair = _RelayedConnectionState(member, self.traffic[member], scope)
+        pair = _RelayedConnectionState(member, self.traffic[self.account_of(member)], self._limits.idle_timeout)
+        pair.restart_timeout()
         self._pairs.add(pair)
         pair.traffic.pairs += 1
         try:
-            with first, second, scope:
+            with first, second, pair.scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._copy_one_way, pair, first, second)
                     nursery.start_soon(self._copy_one_way, pair, second, first)
@@ -179,7 +216,8 @@ class SocketPairForwarder:
                     is_idle = True
                     enable_keepalive(source, idle=True)
                     await trio.lowlevel.wait_readable(source)
-                await self._throttle(pair.traffic)
+                await pair.traffic.throttle.wait()
+                await self.total.wait()
                 pipe = self._spare_pipes.pop() if self._spare_pipes else make_transfer_buffer()
                 with contextlib.suppress(BlockingIOError):  # The socket may have no data after all.
                     count = self._fill(pair, pipe, source)
@@ -188,27 +226,22 @@ class SocketPairForwarder:
                     self._spare_pipes.append(pipe)
                 del pipe  # Otherwise an idle connection would keep the pipe open.
             sink.shutdown(socket.SHUT_WR)
+            pair.idle_timeout = min(pair.idle_timeout, HALF_CLOSED_TIMEOUT)
+            pair.restart_timeout()
         except Exception as error:  # An error ends only this pair.
             _log.debug("A relayed connection failed: %r", error)
             pair.scope.cancel()
-
-    async def _throttle(self, traffic: MemberRelayUsage) -> None:
-        while traffic.free_at > trio.current_time():
-            async with traffic.throttle_lock:
-                await trio.sleep_until(traffic.free_at)
 
     def _fill(self, pair: _RelayedConnectionState, pipe: UserspaceBuffer | KernelPipe, source: socket.socket) -> int:
         """Read the available data into `pipe`, count it against the member's bandwidth limit, and return its size, or 0
         at EOF.
         """
         traffic = pair.traffic
-        count = pipe.fill(
-            source, math.ceil(min(_MAX_BYTES_PER_SPLICE, self._limits.bytes_per_second * _BANDWIDTH_BURST_SECONDS))
-        )
-        now = trio.current_time()
-        traffic.free_at = max(traffic.free_at, now - _BANDWIDTH_BURST_SECONDS) + count / self._limits.bytes_per_second
+        count = pipe.fill(source, min(traffic.throttle.max_bytes, self.total.max_bytes))
+        traffic.throttle.charge(count)
+        self.total.charge(count)
         traffic.bytes_copied += count
-        pair.scope.deadline = now + timeouts.scale_for_latency(self._limits.idle_timeout)
+        pair.restart_timeout()
         return count
 
 

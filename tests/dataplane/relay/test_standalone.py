@@ -15,7 +15,7 @@ from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, SecureStream
 from swarmp2p.dataplane.dialing import dialer as dialer_module
 from swarmp2p.dataplane.dialing.dialer import MAX_DIALED_ADDRESSES, Dialer, NoRouteError, WrongPeerError
 from swarmp2p.dataplane.dialing.relay_listener import RelayListener
-from swarmp2p.dataplane.relay import standalone, stream_splicing
+from swarmp2p.dataplane.relay import stream_splicing
 from swarmp2p.peer.standalone_relay import open_standalone_relay
 
 ARCHIVE = Path(__file__).parents[3] / "interop/released/relays/1"
@@ -39,7 +39,7 @@ class Swarm:
 
     @property
     def members(self):
-        return self.relay._server._swarms[FOUNDER.address].members
+        return self.relay._server.swarms[FOUNDER.address].members
 
     async def listen(self, key, *, takes_guests=False, relay_pass=None):
         dialer, before = dialer_with(key, relay_pass or self.relay_pass), self.relay.stats().connected
@@ -73,8 +73,8 @@ async def until(condition):
 
 
 @asynccontextmanager
-async def open_swarm(home):
-    async with open_standalone_relay(home, listen=["127.0.0.1:0"]) as relay, trio.open_nursery() as nursery:
+async def open_swarm(home, **options):
+    async with open_standalone_relay(home, listen=["127.0.0.1:0"], **options) as relay, trio.open_nursery() as nursery:
         yield Swarm(relay, nursery)
         nursery.cancel_scope.cancel()
 
@@ -105,7 +105,7 @@ async def test_only_the_founders_members_are_connected(tmp_path):
 
 
 async def test_a_member_cannot_change_the_list_and_the_list_outlasts_the_founder(tmp_path):
-    shutil.copytree(ARCHIVE / "swarms", tmp_path / standalone.SWARMS_FOLDER)
+    shutil.copytree(ARCHIVE / "swarms", tmp_path / "swarms")
     async with open_swarm(tmp_path) as swarm:
         await swarm.listen(MEMBER)
         assert swarm.members == {FOUNDER.address, MEMBER.address, OTHER.address}
