@@ -103,6 +103,10 @@ def build_command(settings: Mapping[str, str], options: Sequence[str]) -> list[s
     for option, key in keys.items():
         if settings.get(key) and option not in given:
             command += [option, settings[key]]
+    if (allows_validator := (settings.get("ALLOW_VALIDATOR") or "no").lower()) not in ("yes", "no"):
+        raise InvalidConfiguration("ALLOW_VALIDATOR must be yes or no.")
+    if allows_validator == "yes":
+        command.append("--allow-validator")
     return [*command, *options]
 
 

@@ -16,9 +16,11 @@ import swarmp2p.cli
 from swarmp2p.control.chain.rpc import RpcClient
 
 STEPS = Path(sys.argv.pop(1))
-PASSING = re.compile(r"notices\.json|status\.json|/scratch/|/me/(output|sites)/|/content/|/swarmp2p-|\.pyc")
+PASSING = re.compile(
+    r"notices\.json|status\.json|/scratch/|/me/(output|sites)/|/content/|/models/merge-|/swarmp2p-|\.pyc"
+)
 """Ignored files: those that record no progress, and the peer's own, which the chaos runs cover."""
-BY_CONTENT = re.compile(r"/tickets/|/papers/|accepted\.json")
+BY_CONTENT = re.compile(r"/tickets/|/papers/|accepted\.json|experiment\.json")
 """Files for which each new content counts as a new step."""
 TRANSACTIONS = 4
 """The maximum number of transactions after which one command is killed."""
@@ -40,6 +42,7 @@ def watched(rename: Any) -> Any:
         if BY_CONTENT.search(name):
             kept = re.sub(rb'"secret".*|"(expires|deadline)".*|0x\w{130}', b"", Path(source).read_bytes())
             name = f"{re.sub(r'invite-.*', '', name)} {hashlib.sha256(kept).hexdigest()[:8]}"
+        name = re.sub("/validator/[0-9a-f]{32}", "/validator/ID", name)  # An interrupted attempt may begin a new chain.
         step(f"before {name}")
         rename(source, target, **more)
         step(f"after {name}")

@@ -42,6 +42,7 @@ class LoopKeywords(OpenKeywords, _HpeKeywords, total=False):
     create: NewSwarm | None
     approve: Callable[[Terms], bool] | None
     experiment: str | None
+    allow_validator: bool
     predict: PredictFunction | None
     timeout: float | None
     on_train_end: PostTrainingParticipationMode | None

@@ -92,6 +92,7 @@ class SwarmAccess:
         if self._ticket is not None:
             joining = {"approve": self._approve, "experiment": self._experiment}
             return BlockingSwarmPeer.join(self._ticket, **options | joining)
+        options.pop("allow_validator", None)  # One script serves all members, and a founder has its seat anyway.
         if settings := self.create_with_defaults(members=1 + len(self._create.get("invite", ()))):
             del settings["invite"]
             settings.pop("on_ticket", None)

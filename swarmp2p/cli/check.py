@@ -113,14 +113,29 @@ def _run_checks(
 
 def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], None]) -> bool:
     """Run the checks of a founded swarm, and return whether it has ended and its blockchain is no longer running."""
+    from swarmp2p.peer.hosting.founder_contact import FounderOutdated
+    from swarmp2p.peer.hosting.outdated_founder import outdated_error, read_missing_merge
+    from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
+    from swarmp2p.peer.saved_models import read_latest_merge
     from swarmp2p.project.diagnostics.check_result import CheckResult
     from swarmp2p.project.diagnostics.health_checks import check_ended_swarm, run_health_checks
     from swarmp2p.project.diagnostics.secrets_check import check_device_secrets
     from swarmp2p.reporting.missing_members import MissingMembers
 
     source = HistorySource(manifest, home)
+    known_merges = read_latest_merge(expand_user(home), source.manifest.contract).merges
     for warning in check_device_secrets(source.manifest, manifest.parent, home):
         report(warning)
+
+    if read_missing_merge(expand_user(home), source.manifest.contract) is not None:
+        outdated = outdated_error(home)
+        report(CheckResult("backup", outdated.args[0], (outdated.hint,)))
+
+    def check_history(view: "View", config: "Config") -> None:
+        check_first_round(view, config)
+        if is_on_embedded_chain(source.manifest) and known_merges > view.merged_rounds:
+            behind = FounderOutdated()
+            report(CheckResult("backup", behind.args[0], (behind.hint,)))
 
     def check_first_round(view: "View", config: "Config") -> None:
         if (missing := MissingMembers.read(home, manifest, view, config)).count:
@@ -142,7 +157,7 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
                 source.manifest,
                 home,
                 report,
-                on_state=check_first_round,
+                on_state=check_history,
                 explain_outage=partial(add_home_hint, home=home, manifest=manifest),
             )
         )

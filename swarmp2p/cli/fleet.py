@@ -58,8 +58,8 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     "seats",
     multiple=True,
     metavar="DEVICE",
-    help="For new tickets: this device runs a validator. May be repeated.  [default: the first three devices of a new "
-    "fleet with --validators]",
+    help="This device runs a validator. One that has already joined also needs `swarmp2p run --allow-validator`. May be "
+    "repeated.  [default: the first three devices of a new fleet with --validators, or all devices of one that moves]",
 )
 @click.option(
     "--days",
@@ -106,7 +106,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     is_flag=False,
     flag_value=0,
     metavar="[ROUNDS]",
-    help="Make the devices reopen a stopped swarm, for this many more rounds or up to its present limit.",
+    help="Make the devices continue a stopped swarm, for this many more rounds or up to its present limit.",
 )
 @click.option("--members", is_flag=True, help="List the devices with their states, and the progress of the orders.")
 @click.option(
@@ -115,12 +115,25 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     help="Run the swarm with this name for the same devices. A new name creates it from draft.toml.  [default: the one "
     "that ran last]",
 )
+@click.option(
+    "--start-from",
+    metavar="EXPERIMENT[:best]",
+    help="For a new --experiment: start from the latest or the best model of this earlier one. The first one is named "
+    "default. With this option, --validators or --rpc, the devices follow by themselves.",
+)
+@click.option(
+    "--recover",
+    is_flag=True,
+    help="After restoring an older backup: continue from the newest model that the devices can prove. This starts the "
+    "fleet's node, or gives the order to the running one.",
+)
 @exit_for_restart_on_error()
 def fleet_command(
     names: tuple[str, ...], devices: int | None, home: Path, listen: tuple[str, ...], announce: tuple[str, ...],
     rpc: tuple[str, ...], validators: bool, revoke: tuple[str, ...], extend: float | None, stop: bool,
     relay: tuple[str, ...] = (), mdns: bool = False, replace: tuple[str, ...] = (), rollback: bool = False,
-    more_rounds: int | None = None, members: bool = False, experiment: str | None = None, **ticket_options: Any,
+    more_rounds: int | None = None, members: bool = False, experiment: str | None = None, start_from: str | None = None,
+    recover: bool = False, **ticket_options: Any,
 ) -> None:  # fmt: skip
     """Create a swarm for edge devices, and issue their tickets.
 
@@ -138,14 +151,19 @@ def fleet_command(
     """
     from swarmp2p.common.open_file_limit import raise_open_file_limit
     from swarmp2p.peer import SwarmPeer
-    from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, plan_fleet
+    from swarmp2p.project.fleet import FleetNodeOptions, add_tickets_to_running_fleet, can_start_node, plan_fleet
     from swarmp2p.project.fleet_orders import FleetOrders, OrderRequest
     from swarmp2p.project.fleet_tickets import TicketRequest
 
     folder, manifest, home = Path(), Path(MANIFEST_FILE), home.expanduser()
     request = TicketRequest([*names, *(f"device-{number + 1}" for number in range(devices or 0))], **ticket_options)
     orders = OrderRequest(revoke, replace, extend, stop, rollback, more_rounds)
-    node_options = FleetNodeOptions(listen, announce, rpc, validators, relay, experiment, mdns)
+    node_options = FleetNodeOptions(listen, announce, rpc, validators, relay, experiment, mdns, start_from, recover)
+    if recover and not (members or orders != OrderRequest()) and not can_start_node(folder, home):
+        _refuse_node_options()
+        with unwrapped():
+            trio.run(FleetOrders(choose_manifest(click.get_current_context()), home, echo).recover)
+        return
     if members or orders != OrderRequest():
         if request.names or node_options != FleetNodeOptions() or any(ticket_options.values()):
             raise click.UsageError("Orders and --members cannot be combined with devices or other options.")
@@ -164,7 +182,7 @@ def fleet_command(
         try:
             arguments, node = plan_fleet(folder, home, request, node_options, output.print_message)
         except HomeLocked:
-            if not (request.names or request.renew):
+            if not (request.names or request.renew or request.seats):
                 raise
             _refuse_node_options()
             add_tickets_to_running_fleet(folder, home, request, output.print_message)
@@ -175,9 +193,10 @@ def fleet_command(
 
 
 def _refuse_node_options() -> None:
-    for name in ("listen", "announce", "rpc", "validators", "relay", "experiment", "mdns"):
+    for name in ("listen", "announce", "rpc", "validators", "relay", "experiment", "mdns", "start_from"):
         if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            option = f"--{name.replace('_', '-')}"
             raise ConfigError(
-                f"--{name} cannot be applied, because the fleet's node is already running.",
-                f"Omit --{name} to issue tickets, or stop the node first.",
+                f"{option} cannot be applied, because the fleet's node is already running.",
+                f"Omit {option}, or stop the node first.",
             )

@@ -34,9 +34,10 @@ def use_chain(home: Path, manifest: Path) -> Iterator[None]:
     """Run the blockchain during the block if the home stores it, and explain a failure to reach any other one."""
     with ExitStack() as stack:
         if stores_chain(home, manifest):
+            from swarmp2p.peer.hosting.home_description import describe_home
             from swarmp2p.peer.hosting.local_chain import run_embedded_chain
 
-            stack.enter_context(run_embedded_chain(home))
+            stack.enter_context(run_embedded_chain(home, port=describe_home(home, manifest).settings.chain_port))
         try:
             yield
         except ChainUnreachable as error:

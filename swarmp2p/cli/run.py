@@ -184,6 +184,12 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     "that the device joined last]",
 )
 @click.option(
+    "--allow-validator",
+    is_flag=True,
+    help="For a device: run one of the blockchain's validators if the founder offers a seat, as when the fleet moves to "
+    "--validators.",
+)
+@click.option(
     "--weight",
     type=options.IntegerRange(1),
     help="Aggregation weight of this member, usually its number of training samples.  [default: LEARNER.weight]",
@@ -302,10 +308,12 @@ def _run_learner_or_script(
         raise click.UsageError(
             f"--{min(overrides)} works only with a project folder's training script, not with MODULE:LEARNER."
         )
-    if option := next((name for name in ("ticket", "experiment") if kwargs[name] is not None), None):
+    if option := next(
+        (name for name in ("ticket", "experiment", "allow_validator") if kwargs[name] not in (None, False)), None
+    ):
         if learner is None or alone or kwargs["invitation"] is not None:
             raise click.UsageError(
-                f"--{option} requires MODULE:LEARNER, and cannot be used with --invitation or --local-only."
+                f"--{option.replace('_', '-')} requires MODULE:LEARNER, and cannot be used with --invitation or --local-only."
             )
         execute_run_command(manifest, home, learner, **kwargs)
         return
@@ -352,6 +360,7 @@ def execute_run_command(
     *,
     ticket: Path | None = None,
     experiment: str | None = None,
+    allow_validator: bool = False,
     weight: int | None = None,
     export: Path | None = None,
     keep_best: Path | None = None,
@@ -380,7 +389,7 @@ def execute_run_command(
         ExitStack() as stack,
     ):
         # Report errors in the ticket or the manifest before a learner spends minutes loading its data.
-        is_joining = ticket is not None or experiment is not None
+        is_joining = ticket is not None or experiment is not None or allow_validator
         if ticket is not None and not (expand_user(home) / EXPERIMENT_FILE).exists():
             read_unused_ticket(ticket, manifest, expand_user(home))
         if not is_joining:
@@ -397,7 +406,7 @@ def execute_run_command(
                 get_learner_sample_count(trainer, learner)  # The peer reads it again for each update.
             open_kwargs |= {"home": home, "learner": learner}
             if is_joining:  # The options below need the manifest before the peer opens.
-                _prepare_home(ticket, experiment, manifest, open_kwargs)
+                _prepare_home(ticket, experiment, allow_validator, manifest, open_kwargs)
                 terms = load_manifest(manifest)
         elif trainer is not None:
             from swarmp2p.project.member_background_tasks import MemberNodeServices
@@ -456,13 +465,17 @@ def _keep_validating_after_failure(manifest: Path, home: Path, peer_options: Map
         raise
 
 
-def _prepare_home(ticket: Path | None, experiment: str | None, manifest: Path, open_kwargs: Mapping[str, Any]) -> None:
+def _prepare_home(
+    ticket: Path | None, experiment: str | None, allow_validator: bool, manifest: Path, open_kwargs: Mapping[str, Any]
+) -> None:
     from swarmp2p.peer.hosting.hosted_member import MemberSetup
     from swarmp2p.peer.hosting.joining import prepare_home
     from swarmp2p.peer.options import PeerOptions
 
     peer_options = PeerOptions(**{name: value for name, value in open_kwargs.items() if name != "outer"})
-    trio.run(prepare_home, ticket, MemberSetup(peer_options, manifest, partial(echo, err=True)), experiment)
+    trio.run(
+        prepare_home, ticket, MemberSetup(peer_options, manifest, partial(echo, err=True)), experiment, allow_validator
+    )
 
 
 async def open_peer_and_train_until_stopped(

@@ -289,7 +289,7 @@ class BlockingSwarmPeer:
         return self._query_peer(SwarmPeer.roll_back)
 
     def continue_swarm(self, rounds: int | None = None) -> Order:
-        """Make the members vote to reopen a stopped swarm from its best model. See `SwarmPeer.continue_swarm`.
+        """Make the members continue a stopped swarm. See `SwarmPeer.continue_swarm`.
 
         Args:
             rounds: The number of further merges. By default, the swarm runs until its present limit.

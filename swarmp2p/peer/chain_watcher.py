@@ -26,6 +26,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.contract_events import Enrolled, KeyNamed, SwarmContractEvent
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, NotAMember, SwarmError, WrongChain
+from swarmp2p.core.peer_action_outcomes import record_model_loading_started
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.interface import Host
 from swarmp2p.peer.context import Context
@@ -77,10 +78,13 @@ class ChainWatcher:
 
     async def _watch_chain(self) -> None:
         """Apply each change of the contract's state, retrying while the chain is unreachable."""
-        ctx, last_warning, backoff = self._ctx, "", Backoff(CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY)
+        ctx = self._ctx
+        backoff = Backoff(CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY)
         while True:
             try:
                 view = await self._next_view()
+                if ctx.require_own_history and (ctx.chain_error or view.merged_rounds < ctx.view.merged_rounds):
+                    await ctx.require_own_history()
                 removal_error = (
                     await build_not_a_member_error(ctx.contract, ctx.store.me)
                     if await self._was_removed(view)
@@ -89,14 +93,14 @@ class ChainWatcher:
             except SwarmError as error:
                 # This is not limited to timeouts. A lagging or faulty node may report, for example, that the contract
                 # does not exist.
-                if str(error) != last_warning:
-                    last_warning = str(error)
-                    _log.warning("%s (retrying)", last_warning)
+                if str(error) != ctx.chain_error:
+                    ctx.chain_error = str(error)
+                    _log.warning("%s (retrying)", ctx.chain_error)
                 ctx.activity.wake()
                 ctx.emit("chain_unreachable", ctx.view.round, error=str(error))
                 await trio.sleep(backoff.next_delay())
             else:
-                last_warning = ""
+                ctx.chain_error = ""
                 backoff.reset()
                 if removal_error is not None:
                     raise removal_error
@@ -139,6 +143,8 @@ class ChainWatcher:
                 "To rejoin, ask the swarm's members for a new invitation.",
             )
         before = ctx.view
+        if before.phase is Phase.STOPPED and view.phase is not Phase.STOPPED and ctx.roster.current.orders:
+            record_model_loading_started(ctx.store)  # The final model was loaded without momentum, so load it again.
         ctx.set_view(view)
         if not states_equal_ignoring_block(view, before):
             ctx.activity.wake()

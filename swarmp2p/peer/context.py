@@ -18,9 +18,10 @@ from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings
+from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, UNLIMITED_ROUNDS, Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round
 from swarmp2p.core.messages import Hint
@@ -215,6 +216,14 @@ class Context:
     """Returns a sentence for each of the founder's orders that has not taken effect."""
     expects_reopening: Callable[[], bool] = bool
     """Returns whether the swarm has stopped, but the founder has ordered it to continue."""
+    has_served_final_model: Callable[[], bool] = bool
+    prepare_to_restart: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    """Saves the models and the record, before the peer goes on to its founder's next swarm."""
+    close_record: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    require_own_history: Callable[[], Awaitable[None]] | None = None
+    """Ends the peer if the chain has lost a merge. It is None on chains where that may be a normal reorganization."""
+    chain_error: str = ""
+    """The reason why the contract cannot be read at the moment."""
     approved_rounds: int | None = None
     """The number of merged rounds that this site has approved, or None if it leaves that to the others."""
     refused_rounds: int | None = None
@@ -264,6 +273,19 @@ class Context:
     def revoked(self) -> frozenset[Address]:
         return self.roster.current.revoked
 
+    @property
+    def origin(self) -> Origin:
+        return self.roster.current.origin_of(self.manifest.contract)
+
+    @property
+    def models_before_genesis(self) -> list[Digest]:
+        """The last models of the experiment's previous part, newest first. No merge may depend on them."""
+        return [*map(bytes.fromhex, self.origin.ancestors.split())]
+
+    def total_merges(self, merges: int) -> int:
+        """Convert a count or a limit of this contract's merges to one of the whole experiment."""
+        return min(self.origin.earlier_merges + merges, UNLIMITED_ROUNDS)
+
     def name_of(self, key: Address, names: Mapping[Address, str] | None = None) -> str:
         """Return the display name of the member with a node key, or else that key's address.
 
@@ -286,8 +308,9 @@ class Context:
         if self.refused_rounds is None or self.approves_rounds(self.refused_rounds):
             return None
         return (
-            f"This site has approved {self.approved_rounds} rounds, so it does not train for the {self.refused_rounds} "
-            "that are now asked for. To take part, pass join() an `approve` function that accepts the new terms."
+            f"This site has approved {self.total_merges(self.approved_rounds or 0)} rounds, so it does not train for the "
+            f"{self.total_merges(self.refused_rounds)} that are now asked for. "
+            "To take part, pass join() an `approve` function that accepts the new terms."
         )
 
     @property

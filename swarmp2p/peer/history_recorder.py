@@ -71,6 +71,7 @@ class HistoryRecorder:
         except (SwarmError, OSError) as error:
             _log.warning("This peer will not keep a local record of the swarm's history: %s", error)
             return
+        writer.keeps_merges = ctx.require_own_history is not None
         self._writer = writer
         ctx.record.keep_heads(writer.head)
         ctx.record.on_recorded(0)
@@ -89,7 +90,8 @@ class HistoryRecorder:
                     await ctx.wait_for_change()
             try:
                 async with self._lock:
-                    await self._record_current_state(writer)
+                    if self._writer is not None:
+                        await self._record_current_state(writer)
             except _RECORDING_ERRORS as error:
                 level = logging.WARNING if isinstance(error, OSError) and not is_retry else logging.INFO
                 _log.log(level, "Could not update the local record of the swarm's history: %s (retrying)", error)
@@ -107,6 +109,11 @@ class HistoryRecorder:
                     lambda: self._is_stopped() or ctx.is_waiting_for_record or self._pins_large_outdated_model(),
                     interval,
                 )
+
+    async def close(self) -> None:
+        """Write nothing more, so that the file can be replaced."""
+        async with self._completion_lock, self._lock:
+            self._writer = None
 
     def _pins_large_outdated_model(self) -> bool:
         return self._ctx.config.size >= LARGE_MODEL_BYTES and self._ctx.view.head not in self._ctx.record.heads

@@ -20,7 +20,7 @@ from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, MergedModel
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
-from swarmp2p.peer.saved_models import MODEL_KINDS, ModelKind, SavedModels, read_model, write_exported_model
+from swarmp2p.peer.saved_models import MODEL_KINDS, Merge, ModelKind, SavedModels, read_model, write_exported_model
 
 _log = logging.getLogger(__name__)
 ItemT = TypeVar("ItemT")
@@ -40,8 +40,12 @@ class MergedModels:
     """The latest and the best model of a peer's swarm. `is_over` returns whether no further model is expected."""
 
     def __init__(self, context: Context, is_over: Callable[[], bool]) -> None:
-        self._ctx = context
         self.is_over = is_over
+        self.use(context)
+
+    def use(self, context: Context) -> None:
+        """Go on with the models of another swarm. Iterators continue once they are woken."""
+        self._ctx = context
         self._manifest = context.manifest
         self._rule = context.rule
         self._is_saving = False
@@ -56,6 +60,10 @@ class MergedModels:
         if kind == "best":
             return ModelVersion(best_model(view, contracts), round_of_best_model(view, contracts))
         return ModelVersion(view.head, view.head_round)
+
+    def is_trained(self, model: ModelVersion) -> bool:
+        """Return whether a model was merged, in this swarm or in the one from which it started."""
+        return bool(model.round or self._ctx.origin.source)
 
     def has_arrived(self, model: ModelVersion) -> bool:
         """Return False while the round itself is still fetching a model, so that it is not fetched twice."""
@@ -82,14 +90,14 @@ class MergedModels:
         content = self._ctx.content
         copy_unchanged = partial(content.export, model.digest, destination)
         write_exported_model(content.path(model.digest), destination, self._rule, copy_unchanged)
-        return BestModel(self.cid(model), model.round, destination)
+        return BestModel(self.cid(model), self._ctx.origin.earlier_rounds + model.round, destination)
 
     def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:
         """Read a stored model into memory. This call blocks."""
         if framework is None and isinstance(form := self._ctx.learner.weights_form, str):
             framework = form
         weights = read_model(self._ctx.content.path(model.digest), self._rule, framework)
-        return MergedModel(self.cid(model), model.round, weights)
+        return MergedModel(self.cid(model), self._ctx.origin.earlier_rounds + model.round, weights)
 
     # For `load_weights`
 
@@ -136,7 +144,7 @@ class MergedModels:
         async with self._save_lock:
             try:
                 if unsaved := self._find_unsaved():
-                    await trio.to_thread.run_sync(self._write, unsaved)
+                    await trio.to_thread.run_sync(self._write, unsaved, self._ctx.view.merged_rounds)
             except (SwarmError, OSError) as error:
                 if unsaved.items() <= self._find_unsaved().items():  # Otherwise, a newer model has replaced it.
                     _log.warning("Could not save the merged model for load_weights(): %s (retrying)", error)
@@ -150,7 +158,7 @@ class MergedModels:
             kind: model for kind, model in models.items() if model != self._saved.get(kind) and self.has_arrived(model)
         }
 
-    def _write(self, models: dict[ModelKind, ModelVersion]) -> None:
+    def _write(self, models: dict[ModelKind, ModelVersion], merges: int) -> None:
         content = self._ctx.content
         self._files = self._files or SavedModels(
             self._ctx.home.path,
@@ -159,12 +167,14 @@ class MergedModels:
             keeps_fallback=self._manifest.size < LARGE_MODEL_BYTES,
         )
         for kind, model in models.items():
-            if not model.round:  # The members may have rolled back to the initial model.
+            if not self.is_trained(model):  # The members may have rolled back to the initial model.
                 self._files.remove(kind)
             elif content.has(model.digest):
                 self._files.save(kind, model.digest, content.path(model.digest))
             else:
                 continue
+            if kind == "latest":
+                self._files.note_merge(Merge(model.round, merges, model.digest))
             self._saved[kind] = model
 
 
@@ -188,7 +198,11 @@ class ModelIterator(AsyncIterator[ItemT]):
             changed = models.next_change_event()
             model = models.current(self._kind)
             # After a rollback to the initial model, that one replaces the model which the members have withdrawn.
-            if (model.round or self._last_yielded) and model.digest != self._last_yielded and models.has_arrived(model):
+            if (
+                (models.is_trained(model) or self._last_yielded)
+                and model.digest != self._last_yielded
+                and models.has_arrived(model)
+            ):
                 try:
                     await models.fetch(model)
                     await models.save()

@@ -1,7 +1,7 @@
 """Helpers for a swarm's models: their schemas, their ancestry, and the assembly of merged models."""
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
@@ -120,20 +120,21 @@ class ModelCatalog:
         """
         return self._rule.weights_schema(await self.schema())
 
-    async def ancestors(self, round_: int, count: int) -> list[Digest]:
+    async def ancestors(self, round_: int, count: int, before_genesis: Sequence[Digest] = ()) -> list[Digest]:
         """Return the hashes of the `count` models that precede a round's merged model, newest first: the model that it
         was trained from, that model's predecessor, and so on.
 
-        Round 0 stands for the initial model, which counts as its own predecessor.
+        Round 0 stands for the initial model, which counts as its own predecessor unless `before_genesis` has others.
         """
         view, merge = self._view(), self._merge_state()
         if count == 1 and merge and merge.round == round_ == view.head_round and view.head in merge.roots.values():
             return [merge.head]  # This peer assembled the model, so it needs no requests to the chain.
-        models = []
-        for _ in range(count):
-            round_ = (await self._round_result(round_)).parent_round if round_ else 0
+        models: list[Digest] = []
+        while round_ and len(models) < count:
+            round_ = (await self._round_result(round_)).parent_round
             models.append((await self._round_result(round_)).merged if round_ else self._config.genesis)
-        return models
+        oldest = before_genesis[-1] if before_genesis else self._config.genesis
+        return [*models, *before_genesis, *[oldest] * count][:count]
 
     async def _round_result(self, round_: int) -> RoundResult:
         """Return the contract's record of a finished round. It is cached per latest merged model, because a reorg that

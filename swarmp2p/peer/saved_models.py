@@ -97,6 +97,26 @@ def read_saved_swarm(home: Path) -> SavedSwarm | None:
     return SavedSwarm(bytes.fromhex(state["contract"].removeprefix("0x")), state["rule"]) if state else None
 
 
+class Merge(NamedTuple):
+    """A merged model, with the round that produced it and the number of the swarm's merges while it was the latest."""
+
+    round: int
+    merges: int
+    digest: Digest
+
+
+NO_MERGE = Merge(0, 0, b"")
+
+
+def read_latest_merge(home: Path, contract: Address) -> Merge:
+    """Return the merge whose model a home has saved last for a swarm. Release 0.4.0 did not store it."""
+    for path in (home / SAVED_MODELS_FOLDER).glob(f"merge-{contract.hex()}-*"):
+        with suppress(ValueError):
+            round_, merges, digest = path.name.split("-")[2:]
+            return Merge(int(round_), int(merges), bytes.fromhex(digest))
+    return NO_MERGE
+
+
 def list_saved_models(home: Path, kind: ModelKind) -> list[tuple[Digest, Path]]:
     """Return the digest and the unverified file of each saved model of a kind, newest first."""
     paths = _list_newest_first(home / SAVED_MODELS_FOLDER, kind)
@@ -171,6 +191,7 @@ class SavedModels:
 
     def __init__(self, home: Path, contract: bytes, rule: Rule, *, keeps_fallback: bool) -> None:
         self._folder = home / SAVED_MODELS_FOLDER
+        self._contract = contract
         self._keeps_fallback = keeps_fallback
         self._flushed: dict[ModelKind, tuple[Path | None, float]] = {}
         swarm = {"contract": f"0x{contract.hex()}", "rule": rule.id}
@@ -196,6 +217,13 @@ class SavedModels:
         for outdated in older:
             if outdated != fallback:
                 outdated.unlink(missing_ok=True)
+
+    def note_merge(self, merge: Merge) -> None:
+        """Say which merge the latest model is. An empty file is renamed for that, so again no data is written."""
+        path = self._folder / f"merge-{self._contract.hex()}-{merge.round}-{merge.merges}-{merge.digest.hex()}"
+        for earlier in [*self._folder.glob("merge-*")]:
+            earlier.replace(path)
+        path.touch()
 
     def remove(self, kind: ModelKind) -> None:
         """Delete all models of this kind."""

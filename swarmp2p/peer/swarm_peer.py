@@ -3,11 +3,11 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, TypeVar, Unpack, cast
+from typing import Any, Literal, TypeVar, Unpack, cast
 
 import trio
 from multiformats import CID
@@ -52,6 +52,7 @@ from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
 from swarmp2p.peer.hosting.membership import Membership
 from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
+from swarmp2p.peer.hosting.restarts import StartMember, run_across_swarms
 from swarmp2p.peer.hosting.ticket_planning import format_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.judgment_warning import JudgmentMonitor
@@ -76,7 +77,6 @@ from swarmp2p.peer.status_text import list_first_names, log_long_waits
 _log = logging.getLogger(__name__)
 
 ItemT = TypeVar("ItemT")
-StartMember: TypeAlias = Callable[[MemberSetup], AbstractAsyncContextManager[HostedMember]]
 
 
 class SwarmPeer:
@@ -101,9 +101,16 @@ class SwarmPeer:
     """
 
     def __init__(self, context: Context) -> None:
+        self._rounds = CompletedRoundStream()
+        self._models = MergedModels(context, self._is_over)
+        self._bridge: AsyncioBridge | None = None
+        """The link to the asyncio event loop that opened this peer, or None under trio."""
+        self._attach(context)
+
+    def _attach(self, context: Context) -> None:
+        """Create everything that belongs to one swarm. A peer that follows its founder has several in turn."""
         self._ctx = context
         self._driver = PeerMainLoop(context, self._on_applied)
-        self._rounds = CompletedRoundStream()
         self._reports = ValidationMetricCollector(context)
         self._judgments = JudgmentMonitor(context)
         self._connectivity = IsolationMonitor(context)
@@ -112,10 +119,26 @@ class SwarmPeer:
         self._last_round = 0
         self._timer = RoundTimer(context)
         self._codec_advisor = CodecAdvisor(context)
-        self._models = MergedModels(context, self._is_over)
         self._hosted: HostedMember | None = None
-        self._bridge: AsyncioBridge | None = None
-        """The link to the asyncio event loop that opened this peer, or None under trio."""
+        self._last_multiaddrs: tuple[str, ...] | None = None
+        """The addresses that tickets name between two swarms, while the network is closed."""
+        context.has_served_final_model = lambda: self._driver.finished.is_set()
+        context.prepare_to_restart = self._prepare_to_restart
+        context.close_record = self._driver.recorder.close
+
+    def _move_to(self, context: Context) -> None:
+        left = self._ctx
+        context.broadcast = left.broadcast
+        last_round = self._last_round if context.manifest.contract == left.manifest.contract else 0
+        self._attach(context)
+        self._last_round = last_round
+        self._models.use(context)
+        self._rounds.resume()
+        left.set_view(left.view)  # This wakes the callers that wait for the swarm.
+
+    async def _prepare_to_restart(self) -> None:
+        await self._models.save()
+        await self._driver.recorder.complete()
 
     @classmethod
     @accepts_old_names(*PEER_OPTIONS)
@@ -231,7 +254,8 @@ class SwarmPeer:
         the holders of a `ticket`. A later call with the same `home` resumes the swarm, also after a crash.
 
         The arguments from `members` to `draft` become the swarm's signed settings. When you resume, you may omit them,
-        but you cannot change them, except to raise `rounds`. For other settings, name a new `experiment`.
+        but you cannot change them, except to raise `rounds`, which continues from the latest model. For other settings
+        or another blockchain, name a new `experiment`.
 
         Args:
             learner: The model to train, whose current weights become the initial model. With None, the founder only
@@ -291,6 +315,11 @@ class SwarmPeer:
             experiment (str | None): The name of the swarm to run in this home, in up to 40 lowercase letters, digits,
                 dots, dashes and underscores. A new name starts another swarm for the same members, who need no new
                 tickets. Defaults to the experiment that the home ran last, or to "default" in a new home.
+            start_from (str | None): For a new `experiment`, an earlier one whose latest model becomes the initial model,
+                or "NAME:best" for its best one. It also supplies the settings that you omit. With this argument or
+                another blockchain, running members follow by themselves (docs/guides/operations/move-and-recover.md).
+            recover (bool): Whether to continue from the members' newest model if they prove that this home is from an
+                older backup. Otherwise, the founder warns and waits for `swarmp2p fleet --recover`.
             listen (str | list[str]): The addresses to listen on. Defaults to those of the last run, or to
                 "0.0.0.0:4001" in a new home.
             announce (str | list[str]): The addresses at which members reach the founder, if they differ from `listen`,
@@ -339,6 +368,8 @@ class SwarmPeer:
             approve (Callable[[Terms], bool]): A function that gets the swarm's `Terms` in a worker thread, and returns
                 True to accept them. It is called before the member enrolls in a swarm, and before the member trains for
                 more rounds than it has accepted. By default, the member accepts the founder's terms.
+            allow_validator (bool): Whether this member takes a validator's seat that the founder offers after it has
+                joined, as in a move to `validators=True`. Defaults to False. A seat that it has taken stays.
             experiment (str | None): The name of the founder's swarm to take part in. The member waits until the founder
                 has started it. Defaults to the experiment that this home ran last, or in a new home to the one that the
                 founder is running.
@@ -364,10 +395,9 @@ class SwarmPeer:
         require_known_keywords("join", options, JoinKeywords)
         options = anchor_path_arguments(options)
         ticket = anchor_ticket(ticket)
-        approve, experiment = options.get("approve"), options.get("experiment")
-        return cls._host(
-            learner, options, lambda setup: join_swarm(ticket, replace(setup, approve=approve), experiment)
-        )
+        experiment = options.get("experiment")
+        allow_validator = options.get("allow_validator", False)
+        return cls._host(learner, options, lambda setup: join_swarm(ticket, setup, experiment, allow_validator))
 
     @classmethod
     @asynccontextmanager
@@ -379,6 +409,7 @@ class SwarmPeer:
         }
         options = PeerOptions(learner=learner, **shared)
         setup = MemberSetup.of(options, arguments.get("manifest"), arguments.get("on_message"))
+        setup = replace(setup, approve=cast("JoinKeywords", arguments).get("approve"))
         async with cls._start(setup, start) as peer:
             yield peer
 
@@ -389,26 +420,49 @@ class SwarmPeer:
         bridge = bridge_for_running_loop("SwarmPeer")
         setup = replace(setup, options=replace(setup.options, on_step=bridge.wrap_step_hook(setup.options.on_step)))
 
-        @asynccontextmanager
-        async def open_in_trio() -> AsyncIterator[SwarmPeer]:
-            async with start(setup) as member, cls._run_member(member) as peer, trio.open_nursery() as nursery:
-                nursery.start_soon(peer._models.keep_saving)
-                yield peer
-                nursery.cancel_scope.cancel()
-
         with simplify_user_facing_errors():
-            async with bridge.run(open_in_trio()) as peer:
+            async with bridge.run(cls._follow_founder(setup, start)) as peer:
                 yield peer
 
     @classmethod
     @asynccontextmanager
+    async def _follow_founder(cls, setup: MemberSetup, start: StartMember) -> AsyncIterator["SwarmPeer"]:
+        """Yield one peer for all the swarms to which a member moves. They run in a task, which can close and open them."""
+        peer: SwarmPeer | None = None
+        has_started = trio.Event()
+        is_closing = trio.Event()
+
+        async def run(member: HostedMember) -> None:
+            nonlocal peer
+            if peer is None:
+                peer = cls(member.context)
+            else:
+                peer._move_to(member.context)
+            async with peer._run(member), trio.open_nursery() as nursery:
+                nursery.start_soon(peer._models.keep_saving)
+                has_started.set()
+                await is_closing.wait()
+                nursery.cancel_scope.cancel()
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(run_across_swarms, setup, start, run)
+                await has_started.wait()
+                assert peer is not None
+                yield peer
+                is_closing.set()
+                if peer._last_multiaddrs is not None:  # The next start may wait for a long time.
+                    nursery.cancel_scope.cancel()
+        finally:
+            if peer is not None:
+                peer._ctx.broadcast.close()
+
+    @classmethod
+    @asynccontextmanager
     async def _run_member(cls, member: HostedMember) -> AsyncIterator["SwarmPeer"]:
-        member.context.member_names = member.read_member_names
-        async with cls.running(member.context) as peer:
-            peer._hosted = member
-            if member.membership is not None:
-                member.membership.orders.vote_with(lambda kind, target, arg: peer.propose(kind, target=target, arg=arg))
-            yield peer
+        with closing(member.context.broadcast):
+            async with cls(member.context)._run(member) as peer:
+                yield peer
 
     @classmethod
     @asynccontextmanager
@@ -423,23 +477,37 @@ class SwarmPeer:
         Yields:
             The running peer.
         """
-        peer = cls(context)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(peer._drive)
-            nursery.start_soon(
-                log_long_waits, peer._describe_wait, peer._connectivity.check, peer._driver.pace.is_wait_usual
-            )
-            nursery.start_soon(publish_own_multiaddr_changes, context.contract, context.host, peer._members)
-            nursery.start_soon(maintain_status_file, context, peer.status)
-            try:
+        with closing(context.broadcast):
+            async with cls(context)._run(None) as peer:
                 yield peer
-                await peer._prepare_to_close()
+
+    @asynccontextmanager
+    async def _run(self, member: HostedMember | None) -> AsyncIterator["SwarmPeer"]:
+        ctx = self._ctx
+        self._hosted = member
+        if member is not None:
+            ctx.member_names = member.read_member_names
+        if self._membership is not None:
+            self._membership.orders.vote_with(lambda kind, target, arg: self.propose(kind, target=target, arg=arg))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._drive)
+            nursery.start_soon(
+                log_long_waits, self._describe_wait, self._connectivity.check, self._driver.pace.is_wait_usual
+            )
+            nursery.start_soon(publish_own_multiaddr_changes, ctx.contract, ctx.host, self._members)
+            nursery.start_soon(maintain_status_file, ctx, self._status_in_contract)
+            multiaddrs = tuple(ctx.host.multiaddrs())
+            try:
+                yield self
+                await self._prepare_to_close()
             finally:
                 nursery.cancel_scope.cancel()
-                context.broadcast.close()
+                self._last_multiaddrs = multiaddrs
 
     async def _prepare_to_close(self) -> None:
         """Save the newest models. If the swarm has stopped, record its end, and give the others time to do so."""
+        if self._last_multiaddrs is not None:
+            return
         await self._models.save()
         await self._driver.recorder.complete()
         if self._ctx.view.phase is Phase.STOPPED:
@@ -519,7 +587,7 @@ class SwarmPeer:
             self._codec_advisor.add(times)
         self._rounds.add(
             Round(
-                number=number,
+                number=ctx.origin.earlier_rounds + number,
                 phase=ctx.view.phase,
                 leaders=tuple(f"0x{a.hex()}" for a in ctx.leaders_by_round.get(number, ())),
                 merged=cid(merged, ctx.config.size),
@@ -529,8 +597,8 @@ class SwarmPeer:
                 reports=self._reports.for_model(merged),
                 seconds=seconds,
                 training=training,
-                merged_rounds=ctx.view.merged_rounds,
-                max_rounds=ctx.view.max_rounds,
+                merged_rounds=ctx.total_merges(ctx.view.merged_rounds),
+                max_rounds=ctx.total_merges(ctx.view.max_rounds),
             )
         )
         ctx.notify_change()
@@ -651,9 +719,10 @@ class SwarmPeer:
         return self.orders()[-1]
 
     def continue_swarm(self, rounds: int | None = None) -> Order:
-        """Make the members vote to reopen a stopped swarm from its best model. Only the founder can call this.
+        """Make the members continue a stopped swarm. Only the founder can call this.
 
-        Their peers must run for that. Call `run` or `rounds` again to follow the new rounds.
+        One that has reached its limit continues from its latest model, and one that stopped early from its best one.
+        The members' peers must run for that. Call `run` or `rounds` again to follow the new rounds.
 
         Args:
             rounds: The number of further merges. By default, the swarm runs until its present limit.
@@ -722,7 +791,7 @@ class SwarmPeer:
         Args:
             after: The round number that the loaded model's round must exceed.
         """
-        while self._last_round <= after and not self._is_over():
+        while self._ctx.origin.earlier_rounds + self._last_round <= after and not self._is_over():
             await self._ctx.wait_for_change()
 
     def events(self) -> trio.MemoryReceiveChannel[Event]:
@@ -766,7 +835,7 @@ class SwarmPeer:
         """The multiaddresses at which other nodes can reach this peer, each ending in `/p2p/<PeerID>`."""
         if bridge := bridge_for_caller(self):
             return bridge.snapshot.multiaddrs
-        return tuple(self._ctx.host.multiaddrs())
+        return self._last_multiaddrs or tuple(self._ctx.host.multiaddrs())
 
     @property
     def result(self) -> Result:
@@ -785,7 +854,7 @@ class SwarmPeer:
             reason=view.stop_reason.name.lower(),
             head=self.head,
             best=self.best,
-            rounds=view.merged_rounds,
+            rounds=self._ctx.total_merges(view.merged_rounds),
             without_final_model=self._name_members_without_final_model(),
             contributions=tracker.list_contributions(),
             is_best_judged=is_best_judged(view, self._ctx.config.contracts, tracker.tally),
@@ -799,6 +868,17 @@ class SwarmPeer:
         """
         if bridge := bridge_for_caller(self):
             return bridge.snapshot.status
+        ctx = self._ctx
+        status = self._status_in_contract()
+        return replace(
+            status,
+            round=ctx.origin.earlier_rounds + status.round,
+            merged_rounds=ctx.total_merges(status.merged_rounds),
+            max_rounds=ctx.total_merges(status.max_rounds),
+        )
+
+    def _status_in_contract(self) -> Status:
+        """Return the status with the contract's own round numbers, which commands compare with the chain."""
         return build_status(
             self._ctx,
             self._driver.reconciler,

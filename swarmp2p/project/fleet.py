@@ -13,7 +13,7 @@ import trio
 from multiformats import CID
 
 from swarmp2p.common.experiment_names import current_experiment
-from swarmp2p.common.home import key_of
+from swarmp2p.common.home import Home, key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import (
     BEST_MODEL_FILE,
@@ -28,11 +28,12 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.validator.program import MIN_VALIDATORS
-from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.errors import ConfigError, HomeLocked, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.hosting.creating import load_own_swarm
-from swarmp2p.peer.hosting.experiments import has_experiment
+from swarmp2p.peer.hosting.experiments import has_experiment, is_switch_unfinished, select_experiment
+from swarmp2p.peer.hosting.home_description import is_usual_manifest
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.node_settings import (
     NodeSettings,
@@ -40,6 +41,8 @@ from swarmp2p.peer.hosting.node_settings import (
 )
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
+from swarmp2p.peer.roster_file import RosterFile
+from swarmp2p.peer.status_text import list_first_names
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from swarmp2p.project.founding.open import EMBEDDED_CHAIN_WARNING
 
@@ -58,6 +61,18 @@ class FleetNodeOptions:
     experiment: str | None = None
     mdns: bool = False
     """Unlike the others, this applies to one run only."""
+    start_from: str | None = None
+    recover: bool = False
+
+
+def can_start_node(folder: Path, home: Path) -> bool:
+    """Return whether a home is that of the fleet in `folder`, and no peer is using it."""
+    try:
+        with Home.open(home, create=False):
+            is_app = (home / MANIFEST_FILE).exists()
+            return not is_app and ((folder / MANIFEST_FILE).exists() or is_usual_manifest(home, folder / MANIFEST_FILE))
+    except HomeLocked:
+        return False
 
 
 def plan_fleet(
@@ -82,47 +97,56 @@ def plan_fleet(
             "Invite partners with `swarmp2p open`, or run `swarmp2p fleet` in another directory.",
         )
     with open_or_create_home(home) as opened:
+        if is_switch_unfinished(home, folder / MANIFEST_FILE) and is_usual_manifest(home, folder / MANIFEST_FILE):
+            select_experiment(home, folder / MANIFEST_FILE, None)
         is_first = not has_experiment(home, folder / MANIFEST_FILE, None)
-        current = None
+        current = rounds = None
         if is_first or (folder / MANIFEST_FILE).exists():
             current = load_own_swarm(folder / MANIFEST_FILE, home, opened.key.address)
         if current is not None and options.experiment in (None, current_experiment(home)):
-            _warn_of_unused_draft(folder / DRAFT_MANIFEST_FILE, current, home / INITIAL_MODEL_FILE)
+            rounds = _review_draft(folder / DRAFT_MANIFEST_FILE, current, home)
         is_new = not has_experiment(home, folder / MANIFEST_FILE, options.experiment)
     stored = NodeSettings.load(home)
-    has_validators = options.validators or (bool(stored.genesis) and not is_first)
+    has_validators = options.validators or (bool(stored.genesis) and not is_first and not (is_new and options.rpc))
     if has_validators and not (request.seats or TicketStore(home).all()):
         request = replace(request, seats=request.names[: MIN_VALIDATORS - 1])
     tickets = FleetTickets(folder, home, report)
     planned = tickets.plan(request, has_validators=has_validators)
     arguments = CreateKeywords(
         home=home, manifest=folder / MANIFEST_FILE, listen=options.listen, announce=options.announce,
-        validators=has_validators, on_message=report, mdns=options.mdns, experiment=options.experiment,
+        on_message=report, mdns=options.mdns, experiment=options.experiment, start_from=options.start_from,
+        recover=options.recover,
     )  # fmt: skip
+    tickets.offer_seats(request.seats)
+    if options.validators:
+        arguments["validators"] = True
+    if rounds is not None:
+        arguments["rounds"] = rounds
     if options.rpc:
         arguments["rpc"] = options.rpc
     if options.relay:
         arguments["relay"] = options.relay
-    if is_new:
+    if is_new and (options.start_from is None or (folder / DRAFT_MANIFEST_FILE).exists()):
         arguments["draft"] = folder / DRAFT_MANIFEST_FILE
+    if is_new and options.start_from is None:
         devices = sum(not issued.is_revoked for issued in planned.values())
         arguments["members"] = _count_initial_devices(folder / DRAFT_MANIFEST_FILE, devices)
     return arguments, FleetNodeServices(folder, tickets, planned, report)
 
 
-def _warn_of_unused_draft(path: Path, stored: Manifest, model: Path) -> None:
-    """Warn if the draft or its model has changed since the swarm was founded. A fleet also resumes without them."""
+def _review_draft(path: Path, stored: Manifest, home: Path) -> int | None:
+    """Return the draft's number of rounds if that applies, and warn of its other changes. A fleet also resumes without it."""
     if not path.exists():
-        return
+        return None
     try:
         stated = SwarmDraft({"draft": path})
-        if (file := stated.draft.initial_model) is not None and not file.exists():
-            return
-        differences = [*stated.differences_from(stored, model)]
+        origin = RosterFile(home, stored.founders[0]).current.origin_of(stored.contract)
+        has_model = (file := stated.draft.initial_model) is None or file.exists()
+        differences = [*stated.differences_from(stored, home / INITIAL_MODEL_FILE, origin)] if has_model else []
         stated.warn_of_late_facts(stored)
     except (SwarmError, OSError) as error:
         _log.warning("The fleet resumes without %s, which cannot be compared with its swarm: %s", path, error)
-        return
+        return None
     if differences:
         _log.warning(
             "The fleet resumes its swarm, to which the changes in %s do not apply: %s. To train with them, pass a new "
@@ -130,14 +154,7 @@ def _warn_of_unused_draft(path: Path, stored: Manifest, model: Path) -> None:
             path,
             "; ".join(differences),
         )
-    if rounds := stated.raised_rounds(stored):
-        _log.warning(
-            "`rounds.max_rounds` in %s is %d, but the swarm was founded with %d. To add rounds once it has stopped, run "
-            "`swarmp2p fleet --continue ROUNDS`",
-            path,
-            rounds,
-            stored.max_rounds,
-        )
+    return stated.rounds if (stated.rounds or 0) >= origin.earlier_merges + stored.max_rounds else None
 
 
 def add_tickets_to_running_fleet(
@@ -160,6 +177,7 @@ def add_tickets_to_running_fleet(
     if not addresses:
         raise ConfigError("The fleet's node is still starting.", "Try again once it has written the first tickets.")
     tickets.store(tickets.plan(request, has_validators=bool(NodeSettings.load(home).genesis)))
+    tickets.offer_seats(request.seats)
     tickets.write_files(load_manifest(folder / MANIFEST_FILE).name, key, addresses)
 
 
@@ -211,10 +229,14 @@ class FleetNodeServices:
         if settings.chain_port:
             self._report(EMBEDDED_CHAIN_WARNING)
         elif settings.genesis:
-            seats = [
-                settings.name,
-                *(name for name, issued in self._planned.items() if issued.seat and not issued.is_revoked),
+            roster = ctx.roster.current
+            seats = [settings.name] + [
+                name
+                for name, issued in self._planned.items()
+                if (issued.seat or issued.address in roster.offered_seats) and not issued.is_revoked
             ]
+            if untaken := sorted(roster.names[key] for key in roster.offered_seats - roster.seated - roster.revoked):
+                self._report(f"To take its seat, each of these needs --allow-validator: {list_first_names(untaken)}.")
             self._report(
                 f"The seats of the validators are for {join_with_and(seats)}. The fleet survives the loss of this machine "
                 f"once {MIN_VALIDATORS} are running, if another of them accepts connections."

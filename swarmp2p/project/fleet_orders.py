@@ -10,6 +10,7 @@ import trio
 
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import KEY_FILE, Key
+from swarmp2p.common.liveness import running_since
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP
@@ -19,6 +20,12 @@ from swarmp2p.peer.hosting.creating import load_own_swarm
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
+from swarmp2p.peer.hosting.outdated_founder import (
+    has_nothing_to_continue,
+    order_recovery,
+    outdated_error,
+    read_missing_merge,
+)
 from swarmp2p.peer.hosting.stored_role import Role
 from swarmp2p.project.fleet_tickets import FleetTickets
 
@@ -63,6 +70,7 @@ class FleetOrders:
         if (manifest := load_own_swarm(path, home, key.address)) is None:
             raise ConfigError(f"There is no {path} here.", "Run the command in the fleet's directory.")
         self._path = path
+        self._home = home
         self._manifest = manifest
         self._report = report
         self._records = FounderRecords(home, key)
@@ -106,6 +114,9 @@ class FleetOrders:
                     await self._write_tickets(contract, request.replace)
                 pending = await self._wait_for_effect(contract, request)
         except ChainUnreachable:
+            if request.action == CONTINUE and self._has_next_part():  # The founder restarts its chain for that.
+                self._report("The swarm continues.")
+                return
             raise SwarmWaiting(
                 "The order is stored, but the fleet's blockchain does not answer.",
                 f"{_START_NODE_HINT}, which passes the order on, and writes any new ticket.",
@@ -123,6 +134,36 @@ class FleetOrders:
         if request.action is not None:
             effects = {STOP: "has stopped", ROLLBACK: "has returned to its best model", CONTINUE: "continues"}
             self._report(f"The swarm {effects[request.action]}.")
+
+    def _has_next_part(self) -> bool:
+        return self._manifest.contract in self._records.roster.refresh().continued
+
+    async def recover(self) -> None:
+        """Order the running founder to recover once its members have proved it out of date, and wait until it has."""
+        home = self._home
+        contract = self._manifest.contract
+        is_ordered = False
+        if running_since(home) is None and read_missing_merge(home, contract) is None:
+            raise ConfigError(
+                "The members can report only to a running founder.", f"{_START_NODE_HINT}, and try again."
+            )
+        self._report("Waiting for the devices.")
+        with trio.move_on_after(2 * CONFIRMATION_TIMEOUT):
+            while (is_outdated := read_missing_merge(home, contract) is not None) or not is_ordered:
+                if has_nothing_to_continue(home):
+                    self._report(str(outdated_error(home)))
+                    return
+                if is_outdated and not is_ordered:
+                    order_recovery(home)
+                    is_ordered = True
+                await trio.sleep(_POLL_INTERVAL)
+            self._report("The swarm has recovered. The founder's log names the model from which it continues.")
+            return
+        if is_ordered:
+            raise SwarmWaiting(
+                "The order is stored, but has not taken effect yet.", "Keep the founder and the devices running."
+            )
+        self._report("No member has proved that this founder is out of date, so nothing was changed.")
 
     async def _store(self, request: OrderRequest) -> None:
         records, contract = self._records, self._manifest.contract

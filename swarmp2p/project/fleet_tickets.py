@@ -77,10 +77,11 @@ class FleetTickets:
                 tickets, name, has_validators, seat=seat, days=None if seat else request.days,
                 max_weight=request.max_weight, ticket_days=request.ticket_days,
             )  # fmt: skip
+        joined = {admission.name for admission in self._records.roster.current.current_admissions}
         for name in request.seats:
-            if name not in tickets or not tickets[name].seat:
+            if not ((name in tickets and tickets[name].seat) or (has_validators and name in joined)):
                 raise ConfigError(
-                    f"--seat {name} applies only to a new ticket, and this command issues none for that name.",
+                    f"--seat {name} applies only to a new ticket, or to a member of a fleet with --validators.",
                     "List the name as a DEVICE too, or replace its unused ticket with --renew NAME.",
                 )
         _require_limits_apply(request, [tickets[name] for name in (*request.names, *request.renew)])
@@ -91,6 +92,9 @@ class FleetTickets:
                 "Pass their number, as in `swarmp2p fleet --devices 8`, or their names.",
             )
         return tickets
+
+    def offer_seats(self, names: Sequence[str]) -> None:
+        self._records.offer_seats(names)
 
     def store(self, planned: dict[str, IssuedInvitationTicket]) -> None:
         """Record the new tickets of a plan. The others are left alone, because a running node may have updated them."""

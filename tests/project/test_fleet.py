@@ -172,7 +172,7 @@ def test_a_resumed_fleet_warns_of_changes_that_need_a_new_experiment(folder, cha
 
     save_file(initial_model(), model)
     draft.write_text(draft.read_text().replace("5", "9") + "rounds.sync_interval = 7\n")
-    assert re.search(r"`rounds\.sync_interval` in the draft is 7.*\n.*is 9.*--continue", warnings())
+    assert re.search(r"`rounds\.sync_interval` in the draft is 7[^;]*--experiment$", warnings())
     for file in (model, draft):
         file.unlink()
         assert warnings() == ""

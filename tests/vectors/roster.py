@@ -62,6 +62,28 @@ FACTS: dict[str, dict[str, Any]] = {
     "order": _order(ballot=0),
     "order for a later ballot": _order(ballot=1),
     "completion": {"kind": "completion", "subject": "1", "took_effect": True},
+    "private updates": {"kind": "private-updates", "contract": CONTRACT, "key": _key("south"), "count": 12},
+    "round limit": {"kind": "round-limit", "id": 2, "contract": CONTRACT, "rounds": 12, "round": 6},
+    "move": {
+        "kind": "move",
+        "id": 3,
+        "previous": CONTRACT,
+        "contract": "04" * 20,
+        "name": "default",
+        "terms": "05" * 32,
+        "is_ordered": True,
+    },
+    "origin": {
+        "kind": "origin",
+        "contract": "04" * 20,
+        "source": CONTRACT,
+        "merges": 6,
+        "start_from": "",
+        "earlier_merges": 6,
+        "earlier_rounds": 7,
+        "ancestors": f"{'06' * 32} {'07' * 32}",
+    },
+    "seat": {"kind": "seat", "key": _key("east"), "is_taken": False},
     "unknown kind": {"kind": "from-a-later-release", "values": [1, {"b": None, "a": "x"}]},
 }
 

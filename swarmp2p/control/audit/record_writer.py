@@ -110,6 +110,8 @@ class RecordWriter:
         self._file_version: tuple[int, int, int] | None = None
         self._cursor: _ScanCursor | None = None
         self._window = FIRST_WINDOW_BLOCKS
+        self.keeps_merges = False
+        """Whether to refuse a reorganization that would withdraw the latest model."""
         self.has_more_blocks = False
         """Whether the last call of `read_new_logs` ended before the requested block."""
         self.scan_requests = 0
@@ -248,6 +250,8 @@ class RecordWriter:
         if self._earlier_entries is None or (self._earlier_entries and not reaches_chain):
             await trio.to_thread.run_sync(self._read_ends, None)
             return await self._withdraw_replaced_entries()
+        if self.keeps_merges and self.head != (self._ends[kept - 1].head if kept else self._manifest.genesis):
+            raise WrongChain("The blockchain lacks a merge that the local record has.")
         _log.warning(
             "The blockchain has replaced block %d, so the local record now follows the new blocks. If such "
             "reorganizations are normal on this blockchain, increase `confirmations` under [local] in swarm.toml",

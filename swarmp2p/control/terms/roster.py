@@ -11,19 +11,24 @@ from functools import cached_property
 from typing import TypeVar
 
 from swarmp2p.control.terms.roster_facts import (
+    STOP,
     Admission,
     AutomaticRenewal,
     Completion,
     Entry,
     Fact,
+    Move,
+    Origin,
     PrivateUpdates,
     Renewal,
     Revocation,
+    RoundLimit,
+    SeatOffer,
     VoteOrder,
     Withdrawal,
 )
-from swarmp2p.core.chain_view import Member
-from swarmp2p.core.types import Address, Status
+from swarmp2p.core.chain_view import Member, View
+from swarmp2p.core.types import Address, Phase, Status, StopReason
 
 FactT = TypeVar("FactT", bound=Fact)
 
@@ -149,6 +154,44 @@ class Roster:
         facts = sorted(self.facts(PrivateUpdates), key=lambda fact: fact.count)
         return {(fact.contract, fact.key): fact.count for fact in facts}
 
+    @cached_property
+    def seated(self) -> frozenset[Address]:
+        """The keys that have agreed to run a validator, with their ticket or later."""
+        taken = (offer.key for offer in self.facts(SeatOffer) if offer.is_taken)
+        return frozenset([*taken, *(key for key, admission in self.admissions.items() if admission.seat)])
+
+    @cached_property
+    def offered_seats(self) -> frozenset[Address]:
+        return frozenset(offer.key for offer in self.facts(SeatOffer))
+
+    # Experiments
+
+    @cached_property
+    def moves(self) -> dict[Address, Move]:
+        """The latest move to each contract."""
+        return {move.contract: move for move in sorted(self.facts(Move), key=lambda move: move.id)}
+
+    @cached_property
+    def origins(self) -> dict[Address, Origin]:
+        return {origin.contract: origin for origin in self.facts(Origin)}
+
+    @cached_property
+    def continued(self) -> frozenset[Address]:
+        """The swarms whose experiment has a later part."""
+        return frozenset(origin.source for origin in self.origins.values() if not origin.start_from)
+
+    def origin_of(self, contract: Address) -> Origin:
+        """Return where a swarm's initial model comes from. For a new model, `source` is empty and the counts are 0."""
+        return self.origins.get(contract) or Origin(contract, b"", 0)
+
+    def successors(self, contract: Address, *, only_ordered: bool = True) -> set[Address]:
+        """Return the swarms to which the founder has gone on from this one, in any number of moves."""
+        moves = [move for move in self.facts(Move) if move.is_ordered or not only_ordered]
+        reached = {contract}
+        while further := {move.contract for move in moves if move.previous in reached} - reached:
+            reached |= further
+        return reached - {contract}
+
     # Orders
 
     @cached_property
@@ -171,3 +214,17 @@ class Roster:
         """Return a swarm's latest order, unless it has ended."""
         latest = next((order for order in reversed(self.orders) if order.contract == contract), None)
         return None if latest is None or str(latest.id) in self.outcomes else latest
+
+    @cached_property
+    def round_limits(self) -> dict[Address, RoundLimit]:
+        return {limit.contract: limit for limit in sorted(self.facts(RoundLimit), key=lambda limit: limit.id)}
+
+    def raised_limit(self, contract: Address, view: View) -> RoundLimit | None:
+        """Return the higher limit to which a swarm should continue. Any early stop after its signing cancels it."""
+        limit = self.round_limits.get(contract)
+        if limit is None or limit.rounds <= view.max_rounds:
+            return None
+        if any(order.contract == contract and order.action == STOP and order.id > limit.id for order in self.orders):
+            return None
+        has_stopped_early = view.phase is Phase.STOPPED and view.stop_reason is not StopReason.MAX_ROUNDS
+        return None if has_stopped_early and view.round != limit.round else limit

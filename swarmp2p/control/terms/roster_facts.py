@@ -127,9 +127,76 @@ class Completion(Fact):
     took_effect: bool
 
 
+@dataclass(frozen=True, slots=True)
+class RoundLimit(Fact):
+    """A swarm should go on from its latest model until it has merged `rounds` times. The highest `id` counts."""
+
+    KIND = "round-limit"
+    id: int
+    contract: bytes
+    rounds: int
+    round: int
+    """The round in which the swarm had stopped, or 0 if it was still running."""
+
+
+@dataclass(frozen=True, slots=True)
+class Move(Fact):
+    """The founder has left the swarm `previous` for the swarm `contract`, which is its experiment `name`."""
+
+    KIND = "move"
+    id: int
+    previous: bytes
+    contract: bytes
+    name: str
+    terms: str
+    """The digest of the new swarm's manifest."""
+    is_ordered: bool
+    """Whether the members should follow by themselves."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin(Fact):
+    """A swarm's initial model comes from the swarm `source`, which had merged `merges` times."""
+
+    KIND = "origin"
+    contract: bytes
+    source: bytes
+    merges: int
+    start_from: str = ""
+    """The founder's argument of that name, or empty if the swarm is the next part of the same experiment."""
+    earlier_merges: int = 0
+    """The merges in the experiment's earlier parts, which count toward its `rounds`."""
+    earlier_rounds: int = 0
+    """The round of the initial model, counted over all earlier parts."""
+    ancestors: str = ""
+    """The digests of the models before the initial one, newest first and separated by spaces."""
+
+
+@dataclass(frozen=True, slots=True)
+class SeatOffer(Fact):
+    """A member whose ticket had no seat may take one, or has done so."""
+
+    KIND = "seat"
+    key: bytes
+    is_taken: bool
+
+
 _FACT_TYPES: dict[str, type[Fact]] = {
     kind.KIND: kind
-    for kind in (Admission, Renewal, AutomaticRenewal, Revocation, Withdrawal, PrivateUpdates, VoteOrder, Completion)
+    for kind in (
+        Admission,
+        Renewal,
+        AutomaticRenewal,
+        Revocation,
+        Withdrawal,
+        PrivateUpdates,
+        VoteOrder,
+        Completion,
+        RoundLimit,
+        Move,
+        Origin,
+        SeatOffer,
+    )
 }
 
 

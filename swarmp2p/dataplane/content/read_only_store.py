@@ -37,7 +37,7 @@ class StoreDirectoryReader:
 
     def has(self, name: Digest) -> bool:
         """Return whether the directory contains the complete file with the digest `name`."""
-        return self._object_path(name).exists()
+        return self.object_path(name).exists()
 
     def leaf_list(self, name: Digest) -> bytes | None:
         """Return a file's chunk hashes, or None if the file is absent.
@@ -52,7 +52,7 @@ class StoreDirectoryReader:
         Raises:
             ContentUnavailable: The chunk is not in the directory.
         """
-        chunk = _read_file_byte_range(self._object_path(name), index * CHUNK_SIZE, CHUNK_SIZE)
+        chunk = _read_file_byte_range(self.object_path(name), index * CHUNK_SIZE, CHUNK_SIZE)
         if chunk is not None:
             return chunk
         leaves, partial_chunk = self.leaf_list(name), self._read_partial_chunk(name, index)
@@ -71,14 +71,14 @@ class StoreDirectoryReader:
             path, start = rotated, offset_in_circularly_shifted_file(rotated, index, record.size)
         return _read_file_byte_range(path, start, chunk_range_size_in_bytes(index, record.size))
 
-    def _object_path(self, name: Digest) -> Path:
+    def object_path(self, name: Digest) -> Path:
         return self._folder / "objects" / name.hex()
 
     def _part_dir(self, name: Digest) -> Path:
         return self._folder / "parts" / f"f-{name.hex()}"
 
     def _read_leaf_list(self, name: Digest) -> bytes | None:
-        path = self._object_path(name)
+        path = self.object_path(name)
         exists = path.exists()
         for record in (
             StoredFileMetadata.read(metadata_path_for(path)) if exists else None,

@@ -1,8 +1,10 @@
 """The ticket server of a sole founder, which admits the holders of its tickets and answers the roster's members."""
 
+import json
+import logging
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import trio
@@ -12,29 +14,37 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.roster import Standing
-from swarmp2p.control.terms.roster_facts import Revocation
+from swarmp2p.control.terms.roster_facts import Move, Origin, Revocation
 from swarmp2p.core.chain_view import Member
-from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import Address, Status
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.experiments import other_experiments
 from swarmp2p.peer.hosting.founder_duties import sign_invitation
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.issued_tickets import find_presented_ticket
-from swarmp2p.peer.hosting.roster_exchange import RosterExchange
-from swarmp2p.peer.hosting.seats import Seats
+from swarmp2p.peer.hosting.member_histories import MemberHistories
+from swarmp2p.peer.hosting.roster_exchange import RosterExchange, verify_roster
+from swarmp2p.peer.hosting.seats import MAX_SEATS, Seats
+from swarmp2p.peer.hosting.succession import find_expelled
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     MODEL_HEADER_FILE,
+    MOVE_REVISION,
     ROSTER_REVISION,
+    UPLOAD_ROUTE,
+    HistoryRequest,
     MembershipOffer,
     StandingRequest,
     StandingResponse,
     StepRequest,
+    UploadRequest,
+    parse_ticket_message,
 )
 from swarmp2p.peer.hosting.ticket_server import NotReadyError, TicketRefusal, TicketServer
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, unused_ticket_names
+
+_log = logging.getLogger(__name__)
 
 _NEW_TICKET_HINT = "Ask the founder for a new ticket, and use it with a new home directory."
 
@@ -59,6 +69,8 @@ class MemberTicketServer(TicketServer):
         self._tickets = records.tickets
         self._stored_tickets = {issued.digest for issued in self._tickets.all().values()}
         """The tickets that may be from a backup."""
+        self.histories = MemberHistories(ctx, exchange)
+        self._told_to_upgrade: set[Address] = set()
         self.set_founded(ctx.manifest, ctx.contract, ctx.clock)
 
     def awaited_names(self) -> list[str]:
@@ -98,7 +110,8 @@ class MemberTicketServer(TicketServer):
     ) -> MembershipOffer:
         ctx = self._ctx
         has_roster = request.revision >= ROSTER_REVISION
-        if issued.seat and not (has_roster or (request.revision and self._seats and self._seats.can_list(caller))):
+        has_seat = self._has_seat(issued, caller, request)
+        if has_seat and not (has_roster or (request.revision and self._seats and self._seats.can_list(caller))):
             raise TicketRefusal("The holder of this ticket runs one of the swarm's validators.", "Upgrade swarmp2p.")
         member = await self._read_member(caller)
         if issued.used and ctx.roster.current.standing(caller, member, self._now()) is Standing.EXPIRED:
@@ -108,32 +121,82 @@ class MemberTicketServer(TicketServer):
             offer,
             terms=render(self._shared_terms()),
             max_weight=member.max_weight if member.status.enrolled else max_weight,
-            experiment=current_experiment(self._home) if has_roster else "",
+            experiment=self._name_experiment(request.revision) if has_roster else "",
+            merges=ctx.origin.earlier_merges if has_roster else 0,
         )
         if request.yes:
             if not issued.used and not member.term and member.status is Status.NONE:
                 await trio.to_thread.run_sync(self._records.admit, issued)
                 self._exchange.apply()
+            if has_seat and caller not in ctx.roster.current.seated and self._invite(member, offer.max_weight):
+                await trio.to_thread.run_sync(self._records.give_seat, caller)
+                self._exchange.apply()
             invitations = [invitation.to_json() for invitation in self._invite(member, offer.max_weight)]
             entries = ctx.roster.current.entries.values() if has_roster and invitations else ()
             offer = replace(offer, invitations=invitations, roster=[entry.to_json() for entry in entries])
         if self._seats is not None:
-            if issued.seat and offer.invitations:
+            if has_seat and offer.invitations:
                 self._seats.grant(caller, self._key)
-            offer = replace(offer, seat=issued.seat, seats=str(self._seats.signed))
+            offer = replace(offer, seat=has_seat, seats=str(self._seats.signed))
         return offer
 
+    def _has_seat(self, issued: IssuedInvitationTicket, caller: Address, request: StepRequest) -> bool:
+        if self._seats is None:
+            return False
+        roster = self._ctx.roster.current
+        takes_offer = request.seat and caller in roster.offered_seats and len(self._seats.holders) < MAX_SEATS
+        return issued.seat or caller in roster.seated or takes_offer
+
+    def _name_experiment(self, revision: int) -> str:
+        """Release 0.4.0 tells swarms apart by name, so it gets another one for each later part of an experiment."""
+        name = current_experiment(self._home)
+        origin = self._ctx.origin
+        is_later_part = origin.source and not origin.start_from
+        return f"{name[:33]}-{origin.contract.hex()[:6]}" if is_later_part and revision < MOVE_REVISION else name
+
     async def _answer_standing(self, caller: Address, request: StandingRequest) -> StandingResponse:
-        ctx = self._ctx
-        standing = ctx.roster.refresh().standing(caller, None, self._now())
-        if standing is Standing.STRANGER:  # A successful request would exempt its connection from the limits.
-            raise TicketRefusal("This key has not joined with a ticket.", "Ask the founder for one.")
+        standing = self._ctx.roster.refresh().standing(caller, None, self._now())
         if standing is Standing.REVOKED:
             return StandingResponse(standing.value)
+        if standing is not Standing.STRANGER:
+            response = await self._describe_standing(caller, request, standing)
+            return replace(response, wants_history=await self.histories.asks(caller, request))
+        with suppress(MessageRefused):
+            was_admitted = caller in verify_roster(request.roster[:1], self._key.address).admissions
+            if was_admitted and await self.histories.asks(caller, request, is_unknown=True):
+                return StandingResponse(standing.value, wants_history=True)
+        # A successful request would exempt its connection from the limits.
+        raise TicketRefusal("This key has not joined with a ticket.", "Ask the founder for one.")
+
+    async def _receive_history(self, caller: Address, target: bytes, body: bytes) -> bytes:
+        if target == UPLOAD_ROUTE:
+            await self.histories.receive_piece(caller, parse_ticket_message(UploadRequest, body))
+            return b"{}"
+        response = await self.histories.answer(caller, parse_ticket_message(HistoryRequest, body))
+        return json.dumps(asdict(response)).encode()
+
+    def _point_to_experiment(self, caller: Address, request: StandingRequest, standing: Standing) -> StandingResponse:
+        ctx = self._ctx
+        roster = ctx.roster.current
+        name = self._name_experiment(request.revision)
+        is_ordered = ctx.manifest.contract in roster.successors(bytes.fromhex(request.contract))
+        if is_ordered and request.revision < MOVE_REVISION and caller not in self._told_to_upgrade:
+            self._told_to_upgrade.add(caller)
+            _log.warning(
+                "%s runs swarmp2p 0.4, which does not follow the founder by itself. Upgrade it. If the blockchain is the "
+                "same, you can restart it with `--experiment %s` instead",
+                roster.names[caller],
+                name,
+            )
+        news = [item.to_json() for item in roster.entries.values() if isinstance(item.fact, Revocation | Move | Origin)]
+        return StandingResponse(standing.value, experiment=name, roster=news, contract=ctx.manifest.contract.hex())
+
+    async def _describe_standing(
+        self, caller: Address, request: StandingRequest, standing: Standing
+    ) -> StandingResponse:
+        ctx = self._ctx
         if request.contract != ctx.manifest.contract.hex():
-            entries = ctx.roster.current.entries.values()
-            revocations = [entry.to_json() for entry in entries if isinstance(entry.fact, Revocation)]
-            return StandingResponse(standing.value, experiment=current_experiment(self._home), roster=revocations)
+            return self._point_to_experiment(caller, request, standing)
         member = await self._read_member(caller)
         standing = ctx.roster.current.standing(caller, member, self._now())
         max_weight = member.max_weight if member.status.enrolled else ctx.roster.current.admissions[caller].max_weight
@@ -147,13 +210,10 @@ class MemberTicketServer(TicketServer):
         """Return the contract's entry for a key. An expulsion from another experiment counts for this one too."""
         contract = self._ctx.contract
         member = await contract.member(key)
-        if not member.term and isinstance(contract, SwarmContract):
-            for other in await trio.to_thread.run_sync(other_experiments, self._home):
-                if (
-                    await SwarmContract(contract.rpc, other.contract, self._key.secret).member(key)
-                ).status is Status.BARRED:
-                    return replace(member, status=Status.BARRED)
-        return member
+        if member.term or not isinstance(contract, SwarmContract):
+            return member
+        is_expelled = await find_expelled(contract, self._ctx.manifest, self._home, [key])
+        return replace(member, status=Status.BARRED) if is_expelled else member
 
     def _invite(self, member: Member, max_weight: int) -> list[Invitation]:
         roster = self._ctx.roster.current

@@ -10,6 +10,7 @@ import trio
 
 from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
+from swarmp2p.core.types import Address
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE
@@ -26,9 +27,9 @@ async def is_approved(approve: Approve, terms: Terms) -> bool:
     return isinstance(answer, bool | np.bool_) and bool(answer)
 
 
-def record_approval(home: Path, manifest: Manifest) -> None:
+def record_approval(home: Path, contract: Address, rounds: int) -> None:
     """Store the number of rounds that the site has approved for a swarm."""
-    own = {manifest.contract.hex(): manifest.max_rounds}
+    own = {contract.hex(): rounds}
     update_command_state(
         home / DEVICE_STATE_FILE, lambda state: state | {"approved_rounds": state.get("approved_rounds", {}) | own}
     )
@@ -52,7 +53,7 @@ async def review_further_rounds(ctx: Context, approve: Approve | None) -> None:
             reviewed = rounds
             terms = _describe_terms(ctx, rounds)
             if approve is not None and await is_approved(approve, terms):
-                await trio.to_thread.run_sync(record_approval, ctx.home.path, terms.manifest)
+                await trio.to_thread.run_sync(record_approval, ctx.home.path, ctx.manifest.contract, rounds)
                 ctx.approved_rounds = rounds
             else:
                 ctx.refused_rounds = rounds
@@ -65,9 +66,9 @@ def _describe_terms(ctx: Context, rounds: int) -> Terms:
     me = ctx.view.member(ctx.store.me)
     admission = ctx.roster.current.admissions.get(ctx.store.me)
     return Terms(
-        manifest=replace(ctx.manifest, max_rounds=rounds),
+        manifest=replace(ctx.manifest, max_rounds=ctx.total_merges(rounds)),
         name=f"0x{ctx.store.me.hex()}" if admission is None else admission.name,
         days=0 if me is None else max(0, round((me.expires - ctx.clock()) / SECONDS_PER_DAY)),
         max_weight=0 if me is None else me.max_weight,
-        seat=admission is not None and admission.seat,
+        seat=ctx.store.me in ctx.roster.current.seated,
     )

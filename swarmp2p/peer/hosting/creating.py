@@ -6,38 +6,42 @@ arguments may still change.
 
 import shutil
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import replace
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 import trio
 
-from swarmp2p.common.experiment_names import current_experiment
-from swarmp2p.common.files import open_atomic_write, write_atomically
+from swarmp2p.common.experiment_names import current_experiment, experiment_folder, find_experiment_files
+from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.home import Home
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, write_file_readable_by_others
-from swarmp2p.control.admin.founding import Founded, complete_draft_manifest, deploy_swarm, invite
+from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, write_file_readable_by_others
+from swarmp2p.control.admin.founding import Founded, complete_draft_manifest
 from swarmp2p.control.devchain.embedded.process import require_chain_extra
-from swarmp2p.control.terms.draft import changed_peer_settings
+from swarmp2p.control.terms.draft import Layer, changed_peer_settings
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.control.terms.roster_facts import AutomaticRenewal
 from swarmp2p.control.validator.program import Genesis
-from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.address_book import save_relays
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
 from swarmp2p.ml.auto_method.model_files import add_method_tensors
-from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
+from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
+from swarmp2p.ml.merge.tensors import copy_tensors, infer_weights_schema, read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
-from swarmp2p.peer.hosting.experiments import other_experiments, select_experiment
+from swarmp2p.peer.hosting.experiments import (
+    Restart,
+    forget_transactions,
+    has_experiment,
+    other_experiments,
+    select_experiment,
+)
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
@@ -50,12 +54,24 @@ from swarmp2p.peer.hosting.node_settings import (
     open_or_create_home,
 )
 from swarmp2p.peer.hosting.seats import Seats
+from swarmp2p.peer.hosting.start_model import StartModel, catch_up_with_chain, find_start_model, parse_start_from
 from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
+from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, waiting_for
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
-from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT, MAX_MEMBERSHIP_DAYS
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
+
+
+@dataclass(frozen=True, slots=True)
+class _Departure:
+    """The swarm that a founder leaves for a new experiment, its settings there, and what the new one takes along."""
+
+    terms: Manifest
+    settings: NodeSettings
+    changes_chain: bool
+    start: StartModel | None
 
 
 @asynccontextmanager
@@ -63,9 +79,10 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
     """Prepare a founder's home unless it already has the swarm, and start the founder."""
     stated = SwarmDraft(arguments)
     relays = None if arguments.get("relay") is None else read_relay_strings(arguments["relay"])
-    experiment = arguments.get("experiment")
-    has_started = trio.Event()
-    with open_or_create_home(setup.options.home) as home, _in_experiment(home, setup.manifest, experiment, has_started):
+    with open_or_create_home(setup.options.home) as home, ExitStack() as stack:
+        departure = await _prepare_departure(home, setup, stated, arguments)
+        start = None if departure is None else departure.start
+        stays = stack.enter_context(_in_experiment(home, setup.manifest, arguments.get("experiment")))
         stored = load_own_swarm(setup.manifest, home.path, home.key.address)
         settings = NodeSettings.load(home.path)
         listen = setup.options.listen if "listen" in arguments else ()
@@ -77,54 +94,99 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         for address in listen:
             check_can_listen(parse_listen_address(address))
         earlier = next(iter(other_experiments(home.path)), None)
-        draft = stated.build(home.key.address, stored, earlier)
+        draft = stated.build(home.key.address, stored, earlier, None if start is None else start.terms)
         peer_settings = setup.options.settings
         if stated.draft.states("local.*"):
             peer_settings = replace(draft.settings, **changed_peer_settings(peer_settings))
         setup = replace(
             setup, options=replace(setup.options, listen=listen, announce=settings.announce, settings=peer_settings)
         )
+        setup = replace(setup, rounds=stated.rounds, recovers=arguments.get("recover") is True)
         if stored is not None:
-            setup = replace(setup, rounds=stated.raised_rounds(stored))
-            await _require_same_swarm(home, setup, stored, stated, draft, arguments.get("validators"))
+            await _require_same_swarm(home, setup, stored, stated, draft, arguments)
             stated.warn_of_late_facts(stored)
         else:
-            await prepare_initial_model(home, setup, draft, stated.draft.initial_model)
+            source = stated.draft.initial_model
+            if start is not None:
+                source = await trio.to_thread.run_sync(_adapt_start_model, home, start, draft)
+                if stated.draft.layer_of("members") is not Layer.ARGUMENTS:
+                    draft = waiting_for(draft, min(draft.initial_members, start.trainers))
+            await prepare_initial_model(home, setup, draft, source)
             stated.draft.warn_of_private_settings()
-            validators = arguments.get("validators")
-            if earlier is None:
-                settings = await trio.to_thread.run_sync(_choose_chain, home, settings, draft, validators)
-            elif differences := _find_other_chain(
-                settings, earlier, draft.rpc if stated.draft.states("chain.*") else (), validators
-            ):
-                raise ConfigError(
-                    f"All experiments of {home.path} use one blockchain, but {'; '.join(differences)}.",
-                    "Omit that argument, or use a new home directory and new tickets.",
+            if departure is None or departure.changes_chain:
+                forget_transactions(home)
+                settings = await trio.to_thread.run_sync(
+                    _choose_chain, home, settings, draft, arguments.get("validators")
                 )
             else:
-                draft = replace(draft, rpc=earlier.rpc)
+                settings = replace(settings, **departure.settings.chain)
+                draft = replace(draft, rpc=departure.terms.rpc)
             draft = replace(draft, rpc=draft.rpc or (f"http://{settings.local_chain_address}",))
         settings.save(home.path)
         if relays is not None:
             save_relays(home.path, [relay.pass_for(home.key.address) for relay in relays])
-        found = partial(_found_and_invite_founder, home, setup, None if stored else draft)
+        found = partial(_found_and_invite_founder, home, setup, None if stored else draft, departure, stays)
         async with start_member(home, setup, found) as member:
-            has_started.set()
+            stays.set()
             yield member
 
 
+async def _prepare_departure(
+    home: Home, setup: MemberSetup, stated: SwarmDraft, arguments: CreateKeywords
+) -> _Departure | None:
+    """Read what a new experiment needs from the current one. Return None if the home resumes, or has none yet."""
+    select_experiment(home.path, setup.manifest, None)
+    if has_experiment(home.path, setup.manifest, arguments.get("experiment")):
+        return None
+    terms = load_own_swarm(setup.manifest, home.path, home.key.address)
+    start_from = arguments.get("start_from")
+    start = None if start_from is None else await find_start_model(home, setup, start_from)
+    if terms is None:
+        return None
+    settings = NodeSettings.load(home.path)
+    changes_chain = bool(_find_other_chain(settings, terms, stated.draft.value("rpc", ()), arguments.get("validators")))
+    if changes_chain and (start is None or start.terms.contract != terms.contract):
+        await catch_up_with_chain(home, setup, None)
+    return _Departure(terms, settings, changes_chain, start)
+
+
+def _adapt_start_model(home: Home, start: StartModel, draft: Manifest) -> Path:
+    """Return the file of an earlier experiment's model. The state of its merge rule stays only for the same rule."""
+    source = find_experiment_files(home.path, start.experiment) / start.file
+    rule = rule_from_id(start.terms.rule)
+    schema = read_schema(source)
+    weights = rule.weights_schema(schema)
+    if rule_from_draft(draft.rule).NAME == rule.NAME or len(weights.tensors) == len(schema.tensors):
+        return source
+    copy_tensors(source, home.path / INITIAL_MODEL_FILE, weights)
+    return home.path / INITIAL_MODEL_FILE
+
+
 @contextmanager
-def _in_experiment(home: Home, manifest: Path, name: str | None, has_started: trio.Event) -> Iterator[None]:
-    """Select an experiment, and return to the previous one if the founder fails to start in it."""
+def _in_experiment(home: Home, manifest: Path, name: str | None) -> Iterator[trio.Event]:
+    """Select an experiment, and return to the previous one if the block fails before it has set the event."""
     previous = current_experiment(home.path) if manifest.exists() else None
-    if previous is not None and name not in (None, previous):
-        load_own_swarm(manifest, home.path, home.key.address)
+    left = None if name in (None, previous) else load_own_swarm(manifest, home.path, home.key.address)
+    if left is not None and name is not None and has_experiment(home.path, manifest, name):
+        _record_return(home, left, name)
     select_experiment(home.path, manifest, name)
+    stays = trio.Event()
     try:
-        yield
+        yield stays
+    except* Restart:
+        stays.set()
+        raise
     finally:
-        if not has_started.is_set():
+        if not stays.is_set():
             select_experiment(home.path, manifest, previous)
+
+
+def _record_return(home: Home, left: Manifest, name: str) -> None:
+    """Members that have left an experiment on the founder's order also return to it that way."""
+    records = FounderRecords(home.path, home.key)
+    terms = load_manifest(experiment_folder(home.path, name) / MANIFEST_FILE)
+    is_ordered = left.contract in records.roster.current.successors(terms.contract)
+    records.record_move(left.contract, terms, name, is_ordered=is_ordered)
 
 
 def _find_other_chain(
@@ -158,11 +220,18 @@ def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | Non
 
 
 async def _require_same_swarm(
-    home: Home, setup: MemberSetup, stored: Manifest, stated: SwarmDraft, draft: Manifest, validators: bool | None
+    home: Home, setup: MemberSetup, stored: Manifest, stated: SwarmDraft, draft: Manifest, arguments: CreateKeywords
 ) -> None:
     settings = NodeSettings.load(home.path)
     model = home.path / INITIAL_MODEL_FILE
-    differences = await trio.to_thread.run_sync(lambda: [*stated.differences_from(stored, model)])
+    roster = FounderRecords(home.path, home.key).roster.current
+    origin = roster.origin_of(stored.contract)
+    differences = await trio.to_thread.run_sync(lambda: [*stated.differences_from(stored, model, origin)])
+    while origin.source and not origin.start_from:
+        origin = roster.origin_of(origin.source)
+    if (start := arguments.get("start_from")) is not None and ":".join(parse_start_from(start)) != origin.start_from:
+        differences.append(f"`start_from` is {start}, but the swarm started from {origin.start_from or 'a new model'}")
+    validators = arguments.get("validators")
     differences += _find_other_chain(settings, stored, draft.rpc if stated.draft.states("chain.*") else (), validators)
     invitation = home.path / INVITATION_FILE
     if setup.options.learner is not None and invitation.exists() and not Invitation.load(invitation).invite.max_weight:
@@ -237,24 +306,37 @@ def _choose_chain(home: Home, settings: NodeSettings, draft: Manifest, validator
     return replace(settings.with_genesis(""), chain_port=settings.chain_port or free_ports(1)[0])
 
 
-async def _found_and_invite_founder(home: Home, setup: MemberSetup, draft: Manifest | None) -> None:
+async def _found_and_invite_founder(
+    home: Home, setup: MemberSetup, draft: Manifest | None, departure: _Departure | None, is_founded: trio.Event
+) -> None:
     """Deploy the swarm if there is a `draft`, and make sure that the founder has an invitation."""
+    records = FounderRecords(home.path, home.key)
 
     def write(founded: Founded) -> None:
+        if departure is not None:
+            _record_departure(records, departure, founded.manifest, current_experiment(home.path))
         write_file_readable_by_others(setup.manifest, render(founded.manifest))
+        if departure is not None and departure.start is not None:
+            is_founded.set()  # If the old swarm ran again, this one would later resume from an outdated model.
+            setup.report(departure.start.news)
 
     if draft is not None:
         model = home.path / INITIAL_MODEL_FILE
         async with open_content_store(setup.options.content, home) as store:
-            await retry_until_chain_reachable(lambda: deploy_swarm(draft, home, model, content=store, write=write))
+            await retry_until_chain_reachable(lambda: deploy_experiment(home, draft, model, store, write))
     if not (home.path / INVITATION_FILE).exists():
         terms = load_manifest(setup.manifest)
         with_names(names_file(setup.manifest), {f"0x{home.key.address.hex()}": NodeSettings().name})
-        if terms.max_rounds == UNLIMITED_ROUNDS:
-            FounderRecords(home.path, home.key).sign(AutomaticRenewal(terms.contract))
         max_weight = 0 if setup.options.learner is None else MAX_MEMBER_AGGREGATION_WEIGHT
-        # The members depend on this node, so its membership must outlast theirs.
-        invitation = await retry_until_chain_reachable(
-            lambda: invite(terms, home.key, home.key.address, max_weight=max_weight, days=MAX_MEMBERSHIP_DAYS)
-        )
-        write_atomically(home.path / INVITATION_FILE, invitation.to_json().encode())
+        await retry_until_chain_reachable(lambda: invite_founder(records, terms, home.path, max_weight))
+
+
+def _record_departure(records: FounderRecords, departure: _Departure, terms: Manifest, name: str) -> None:
+    start = departure.start
+    if start is not None:
+        records.sign(replace(start.origin, contract=terms.contract))
+    for previous in {departure.terms.contract, (start or departure).terms.contract}:
+        records.record_move(previous, terms, name, is_ordered=departure.changes_chain or start is not None)
+    roster = records.roster.current
+    if departure.changes_chain and records.has_validators and not roster.offered_seats:
+        records.offer_seats(roster.names.values())

@@ -1,9 +1,13 @@
-"""The swarms that a home takes part in one after the other, with the same key, roster, port and chain.
+"""The swarms that a home takes part in one after the other, with the same key, roster and port.
 
 The current one's files are where any home has them, so every command works on it. The others' are in `experiments/NAME/`.
 A switch moves them, and the next call finishes one that a crash has interrupted.
+
+A running member *stages* its next swarm in that swarm's folder, and switches once it has closed. If the name stays the
+same, the swarm that had it becomes `NAME.1`, `NAME.2` and so on.
 """
 
+import itertools
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,17 +20,19 @@ from swarmp2p.common.experiment_names import (
     require_valid_experiment_name,
 )
 from swarmp2p.common.files import fsync_directory
-from swarmp2p.common.home import SAVED_MODELS_FOLDER
+from swarmp2p.common.home import SAVED_MODELS_FOLDER, SEATS_FILE, Home
 from swarmp2p.common.project_dir import (
     INITIAL_MODEL_FILE,
     MANIFEST_FILE,
     read_saved_command_state,
     save_command_state,
+    update_command_state,
     write_file_readable_by_others,
 )
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
-from swarmp2p.peer.hosting.node_settings import INVITATION_FILE
+from swarmp2p.core.types import Address
+from swarmp2p.peer.hosting.node_settings import CHAIN_SETTINGS_FILE, DEVICE_STATE_FILE, INVITATION_FILE, NodeSettings
 from swarmp2p.peer.hosting.stored_role import lost_file_error
 from swarmp2p.peer.status_file import STATUS_FILE
 
@@ -36,6 +42,14 @@ _FILES_OF_ONE_SWARM = (
     SAVED_MODELS_FOLDER,
     STATUS_FILE,
 )
+
+
+class Restart(Exception):
+    """The signal that closes a member so that it starts again, in the experiment `staged` if there is one."""
+
+    def __init__(self, staged: str | None = None) -> None:
+        super().__init__(staged)
+        self.staged = staged
 
 
 def has_experiment(home: Path, manifest: Path, name: str | None) -> bool:
@@ -79,12 +93,58 @@ def select_experiment(home: Path, manifest: Path, name: str | None) -> None:
     _finish_switch(home, manifest)
 
 
+def prepare_staging(home: Path, name: str, contract: Address | None = None) -> Path:
+    """Return the folder in which to stage a swarm. Another one that is stored under that name gets a number."""
+    folder = experiment_folder(home, name)
+    stored = folder / MANIFEST_FILE
+    if name != current_experiment(home) and stored.exists() and load_manifest(stored).contract != contract:
+        folder.rename(experiment_folder(home, next_part_name(home, name)))
+    folder.mkdir(parents=True, exist_ok=True)
+    return folder
+
+
+def next_part_name(home: Path, name: str) -> str:
+    """Return the name that an experiment's present swarm gets when another one continues it."""
+    names = (f"{name[:34]}.{number}" for number in itertools.count(1))
+    return next(part for part in names if not experiment_folder(home, part).exists())
+
+
+def enter_staged_experiment(home: Home, manifest: Path, name: str, *, is_ordered: bool) -> None:
+    """Switch to a staged swarm. After an order, a member's argument `experiment` may keep naming the one that it left."""
+    left = current_experiment(home.path)
+    if (home.path / DEVICE_STATE_FILE).exists():
+        names = sorted({*read_followed_experiments(home.path), left} - {name}) if is_ordered else []
+        update_command_state(home.path / DEVICE_STATE_FILE, lambda state: state | {"followed": names})
+    forget_transactions(home)
+    if left == name:
+        left = next_part_name(home.path, name)
+    save_command_state(home.path / EXPERIMENT_FILE, {"current": left, "previous": left, "next": name})
+    _finish_switch(home.path, manifest)
+
+
+def read_followed_experiments(home: Path) -> list[str]:
+    """Return the experiments from which the founder's orders have led this member to its current one."""
+    return [*read_saved_command_state(home / DEVICE_STATE_FILE).get("followed", ())]
+
+
+def forget_transactions(home: Home) -> None:
+    """Drop the unconfirmed transactions of the last swarm, whose nonces mean nothing on another chain."""
+    for transaction in home.journal.pending():
+        home.journal.done(transaction.intent)
+
+
+def is_switch_unfinished(home: Path, manifest: Path) -> bool:
+    state = read_saved_command_state(home / EXPERIMENT_FILE)
+    return "next" in state or "is_loading" in state or ("previous" in state and not manifest.exists())
+
+
 def _finish_switch(home: Path, manifest: Path) -> None:
     """The manifest leaves first and arrives last, so that no peer starts with the files of two swarms."""
     state = read_saved_command_state(home / EXPERIMENT_FILE)
     if "next" in state:
         folder = experiment_folder(home, state["current"])
         folder.mkdir(parents=True, exist_ok=True)
+        _store_chain(home, folder)
         _move_manifest(manifest, folder / MANIFEST_FILE)
         _move_files(home, folder)
         state = {"current": state["next"], "previous": state["previous"], "is_loading": True}
@@ -92,9 +152,29 @@ def _finish_switch(home: Path, manifest: Path) -> None:
     if state.pop("is_loading", False):
         folder = experiment_folder(home, state["current"])
         if folder.is_dir():
+            _load_chain(home, folder)
             _move_files(folder, home)
             _move_manifest(folder / MANIFEST_FILE, manifest)
         save_command_state(home / EXPERIMENT_FILE, state)
+
+
+def _store_chain(home: Path, folder: Path) -> None:
+    settings = NodeSettings.load(home)
+    unnamed = [path.parent for path in _stored_manifests(home) if not path.with_name(CHAIN_SETTINGS_FILE).exists()]
+    for each in (folder, *unnamed):  # The experiments of release 0.4.0 share one chain.
+        if settings.genesis:
+            save_command_state(each / SEATS_FILE, read_saved_command_state(home / SEATS_FILE))
+        settings.save_chain(each)
+
+
+def _load_chain(home: Path, folder: Path) -> None:
+    present = NodeSettings.load(home)
+    wanted = present.with_chain_of(folder)
+    if wanted.genesis != present.genesis:
+        save_command_state(home / SEATS_FILE, read_saved_command_state(folder / SEATS_FILE) if wanted.genesis else {})
+    keeps_validators = wanted.genesis and wanted.genesis == present.genesis  # A seat holds for the whole chain.
+    if wanted != present and not keeps_validators:
+        wanted.save(home)
 
 
 def _move_manifest(source: Path, destination: Path) -> None:

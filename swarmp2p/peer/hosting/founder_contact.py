@@ -6,6 +6,7 @@ They reach the founder's ticket server, so they also work for a member whose con
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +19,21 @@ from swarmp2p.common.identity import address_from_public_key, public_key_from_mu
 from swarmp2p.common.retries import Backoff
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.roster import Standing
-from swarmp2p.core.errors import ConfigError, NotAMember, SwarmError
+from swarmp2p.control.terms.roster import Roster, Standing
+from swarmp2p.core.errors import ConfigError, NotAMember, PeerUnreachable, SwarmError
+from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.address_book import AddressBook
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.peer.hosting.invitation_ticket import TICKET_SECRET_LENGTH_BYTES, InvitationTicket, slugify_swarm_name
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
-from swarmp2p.peer.hosting.ticket_messages import STANDING_ROUTE, StandingResponse, parse_ticket_message
+from swarmp2p.peer.hosting.own_history import OwnHistory
+from swarmp2p.peer.hosting.ticket_messages import (
+    STANDING_ROUTE,
+    TICKET_PROTOCOL_REVISION,
+    StandingRequest,
+    StandingResponse,
+    parse_ticket_message,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -38,15 +47,26 @@ NO_SECRET = bytes(TICKET_SECRET_LENGTH_BYTES)
 
 
 class FounderRunsOtherExperiment(ConfigError):
-    """The founder's answer to a member of another experiment. `revocations` are entries that are not verified yet."""
+    """The founder's answer to a member of another experiment. `entries` are from the roster, and not verified yet."""
 
-    def __init__(self, name: str, revocations: list[dict[str, Any]]) -> None:
+    def __init__(self, name: str, entries: list[dict[str, Any]], contract: Address) -> None:
         super().__init__(
             f"The founder now runs the experiment {name!r}, but this member is in another one.",
             f"To follow, restart this member with experiment={name!r} or `--experiment {name}`.",
         )
         self.name = name
-        self.revocations = revocations
+        self.entries = entries
+        self.contract = contract
+
+
+class FounderOutdated(PeerUnreachable):
+    """The state of a member that knows more of the swarm's history than its founder."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "The founder lacks rounds that this member has recorded, as it does when restored from an older backup.",
+            "This member keeps its model, and waits. Run `swarmp2p fleet --recover` at the founder.",
+        )
 
 
 def find_founder(home: Path, manifest: Manifest) -> InvitationTicket:
@@ -71,58 +91,86 @@ def find_founder(home: Path, manifest: Manifest) -> InvitationTicket:
     )  # fmt: skip
 
 
-async def ask_for_standing(home: Home, manifest: Manifest, *, is_observer: bool) -> tuple[Standing, Invitation | None]:
+async def ask_for_standing(
+    home: Home, manifest: Manifest, roster: Roster, *, is_observer: bool
+) -> tuple[Standing, Invitation | None]:
     """Return what the founder lets this member do, and an invitation if it needs one to enroll or renew.
 
     Raises:
         NotAMember: If the founder has revoked this member.
         PeerUnreachable: If the founder does not answer.
+        FounderOutdated: If the founder has to recover first. It then has this member's history.
         FounderRunsOtherExperiment: If the founder has left this swarm for another one.
         ConfigError: If the founder runs release 0.3.0, or its answer is invalid.
     """
     ticket = await trio.to_thread.run_sync(find_founder, home.path, manifest)
-    async with AsyncExitStack() as stack:
-        client = TicketClient(ticket, home.key, stack)
-        body = await client.ask(STANDING_ROUTE, contract=manifest.contract.hex(), observer=is_observer)
+    history = await trio.to_thread.run_sync(OwnHistory, home.path, manifest)
+    admission = roster.admissions.get(home.key.address)
+    question = asdict(
+        StandingRequest(
+            manifest.contract.hex(),
+            is_observer,
+            TICKET_PROTOCOL_REVISION,
+            round=history.newest.round,
+            model=history.newest.digest.hex(),
+            merges=history.newest.merges,
+            roster=[entry.to_json() for entry in roster.entries.values() if entry.fact == admission],
+        )
+    )
     try:
-        response = parse_ticket_message(StandingResponse, body)
+        async with AsyncExitStack() as stack:
+            client = TicketClient(ticket, home.key, stack)
+            response = parse_ticket_message(StandingResponse, await client.ask(STANDING_ROUTE, **question))
+            if response.wants_history and await history.send(client, roster):
+                raise FounderOutdated
         standing = Standing(response.standing)
     except ValueError as error:
         raise ConfigError(f"The founder's answer about this membership is invalid: {error!s:.100}.") from None
+    if standing is Standing.STRANGER:
+        raise PeerUnreachable("The founder has only just learned of this member.")
     if standing is Standing.REVOKED:
         raise NotAMember(
             f"The swarm's founder has revoked the key 0x{home.key.address.hex()}.",
             "Ask the founder for a new ticket, and use it with a new home directory.",
         )
     if response.experiment:
-        raise FounderRunsOtherExperiment(response.experiment, response.roster)
+        raise FounderRunsOtherExperiment(response.experiment, response.roster, bytes.fromhex(response.contract))
     invitation = next(map(Invitation.from_json, response.invitations), None)
     return standing, None if invitation is None or invitation.invite.stake else invitation
 
 
-async def watch_standing(is_in_doubt: Callable[[], bool], inquire: Callable[[], Awaitable[None]]) -> None:
-    """Call `inquire` at growing intervals while a member cannot tell whether it still is one, until cancelled.
+async def watch_standing(
+    find_doubt: Callable[[], object], inquire: Callable[[], Awaitable[None]], is_urgent: Callable[[], bool]
+) -> None:
+    """Call `inquire` at growing intervals while a member is in doubt about its place, until cancelled.
+
+    Args:
+        find_doubt: Returns the reason for the doubt, or a false value. The intervals start again when it changes.
+        inquire: Asks the founder.
+        is_urgent: Returns whether the member can do nothing until it has an answer, so that the intervals stay short.
 
     Raises:
         NotAMember: If `inquire` does.
     """
     backoff = Backoff(FIRST_INQUIRY_DELAY, MAX_INQUIRY_DELAY)
     due = 0.0
+    doubt = find_doubt()
     while True:
-        was_in_doubt = is_in_doubt()
+        earlier = doubt
         await trio.sleep(DOUBT_CHECK_INTERVAL)
-        if not (was_in_doubt and is_in_doubt()):
+        if (doubt := find_doubt()) != earlier:
             backoff.reset()
             due = 0.0
-        elif trio.current_time() >= due:
-            try:
-                await inquire()
-            except NotAMember:
-                raise
-            except FounderRunsOtherExperiment:
-                backoff.reset()
-                due = trio.current_time() + OTHER_EXPERIMENT_INQUIRY_DELAY
-                continue
-            except (SwarmError, OSError) as error:
-                _log.debug("Could not ask the founder about this membership: %s", error)
-            due = trio.current_time() + backoff.next_delay()
+        if not (earlier and doubt) or trio.current_time() < due:
+            continue
+        delay = backoff.next_delay()
+        try:
+            await inquire()
+        except NotAMember:
+            raise
+        except (FounderRunsOtherExperiment, FounderOutdated):
+            backoff.reset()
+            delay = OTHER_EXPERIMENT_INQUIRY_DELAY
+        except (SwarmError, OSError) as error:
+            _log.debug("Could not ask the founder about this membership: %s", error)
+        due = trio.current_time() + (FIRST_INQUIRY_DELAY if is_urgent() else delay)

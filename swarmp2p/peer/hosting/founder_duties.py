@@ -13,11 +13,12 @@ from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.roster_facts import CONTINUE, STOP, UNBOUND, Completion, Fact, Renewal, VoteOrder
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.core.types import Address, Phase, Status, StopReason
+from swarmp2p.core.types import Address, Phase, Status
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL, deliver, keep_members_informed
 from swarmp2p.peer.hosting.membership_report import list_orders
+from swarmp2p.peer.hosting.more_rounds import MoreRounds
 from swarmp2p.peer.hosting.orders import ORDERS_PROTOCOL_ID, RETRY_DELAY
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.status_text import LogReminderSchedule
@@ -40,7 +41,7 @@ class FounderDuties:
         records: Its records.
         exchange: Its exchange of the roster.
         report: Receives progress messages.
-        rounds: The number of merged rounds that the founder's program asks for, if it states one.
+        more_rounds: Its duty to act on a raised limit.
     """
 
     def __init__(
@@ -49,13 +50,13 @@ class FounderDuties:
         records: FounderRecords,
         exchange: RosterExchange,
         report: Callable[[str], object],
-        rounds: int | None = None,
+        more_rounds: MoreRounds,
     ) -> None:
         self._ctx = ctx
         self._records = records
         self._exchange = exchange
         self._report = report
-        self._rounds = rounds
+        self._more_rounds = more_rounds
         self._enrolled: set[Address] | None = None
         self._checked_at_ballot: dict[Address, int] = {}
         self._reminders = LogReminderSchedule()
@@ -77,7 +78,7 @@ class FounderDuties:
         """Return the seconds until the next attempt."""
         try:
             await self._note_new_members()
-            await self._continue_as_asked()
+            await self._more_rounds.continue_if_due()
             if facts := [*self._find_renewals(), *await self._follow_expulsions(), *await self._follow_order()]:
                 await trio.to_thread.run_sync(self._records.sign, *facts)
         except (SwarmError, OSError) as error:
@@ -95,29 +96,6 @@ class FounderDuties:
             for key in (enrolled - (self._enrolled or enrolled) - roster.revoked) & roster.names.keys():
                 self._report(f"{roster.names[key]} has joined the swarm.")
             self._enrolled = enrolled
-
-    async def _continue_as_asked(self) -> None:
-        view = self._ctx.view
-        if self._rounds is None or view.phase is not Phase.STOPPED:
-            return
-        rounds = self._rounds
-        if rounds > view.max_rounds and view.stop_reason is StopReason.MAX_ROUNDS:
-            more = rounds - view.merged_rounds
-            await trio.to_thread.run_sync(self._records.continue_for, self._ctx.manifest.contract, view, more)
-        elif rounds > view.max_rounds:
-            _log.warning(
-                "The swarm does not continue to %d rounds, because it stopped early (%s). Call continue_swarm() to "
-                "reopen it",
-                rounds,
-                view.stop_reason.name.lower(),
-            )
-        self._rounds = None
-
-    @property
-    def will_continue(self) -> bool:
-        """Whether the swarm has reached its limit, and this task is about to order more rounds."""
-        view = self._ctx.view
-        return (self._rounds or 0) > view.max_rounds and view.stop_reason is StopReason.MAX_ROUNDS
 
     def _find_renewals(self) -> Iterator[Fact]:
         ctx, roster = self._ctx, self._ctx.roster.current

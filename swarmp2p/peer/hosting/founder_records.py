@@ -13,7 +13,7 @@ from typing import Unpack
 
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import read_saved_command_state
-from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
+from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import (
     CONTINUE,
@@ -22,8 +22,11 @@ from swarmp2p.control.terms.roster_facts import (
     UNBOUND,
     Admission,
     Fact,
+    Move,
     Renewal,
     Revocation,
+    RoundLimit,
+    SeatOffer,
     VoteOrder,
     Withdrawal,
 )
@@ -31,7 +34,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.round_rules import round_of_best_model
-from swarmp2p.core.types import Address, Phase
+from swarmp2p.core.types import Address, Phase, StopReason
 from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
@@ -63,7 +66,7 @@ class FounderRecords:
         self._now = now or time.time
         self.roster = roster or RosterFile(home, key.address)
         self.tickets = TicketStore(home, self.roster)
-        self._has_validators = bool(NodeSettings.load(home).genesis)
+        self.has_validators = bool(NodeSettings.load(home).genesis)
 
     def sign(self, *facts: Fact) -> None:
         self.roster.sign(facts, self.key)
@@ -92,8 +95,15 @@ class FounderRecords:
         existing = self.tickets.all()
         issued = existing.get(name)
         if issued is None or options.get("renew") or (issued.has_expired and not issued.used):
-            issued = self.store(plan_ticket(existing, name, self._has_validators, **options))
-        for argument, stored in (("seat", issued.seat), ("max_weight", issued.max_weight), ("days", issued.days)):
+            issued = self.store(plan_ticket(existing, name, self.has_validators, **options))
+        gets_offer = bool(options.get("seat") and issued.used and self.has_validators)
+        if gets_offer:
+            self.offer_seats([name])
+        for argument, stored in (
+            ("seat", issued.seat or gets_offer),
+            ("max_weight", issued.max_weight),
+            ("days", issued.days),
+        ):
             if options.get(argument) not in (None, stored):
                 raise ConfigError(
                     f"The ticket of {name} has already been issued with {argument}={stored}.",
@@ -171,9 +181,27 @@ class FounderRecords:
         elif admitted:
             tickets[name] = IssuedInvitationTicket.of(max(admitted, key=lambda admission: admission.time))
             tickets[name] = replace(tickets[name], used=False)
-        issued = plan_ticket(tickets, name, self._has_validators, **options)
+        if name in tickets:
+            had_seat = tickets[name].seat or tickets[name].address in self.roster.current.seated
+            tickets[name] = replace(tickets[name], seat=had_seat and self.has_validators)
+        issued = plan_ticket(tickets, name, self.has_validators, **options)
         self.sign(*revocations)
         return self.tickets.put(issued)
+
+    def revoke_expelled(self, keys: Iterable[Address]) -> None:
+        """Keep the expulsions of a contract that will be out of reach."""
+        admissions = {admission.key: admission for admission in self.roster.refresh().current_admissions}
+        self.sign(*(Revocation(item.name, key, item.ticket) for key in keys if (item := admissions.get(key))))
+
+    def offer_seats(self, names: Iterable[str]) -> None:
+        """Let the members with these names run a validator, as soon as they allow it."""
+        roster = self.roster.refresh()
+        keys = {admission.key for name in names for admission in _admissions_named(roster, name)}
+        self.sign(*(SeatOffer(key, is_taken=False) for key in keys - roster.seated))
+
+    def give_seat(self, key: Address) -> None:
+        """Record that a member takes its seat. Its membership then has no end, as with a ticket that carries one."""
+        self.sign(SeatOffer(key, is_taken=True), Renewal(key, int(self._now() + MAX_MEMBERSHIP_DAYS * SECONDS_PER_DAY)))
 
     def extend(self, days: float) -> None:
         """Grant all present members at least `days` from now."""
@@ -212,14 +240,52 @@ class FounderRecords:
         limit = view.max_rounds if rounds is None else min(view.merged_rounds + int(rounds), UNLIMITED_ROUNDS)
         if limit <= view.merged_rounds:
             raise ConfigError(f"The swarm has merged all of its {limit} rounds.", "Pass the number of further rounds.")
+        if view.stop_reason is StopReason.MAX_ROUNDS and view.best != view.head:
+            self.sign(RoundLimit(self._next_id(), contract, limit, view.round))
+        else:
+            self.reopen(contract, view, limit)
+
+    def reopen(self, contract: Address, view: View, limit: int) -> None:
+        """Order the vote that reopens a stopped swarm. The contract then returns to the best model."""
+        if view.best != view.head:
+            earlier = self.roster.current.origin_of(contract).earlier_rounds
+            _log.warning(
+                "The swarm continues from its best model, that of round %d, and discards the later rounds up to %d",
+                earlier + view.best_round,
+                earlier + view.head_round,
+            )
         self._order(contract, CONTINUE, limit, view.round, view.ballot)
+
+    def ask_for_rounds(self, contract: Address, view: View, rounds: int) -> None:
+        """Publish the limit that the founder's program states. Stating it again does not undo a later stop."""
+        stated = self.roster.refresh().round_limits.get(contract)
+        takes_back = stated is not None and not stated.round and stated.rounds > view.max_rounds
+        if (stated is not None and stated.rounds == rounds) or not (rounds > view.max_rounds or takes_back):
+            return
+        if view.stop_reason in (StopReason.PATIENCE, StopReason.TARGET):
+            _log.warning(
+                "The swarm does not continue to %d rounds, because it stopped early (%s). To reopen it from its best "
+                "model, call continue_swarm() or run `swarmp2p fleet --continue ROUNDS --home %s`",
+                self.roster.current.origin_of(contract).earlier_merges + rounds,
+                view.stop_reason.name.lower(),
+                self._home,
+            )
+            return
+        self.sign(RoundLimit(self._next_id(), contract, rounds, view.round if view.phase is Phase.STOPPED else 0))
+
+    def record_move(self, previous: Address, terms: Manifest, name: str, *, is_ordered: bool) -> None:
+        self.sign(Move(self._next_id(), previous, terms.contract, name, terms.digest.hex(), is_ordered))
 
     def _order(self, contract: Address, action: str, arg: int, round_: int, ballot: int) -> None:
         roster = self.roster.refresh()
         pending = roster.open_order(contract)
         if pending is None or (pending.action, pending.arg, pending.round) != (action, arg, round_):
-            id_ = max([int(self._now() * 1000), *(order.id + 1 for order in roster.orders)])
-            self.sign(VoteOrder(id_, contract, action, arg, round_, ballot))
+            self.sign(VoteOrder(self._next_id(), contract, action, arg, round_, ballot))
+
+    def _next_id(self) -> int:
+        roster = self.roster.refresh()
+        facts: list[VoteOrder | RoundLimit | Move] = [*roster.orders, *roster.facts(RoundLimit), *roster.facts(Move)]
+        return max([int(self._now() * 1000), *(fact.id + 1 for fact in facts)])
 
 
 def _admissions_named(roster: Roster, name: str) -> list[Admission]:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarmp2p.common.experiment_names import EXPERIMENT_FILE
+from swarmp2p.common.experiment_names import EXPERIMENT_FILE, EXPERIMENTS_FOLDER
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, SEATS_FILE
 from swarmp2p.common.member_names import names_file, read_names
@@ -94,6 +94,8 @@ def describe_home(home: str | Path, manifest: str | Path) -> HomeDescription:
     terms = load_manifest(manifest) if os.path.exists(manifest) else None
     invitation = _read_invitation(path)
     settings = NodeSettings.load(path)
+    if manifest.parent.parent.resolve() == (path / EXPERIMENTS_FOLDER).resolve():
+        settings = settings.with_chain_of(manifest.parent)
     role = (None if terms is None else read_role(path, terms)) or _infer_role(
         path, manifest, terms, settings, invitation
     )
@@ -186,6 +188,12 @@ def find_manifest(home: str | Path) -> Path | None:
     if os.path.exists(path / MANIFEST_FILE):
         return path / MANIFEST_FILE
     return next((manifest for manifest in _candidate_manifests(path) if is_manifest_of(path, manifest)), None)
+
+
+def is_usual_manifest(home: Path, manifest: Path) -> bool:
+    """Return whether a home keeps its current experiment's manifest at this path, even if a switch has moved it away."""
+    relative = read_saved_command_state(home / MANIFEST_LOCATION_FILE).get("relative", MANIFEST_FILE)
+    return manifest.resolve() == (home.resolve() / relative).resolve()
 
 
 def is_manifest_of(home: Path, manifest: Path) -> bool:

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -30,11 +30,22 @@ from swarmp2p.ml.merge.tensors import require_weights_match_schema
 from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.approval import Approve
-from swarmp2p.peer.hosting.founder_contact import ask_for_standing
+from swarmp2p.peer.hosting.experiments import is_switch_unfinished, select_experiment
+from swarmp2p.peer.hosting.following import Follower, StageMove
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.home_description import HomeDescription, describe_home, remember_manifest, remember_role
+from swarmp2p.peer.hosting.home_description import (
+    HomeDescription,
+    describe_home,
+    is_usual_manifest,
+    remember_manifest,
+    remember_role,
+)
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
-from swarmp2p.peer.hosting.membership import AskFounder, Membership, fetch_renewal, refuse_hopeless_start
+from swarmp2p.peer.hosting.membership import (
+    Membership,
+    fetch_renewal,
+    watch_slow_start,
+)
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
@@ -78,6 +89,9 @@ class MemberSetup:
         is_errand: Whether a command starts the member only to pass on a document, without taking part in rounds.
         approve: The site's function that judges the swarm's terms, if it has one.
         rounds: The number of merged rounds that a founder's program asks for, if it states one.
+        recovers: Whether a founder recovers as soon as its members prove it out of date.
+        serves_chain: Whether the members can use the chain through this one. Without that, the embedded one stands still.
+        stage_move: Prepares a ticket's holder for the founder's next swarm. It is set by a caller that handles `Restart`.
     """
 
     options: PeerOptions
@@ -86,6 +100,9 @@ class MemberSetup:
     is_errand: bool = False
     approve: Approve | None = None
     rounds: int | None = None
+    recovers: bool = False
+    serves_chain: bool = True
+    stage_move: StageMove | None = None
 
     @classmethod
     def of(
@@ -134,10 +151,10 @@ class HostedMember:
                     await trio.sleep(_DISCONNECT_POLL_INTERVAL)
 
 
-async def require_learner_fits(learner: Learner | None, schema: ModelFileSchema) -> None:
+async def require_learner_fits(learner: Learner | LearnerThread | None, schema: ModelFileSchema) -> None:
     """Raise `SchemaMismatch` if a learner cannot train the model that `schema` describes."""
     if learner is not None:
-        thread = LearnerThread(learner)
+        thread = learner if isinstance(learner, LearnerThread) else LearnerThread(learner)
         await thread.call(lambda _: thread.capabilities.read_weights(partial(require_weights_match_schema, schema)))
 
 
@@ -155,6 +172,11 @@ def _require_seat_is_served(description: HomeDescription) -> None:
 @asynccontextmanager
 async def open_member(setup: MemberSetup) -> AsyncIterator[HostedMember]:
     """Lock the home of a founded swarm's member, and start that member. A missing key is created."""
+    if is_switch_unfinished(expand_user(setup.options.home), setup.manifest) and is_usual_manifest(
+        expand_user(setup.options.home), setup.manifest
+    ):
+        with Home.open(setup.options.home, create=False) as home:
+            select_experiment(home.path, setup.manifest, None)
     load_manifest(setup.manifest)  # A mistake in the manifest must not leave a new home behind.
     require_no_lost_file(expand_user(setup.options.home))
     invitation = await trio.to_thread.run_sync(setup.options.read_invitation)
@@ -185,7 +207,8 @@ async def start_member(
     if settings.genesis and description.follows_orders:
         seats = Seats(home.path, Genesis.parse(settings.genesis), roster)
     reach = _open_reach(home, description, options)
-    network = validator = None
+    network = validator = follower = None
+    has_started = trio.Event()
     _warn_if_swarm_had_stopped(description)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(supervise_embedded_chain(description.path, settings.chain_port))
@@ -194,6 +217,12 @@ async def start_member(
         discover = partial(reach.discover_locally, setup.manifest, seats.occupied if seats else ())
         if uses_mdns and is_founded:  # Those who serve the chain may have moved.
             await stack.enter_async_context(discover())
+        if description.role is Role.TICKET_HOLDER:
+            follower = Follower(home, load_manifest(setup.manifest), description, roster, setup.stage_move)
+            has_seat = description.holds_listed_seat
+            await stack.enter_async_context(
+                watch_slow_start(follower.ask, options.read_invitation(), has_started, has_seat=has_seat)
+            )
         if seats is not None and description.holds_listed_seat:
             seat = _take_seat(home, replace(setup, options=options), reach, seats, roster, settings.validator_port)
             network, validator = await stack.enter_async_context(seat)
@@ -213,14 +242,13 @@ async def start_member(
 
         if description.role is Role.FOUNDER:
             await trio.to_thread.run_sync(FounderRecords(home.path, home.key, roster).migrate, terms.contract)
-        ask_founder = _make_founder_inquiry(home, terms, description)
-        if validator is not None:
-            ask_founder = partial(validator.watch_inquiry, ask_founder)
-        has_started = trio.Event()
-        if description.role is Role.TICKET_HOLDER and validator is None:  # The chain may still need a revoked seat.
-            await stack.enter_async_context(refuse_hopeless_start(ask_founder, options.read_invitation(), has_started))
         opening = open_resources(home, terms, options, reach, network, fallbacks(), roster)
-        resources = await stack.enter_async_context(opening)
+        async with nullcontext() if follower is None else follower.explaining_wrong_chain():
+            resources = await stack.enter_async_context(opening)
+        if not setup.serves_chain and resources.tls is not None:
+            resources.tls.relay.rpc_proxy = None
+        if follower is not None:
+            await follower.wait_for_own_history(resources.contract)
         context = await _with_renewal(
             lambda renewed: stack.enter_async_context(open_context_from_resources(resources, renewed)),
             resources,
@@ -237,17 +265,29 @@ async def start_member(
             if validator is not None:
                 nursery.start_soon(validator.follow_departures, context)
             if description.role is Role.FOUNDER:
-                context.models.first_model_file = description.path / INITIAL_MODEL_FILE
+                await _start_founder(member, nursery, setup, seats)
+            elif follower is not None:
                 member.membership = Membership(context)
-                records = await member.membership.start_as_founder(nursery, setup.report, setup.rounds)
-                member.tickets = _answer_tickets(context, setup, records, member.membership.exchange, seats)
-            elif description.role is Role.TICKET_HOLDER:
-                member.membership = Membership(context)
-                await member.membership.start_as_member(nursery, ask_founder, setup.approve)
+                ask_founder = follower.ask if validator is None else partial(validator.watch_inquiry, follower.ask)
+                await member.membership.start_as_member(nursery, follower, ask_founder, setup.approve)
             elif description.role is Role.PARTNER:
                 nursery.start_soon(_warn_of_unanswered_tickets, context)
             yield member
             nursery.cancel_scope.cancel()
+
+
+async def _start_founder(member: HostedMember, nursery: trio.Nursery, setup: MemberSetup, seats: Seats | None) -> None:
+    from swarmp2p.peer.hosting.recovery import Recovery  # Small devices do without it.
+
+    ctx = member.context
+    ctx.models.first_model_file = member.description.path / INITIAL_MODEL_FILE
+    member.membership = Membership(ctx)
+    can_restart = setup.stage_move is not None
+    records = await member.membership.start_as_founder(nursery, setup.report, setup.rounds, can_restart=can_restart)
+    member.tickets = _answer_tickets(ctx, setup, records, member.membership.exchange, seats)
+    if member.tickets is not None and can_restart:
+        recovery = Recovery(ctx, records, member.tickets.histories, is_ordered=setup.recovers, rounds=setup.rounds)
+        nursery.start_soon(recovery.run)
 
 
 @asynccontextmanager
@@ -274,11 +314,6 @@ def _open_roster(home: Home, description: HomeDescription) -> RosterFile:
     return RosterFile()
 
 
-def _make_founder_inquiry(home: Home, terms: Manifest, description: HomeDescription) -> AskFounder:
-    is_observer = description.invitation is not None and not description.invitation.invite.max_weight
-    return partial(ask_for_standing, home, terms, is_observer=is_observer)
-
-
 async def _with_renewal(
     start: Callable[[PeerOptions], Awaitable[ResultT]],
     resources: OpenedPeerResources,
@@ -291,7 +326,7 @@ async def _with_renewal(
     except InvitationRefused:
         if description.role is not Role.TICKET_HOLDER or options.read_invitation() != description.invitation:
             raise
-        ask = _make_founder_inquiry(resources.home, resources.manifest, description)
+        ask = Follower(resources.home, resources.manifest, description, resources.roster, None).ask
         # A founder on release 0.3.0 has no roster, and is not worth waiting for.
         if (invitation := await fetch_renewal(ask, waits=bool(resources.roster.current.entries))) is None:
             raise

@@ -15,11 +15,11 @@ from dataclasses import replace
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import trio
 
-from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, EXPERIMENT_FILE, current_experiment, experiment_folder
+from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, EXPERIMENT_FILE, current_experiment
 from swarmp2p.common.files import expand_user, read_text, write_atomically
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
@@ -35,13 +35,21 @@ from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.control.validator.program import Genesis, require_program
-from swarmp2p.core.config import with_swarm_facts
+from swarmp2p.control.validator.program import VALIDATOR_DIR, Genesis, find_program, require_program
+from swarmp2p.core.config import UNLIMITED_ROUNDS, with_swarm_facts
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable, contains_secret
 from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.peer.hosting.approval import is_approved, record_approval
-from swarmp2p.peer.hosting.experiments import has_experiment, name_first_experiment, select_experiment
+from swarmp2p.peer.hosting.approval import is_approved, read_approved_rounds, record_approval
+from swarmp2p.peer.hosting.experiments import (
+    enter_staged_experiment,
+    has_experiment,
+    name_first_experiment,
+    prepare_staging,
+    read_followed_experiments,
+    select_experiment,
+)
+from swarmp2p.peer.hosting.following import allows_validator
 from swarmp2p.peer.hosting.founder_contact import NO_SECRET, find_founder
 from swarmp2p.peer.hosting.home_description import describe_home, remember_role
 from swarmp2p.peer.hosting.hosted_member import (
@@ -61,6 +69,7 @@ from swarmp2p.peer.hosting.offered_terms import (
     OfferedTermsParser,
     require_swarm_on_chain,
 )
+from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
 from swarmp2p.peer.hosting.roster_exchange import verify_roster
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.stored_role import Role, lost_file_error, require_no_lost_file
@@ -70,6 +79,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MODEL_HEADER_FILE,
     MembershipOffer,
 )
+from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.path_arguments import is_ticket_file
 from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.startup import require_options_fit_terms
@@ -83,21 +93,29 @@ INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 0.5, 10.0
 
 @asynccontextmanager
 async def join_swarm(
-    ticket: str | Path | None, setup: MemberSetup, experiment: str | None
+    ticket: str | Path | None, setup: MemberSetup, experiment: str | None, allow_validator: bool = False
 ) -> AsyncIterator[HostedMember]:
     """Redeem a ticket unless an earlier call has done so, and start the member."""
     if setup.approve is not None and (not callable(setup.approve) or inspect.iscoroutinefunction(setup.approve)):
         raise ConfigError("`approve` must be a function that returns True or False.", "Define it with `def`.")
-    await prepare_home(ticket, setup, experiment)
+    await prepare_home(ticket, setup, experiment, allow_validator)
     with Home.open(setup.options.home, create=False) as home:
         async with start_member(home, setup) as member:
             yield member
 
 
-async def prepare_home(ticket: str | Path | None, setup: MemberSetup, experiment: str | None) -> None:
+async def prepare_home(
+    ticket: str | Path | None, setup: MemberSetup, experiment: str | None, allow_validator: bool = False
+) -> None:
     """Make a home that of a member of an experiment, or with None, of its current one. See `redeem_ticket` for errors."""
     path = expand_user(setup.options.home)
     require_no_lost_file(path)
+    if not isinstance(allow_validator, bool):
+        raise ConfigError(f"Invalid value for `allow_validator`: {allow_validator!r:.60}.", "Pass True or False.")
+    if allow_validator:
+        await trio.to_thread.run_sync(require_program)
+    if experiment in read_followed_experiments(path):
+        experiment = None
     has_it = has_experiment(path, setup.manifest, experiment)
     if (path / EXPERIMENT_FILE).exists():
         with Home.open(path, create=False):
@@ -109,6 +127,8 @@ async def prepare_home(ticket: str | Path | None, setup: MemberSetup, experiment
             None if ticket is None or (is_ticket_file(ticket) and not os.path.exists(ticket)) else _parse_ticket(ticket)
         )
         await redeem_ticket(known or find_founder(path, load_manifest(setup.manifest)), setup, experiment)
+    if allow_validator != allows_validator(path):
+        update_command_state(path / DEVICE_STATE_FILE, lambda state: state | {"allows_validator": allow_validator})
     remember_role(path, load_manifest(setup.manifest), Role.TICKET_HOLDER)
     if setup.options.learner is not None:
         require_trainer(path)
@@ -218,32 +238,82 @@ async def redeem_ticket(ticket: InvitationTicket, setup: MemberSetup, experiment
         is_moving = experiment not in (None, current_experiment(home.path)) and _has_joined(home.path, setup.manifest)
         previous = load_manifest(setup.manifest) if is_moving else None
         async with keep_validating(home, setup) if is_moving else nullcontext():
-            offer, terms = await _negotiate(ticket, home.key, setup, experiment, previous)
-        invitation = _find_invitation(offer, home.key)
-        # The files must survive a power cut. The manifest comes last, because it says that the member has joined.
-        roster = RosterFile(home.path, ticket.address)
-        roster.add(verify_roster(offer.roster, ticket.address))
-        if offer.genesis:
-            _store_seats(home, offer, Genesis.parse(offer.genesis), roster)
+            offer, terms = await _negotiate(ticket, home, setup, experiment, previous, partial(_retry, ticket))
         ticket.store_routes(home.path)
-        with suppress(ConfigError):  # The names are only for display.
-            with_names(names_file(setup.manifest), offer.names)
-        if setup.approve is not None:
-            record_approval(home.path, terms.manifest)
-        used = {} if ticket.secret == NO_SECRET else {"ticket": hashlib.sha256(ticket.secret).hexdigest()}
-        update_command_state(home.path / DEVICE_STATE_FILE, lambda state: state | used)
-        own = terms.manifest
-        if setup.manifest.exists():
-            own = replace(own, settings=with_swarm_facts(load_manifest(setup.manifest).settings, own.settings))
-        if previous is None:
-            name_first_experiment(home.path, offer.experiment or DEFAULT_EXPERIMENT)
-            _store_membership(home.path, setup.manifest, invitation, own)
-        else:
-            folder = experiment_folder(home.path, offer.experiment)
-            own = replace(own, rpc=previous.rpc)
-            _store_membership(folder, folder / MANIFEST_FILE, invitation, own)
-            select_experiment(home.path, setup.manifest, offer.experiment)
+        _store_offer(home, setup, ticket, offer, terms.manifest, previous)
+        if previous is not None and previous.contract != terms.manifest.contract:
+            enter_staged_experiment(home, setup.manifest, offer.experiment, is_ordered=False)
     setup.report(f"Joining the swarm {terms.manifest.name!r} as {offer.you}. Its settings are in {setup.manifest}.")
+
+
+async def stage_move(setup: MemberSetup, home: Home, name: str, learner: LearnerThread | None) -> str | None:
+    """Get a running member's place in the founder's present swarm, with one attempt. See `redeem_ticket` for errors.
+
+    Returns:
+        The name of the staged experiment, or None if the member is in that swarm already, and has only taken a seat.
+    """
+    previous = load_manifest(setup.manifest)
+    if setup.approve is None and read_approved_rounds(home.path, previous, None) is not None:
+        raise InvitationRefused(
+            "This site approves all terms itself.", "Start it with join() and an `approve` function."
+        )
+    ticket = await trio.to_thread.run_sync(find_founder, home.path, previous)
+    offer, terms = await _negotiate(ticket, home, setup, name, previous, lambda request: request(), learner)
+    is_same_swarm = terms.manifest.contract == previous.contract
+    if is_same_swarm and not offer.seat:
+        raise InvitationRefused("No seat is available.", "Check that the validator is installed.")
+    _store_offer(home, setup, ticket, offer, terms.manifest, previous)
+    if not is_same_swarm:
+        setup.report(f"Following the founder to the next swarm, in the experiment {name!r}.")
+    if offer.seat:
+        setup.report("This member runs one of the validators.")
+    return None if is_same_swarm else name
+
+
+def _store_offer(
+    home: Home,
+    setup: MemberSetup,
+    ticket: InvitationTicket,
+    offer: MembershipOffer,
+    own: Manifest,
+    previous: Manifest | None,
+) -> None:
+    """Store a membership, in the home or staged after the swarm `previous`.
+
+    The files must survive a power cut. The manifest comes last, because it says that the member has joined.
+    """
+    invitation = _find_invitation(offer, home.key)
+    roster = RosterFile(home.path, ticket.address)
+    roster.add(verify_roster(offer.roster, ticket.address))
+    is_staged = previous is not None and previous.contract != own.contract
+    folder = prepare_staging(home.path, offer.experiment, own.contract) if is_staged else home.path
+    has_other_chain = previous is not None and previous.chain_id != own.chain_id
+    settings = NodeSettings.load(home.path).with_genesis(offer.genesis or "")
+    settings = replace(settings, validator_port=settings.validator_port if offer.seat else 0)
+    if offer.genesis:
+        _store_seats(folder if has_other_chain else home.path, home.key, offer, Genesis.parse(offer.genesis), roster)
+        if not has_other_chain:
+            settings.save(home.path)
+    if previous is not None and not is_staged:
+        return
+    with suppress(ConfigError):  # The names are only for display.
+        with_names(names_file(setup.manifest), offer.names)
+    if setup.approve is not None:
+        record_approval(home.path, own.contract, own.max_rounds)
+    used = {} if ticket.secret == NO_SECRET else {"ticket": hashlib.sha256(ticket.secret).hexdigest()}
+    update_command_state(home.path / DEVICE_STATE_FILE, lambda state: state | used)
+    if setup.manifest.exists():
+        own = replace(own, settings=with_swarm_facts(load_manifest(setup.manifest).settings, own.settings))
+    if previous is None:
+        name_first_experiment(home.path, offer.experiment or DEFAULT_EXPERIMENT)
+        _store_membership(home.path, setup.manifest, invitation, own)
+    else:
+        settings.save_chain(folder)
+        # All embedded chains have one ID, so only their URLs tell them apart.
+        has_other_urls = any("://" in node for node in {*own.rpc} ^ {*previous.rpc})
+        if not (has_other_chain or (has_other_urls and is_on_embedded_chain(own))):
+            own = replace(own, rpc=previous.rpc)
+        _store_membership(folder, folder / MANIFEST_FILE, invitation, own)
 
 
 def _store_membership(folder: Path, path: Path, invitation: Invitation, manifest: Manifest) -> None:
@@ -253,36 +323,53 @@ def _store_membership(folder: Path, path: Path, invitation: Invitation, manifest
 
 
 async def _negotiate(
-    ticket: InvitationTicket, key: Key, setup: MemberSetup, experiment: str | None, previous: Manifest | None
+    ticket: InvitationTicket,
+    home: Home,
+    setup: MemberSetup,
+    experiment: str | None,
+    previous: Manifest | None,
+    attempt: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]],
+    running: LearnerThread | None = None,
 ) -> tuple[MembershipOffer, Terms]:
-    """Return the founder's offer with an invitation, and its terms. `previous` is the experiment that the member leaves."""
+    """Return the founder's offer with an invitation, and its terms.
+
+    `previous` is the experiment that the member leaves, and `running` its learner there. `attempt` makes each request.
+    """
+    takes_seat = allows_validator(home.path) and find_program() is not None
     async with AsyncExitStack() as stack:
-        founder = TicketClient(ticket, key, stack)
+        founder = TicketClient(ticket, home.key, stack)
         parser = OfferedTermsParser(ticket)
 
         async def step(**decision: bool) -> MembershipOffer:
-            offer = await founder.step(observer=setup.options.learner is None, **decision)
-            if experiment not in (None, running := offer.experiment or DEFAULT_EXPERIMENT):
+            offer = await founder.step(observer=setup.options.learner is None, seat=takes_seat, **decision)
+            if experiment not in (None, name := offer.experiment or DEFAULT_EXPERIMENT):
                 raise PeerUnreachable(
-                    f"The founder runs the experiment {running!r}, and not {experiment!r}.",
+                    f"The founder runs the experiment {name!r}, and not {experiment!r}.",
                     "Check the name, or wait until the founder has started it.",
                 )
             return offer
 
-        offer = await _retry(ticket, step)
+        offer = await attempt(step)
         terms = _verify_terms(offer, parser.parse(offer.terms), ticket)
+        if offer.seat and previous is not None and not (takes_seat or (home.path / VALIDATOR_DIR).exists()):
+            raise InvitationRefused(
+                "The founder asks this member to run a validator.", "Pass allow_validator=True to agree."
+            )
         await _require_suitable_terms(terms, setup, previous)
         if MODEL_HEADER_FILE in offer.files:  # A founder on release 0.2.0 does not offer it.
-            schema = await _retry(ticket, partial(_download_schema, founder, offer, terms.manifest))
-            await require_learner_fits(setup.options.learner, schema)
-        if setup.approve is not None and not await is_approved(setup.approve, terms):
+            schema = await attempt(partial(_download_schema, founder, offer, terms.manifest))
+            await require_learner_fits(
+                None if setup.options.learner is None else running or setup.options.learner, schema
+            )
+        whole = replace(terms.manifest, max_rounds=min(offer.merges + terms.manifest.max_rounds, UNLIMITED_ROUNDS))
+        if setup.approve is not None and not await is_approved(setup.approve, replace(terms, manifest=whole)):
             with suppress(PeerUnreachable):
                 await step(declined=True)
             raise InvitationRefused(
                 f"`approve` has not returned True for the terms of the swarm {terms.manifest.name!r}, so nothing was signed.",
                 "The ticket stays valid for this home directory.",
             )
-        offer = await _retry(ticket, partial(step, yes=True))
+        offer = await attempt(partial(step, yes=True))
     if _verify_terms(offer, parser.parse(offer.terms), ticket) != terms:
         raise ConfigError("The founder changed the terms while this member was joining.", CONTACT_INVITER_HINT)
     return offer, terms
@@ -319,10 +406,7 @@ def _verify_terms(offer: MembershipOffer, manifest: Manifest, ticket: Invitation
 
 
 async def _require_suitable_terms(terms: Terms, setup: MemberSetup, previous: Manifest | None) -> None:
-    if previous is not None:
-        if previous.chain_id != terms.manifest.chain_id:
-            raise ConfigError("The founder's new experiment is on another blockchain.", CONTACT_INVITER_HINT)
-    elif setup.manifest.exists():
+    if previous is None and setup.manifest.exists():
         stored = load_manifest(setup.manifest)
         if (stored.chain_id, stored.contract) != (terms.manifest.chain_id, terms.manifest.contract):
             raise _other_swarm_error(setup.manifest)
@@ -360,10 +444,8 @@ def _find_invitation(offer: MembershipOffer, key: Key) -> Invitation:
     return invitations[0]
 
 
-def _store_seats(home: Home, offer: MembershipOffer, genesis: Genesis, roster: RosterFile) -> None:
-    seats = Seats(home.path, genesis, roster)
+def _store_seats(folder: Path, key: Key, offer: MembershipOffer, genesis: Genesis, roster: RosterFile) -> None:
+    seats = Seats(folder, genesis, roster)
     seats.adopt(offer.seats)
-    if offer.seat and home.key.address not in seats.holders:
+    if offer.seat and key.address not in seats.holders:
         raise ConfigError("The ticket carries a seat, but the founder has not granted it.", CONTACT_INVITER_HINT)
-    settings = NodeSettings.load(home.path).with_genesis(str(genesis))
-    replace(settings, validator_port=settings.validator_port if offer.seat else 0).save(home.path)

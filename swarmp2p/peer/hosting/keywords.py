@@ -13,7 +13,7 @@ from swarmp2p.peer.options import MemberKeywords
 
 _ORDERS_TEXT = (
     "At the founder's request, your peer renews its membership, and votes to expel a member, to return to the best model "
-    "or to stop. You are asked again before it trains for more rounds than these."
+    "or to stop. You are asked again before it trains for more rounds than these, or follows to another experiment."
 )
 
 
@@ -65,6 +65,7 @@ class JoinKeywords(_HostingKeywords, total=False):
     """The optional arguments of `SwarmPeer.join`."""
 
     approve: Callable[[Terms], bool]
+    allow_validator: bool
 
 
 class CreateKeywords(_HostingKeywords, total=False):
@@ -91,6 +92,8 @@ class CreateKeywords(_HostingKeywords, total=False):
     initial_model: str | Path
     draft: str | Path | Mapping[str, Any]
     validators: bool
+    start_from: str | None
+    recover: bool
     rpc: str | Sequence[str]
     relay: RelayArgument
 

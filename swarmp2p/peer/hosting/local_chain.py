@@ -61,12 +61,13 @@ def _is_served(folder: Path, port: int, timeout: float) -> bool:
 
 
 @contextmanager
-def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT) -> Iterator[bool]:
+def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT, *, port: int = 0) -> Iterator[bool]:
     """Run a home's embedded chain for a command, unless the home has none or it is already running.
 
     Args:
         home: The member's home directory.
         timeout: Seconds to wait for the chain's port to become free.
+        port: The chain's port, if it is not that of the current experiment.
 
     Yields:
         Whether the member hosts an embedded chain.
@@ -75,7 +76,7 @@ def run_embedded_chain(home: Path, timeout: float = CHAIN_PORT_RELEASE_TIMEOUT) 
         PortInUse: If another program still has the port after `timeout`.
     """
     folder = home / BUILTIN_BLOCKCHAIN_DIR
-    port = NodeSettings.load(home).chain_port
+    port = port or NodeSettings.load(home).chain_port
     with ExitStack() as stack:
         for attempt in range(1, START_ATTEMPTS + 1):
             if not port or _is_served(folder, port, timeout):

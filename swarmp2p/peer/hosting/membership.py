@@ -12,19 +12,23 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.retries import Backoff, retry
 from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.roster import Standing
 from swarmp2p.core.errors import ConfigError, NotAMember, PeerUnreachable, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.approval import Approve, read_approved_rounds, review_further_rounds
-from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, FounderRunsOtherExperiment, watch_standing
+from swarmp2p.peer.hosting.following import FOUNDER_START_TIMEOUT, Follower
+from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, watch_standing
 from swarmp2p.peer.hosting.founder_duties import FounderDuties
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.member_notices import MemberNotices, keep_founder_informed
 from swarmp2p.peer.hosting.membership_report import list_orders
+from swarmp2p.peer.hosting.more_rounds import MoreRounds, find_due_limit
 from swarmp2p.peer.hosting.orders import OrderService, find_order_to_continue
-from swarmp2p.peer.hosting.roster_exchange import RosterExchange, verify_roster
+from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
+from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.hosting.spending_records import keep_spending_recorded
 
 _log = logging.getLogger(__name__)
@@ -49,36 +53,58 @@ class Membership:
         self.exchange = RosterExchange(ctx)
         self.orders = OrderService(ctx, self.exchange)
         self.records: FounderRecords | None = None
-        self._duties: FounderDuties | None = None
-        self._reported_experiment = ""
+        self._follower: Follower | None = None
         ctx.expects_reopening = self._expects_reopening
         ctx.pending_orders = self._describe_pending_orders
 
     async def start_as_founder(
-        self, nursery: trio.Nursery, report: Callable[[str], object], rounds: int | None = None
+        self, nursery: trio.Nursery, report: Callable[[str], object], rounds: int | None, *, can_restart: bool
     ) -> FounderRecords:
         """Start the services. `rounds` is the number of merged rounds that the founder's program asks for."""
         ctx = self._ctx
         self.records = FounderRecords(ctx.home.path, ctx.key, ctx.roster, ctx.clock.read_in_any_thread)
-        self._duties = FounderDuties(ctx, self.records, self.exchange, report, rounds)
-        for service in (self.exchange, self._duties, self.orders):
+        if rounds is not None:
+            own_rounds = rounds - ctx.origin.earlier_merges
+            await trio.to_thread.run_sync(self.records.ask_for_rounds, ctx.manifest.contract, ctx.view, own_rounds)
+        more_rounds = MoreRounds(ctx, self.records, report, can_restart=can_restart)
+        duties = FounderDuties(ctx, self.records, self.exchange, report, more_rounds)
+        for service in (self.exchange, duties, self.orders):
             await nursery.start(service.run)
         await nursery.start(keep_spending_recorded, ctx, MemberNotices(ctx))
         return self.records
 
-    async def start_as_member(self, nursery: trio.Nursery, ask_founder: AskFounder, approve: Approve | None) -> None:
+    async def start_as_member(
+        self, nursery: trio.Nursery, follower: Follower, ask_founder: AskFounder, approve: Approve | None
+    ) -> None:
         ctx = self._ctx
+        self._follower = follower
+        follower.context = ctx
+        if is_on_embedded_chain(ctx.manifest):
+            ctx.require_own_history = partial(follower.wait_for_own_history, ctx.contract)
         ctx.approved_rounds = read_approved_rounds(ctx.home.path, ctx.manifest, approve)
         for service in (self.exchange, self.orders):
             await nursery.start(service.run)
-        nursery.start_soon(watch_standing, self._is_cut_off, partial(self._inquire, ask_founder))
         nursery.start_soon(keep_founder_informed, ctx)
+        nursery.start_soon(watch_standing, self._find_doubt, partial(self._inquire, ask_founder), self._expects_move)
         if ctx.approved_rounds is not None:
             nursery.start_soon(review_further_rounds, ctx, approve)
         if ctx.view.phase is Phase.STOPPED:
-            nursery.start_soon(self._ask_for_news, ask_founder)
-            with trio.move_on_after(timeouts.adapt(STOPPED_SWARM_NEWS_TIMEOUT)):
-                await self.exchange.compared.wait()
+            await self._wait_for_news(follower)
+
+    async def _wait_for_news(self, follower: Follower) -> None:
+        """Find out whether the founder of a stopped swarm has continued it, or has gone on to another experiment."""
+        ctx = self._ctx
+        hosts_chain = (
+            isinstance(ctx.contract, SwarmContract)
+            and is_on_embedded_chain(ctx.manifest)
+            and not ctx.contract.rpc.own_nodes
+        )
+        with suppress(SwarmError, OSError):
+            await follower.ask_until_answered(
+                timeouts.adapt(FOUNDER_START_TIMEOUT if hosts_chain else STOPPED_SWARM_NEWS_TIMEOUT)
+            )
+        with trio.move_on_after(timeouts.adapt(STOPPED_SWARM_NEWS_TIMEOUT)):
+            await self.exchange.compared.wait()
 
     def _describe_pending_orders(self) -> list[str]:
         ctx = self._ctx
@@ -86,44 +112,57 @@ class Membership:
         return [str(order) for order in orders if order.waits_for]
 
     def _expects_reopening(self) -> bool:
-        if self._duties is not None and self._duties.will_continue:
-            return True
-        order = find_order_to_continue(self._ctx)
-        return order is not None and order.arg != self._ctx.refused_rounds
+        ctx = self._ctx
+        if self._follower is not None and self._follower.is_left_behind:
+            return False
+        if (order := find_order_to_continue(ctx)) is not None:
+            return order.arg != ctx.refused_rounds
+        return find_due_limit(ctx) is not None
 
-    def _is_cut_off(self) -> bool:
+    def _expects_move(self) -> bool:
+        ctx = self._ctx
+        follower = self._follower
+        if follower is None or follower.is_left_behind:
+            return False
+        return find_due_limit(ctx) is not None and find_order_to_continue(ctx) is None
+
+    def _find_doubt(self) -> object:
+        """Return what makes this member ask the founder, or None. A new error of the chain can mean that it is back."""
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
-        has_expired = me is not None and me.expires < ctx.clock()
-        hears_founder = ctx.manifest.founders[0] in ctx.host.connected()
-        return has_expired or (ctx.view.phase is not Phase.STOPPED and not hears_founder)
+        moves = ctx.roster.current.moves
+        last_move = max(moves.values(), key=lambda move: move.id, default=None)
+        reasons = (
+            me is not None and me.expires < ctx.clock(),
+            ctx.manifest.founders[0] not in ctx.host.connected(),
+            ctx.chain_error,
+            last_move is not None and last_move.contract != ctx.manifest.contract and last_move.id,
+            self._expects_move(),
+            self._follower is not None and self._follower.can_take_seat,
+        )
+        return reasons if any(reasons) else None
 
     async def _inquire(self, ask_founder: AskFounder) -> None:
         try:
             _, invitation = await ask_founder()
-        except FounderRunsOtherExperiment as answer:
-            founder = self._ctx.roster.founder
-            await self.exchange.add(await trio.to_thread.run_sync(verify_roster, answer.revocations, founder))
-            if answer.name != self._reported_experiment:
-                self._reported_experiment = answer.name
-                _log.warning("%s", answer)
-            raise
+        finally:
+            self.exchange.apply()
+            self._ctx.notify_change()
         if invitation is not None:
             self.orders.renew_with(invitation)
 
-    async def _ask_for_news(self, ask_founder: AskFounder) -> None:
-        """Find out whether the founder of a stopped swarm has gone on to another experiment."""
-        with suppress(SwarmError, OSError):
-            await self._inquire(ask_founder)
-
 
 @asynccontextmanager
-async def refuse_hopeless_start(
-    ask_founder: AskFounder, invitation: Invitation | None, has_started: trio.Event
+async def watch_slow_start(
+    ask_founder: AskFounder, invitation: Invitation | None, has_started: trio.Event, *, has_seat: bool
 ) -> AsyncIterator[None]:
-    """End a slow start with `NotAMember` if the founder says that no member will provide the chain to this one."""
+    """Ask the founder during a slow start, and end it with `NotAMember` if no member will provide the chain to this one."""
 
     async def inquire() -> None:
+        if has_seat:  # The chain may still need a revoked seat.
+            with suppress(NotAMember):
+                await ask_founder()
+            return
         standing, _ = await ask_founder()
         if standing is Standing.EXPIRED and (invitation is None or invitation.invite.expires < time.time()):
             raise NotAMember(
@@ -133,7 +172,7 @@ async def refuse_hopeless_start(
 
     async def watch_until_started() -> None:
         async with trio.open_nursery() as watching:
-            watching.start_soon(watch_standing, lambda: True, inquire)
+            watching.start_soon(watch_standing, lambda: True, inquire, lambda: True)
             await has_started.wait()
             watching.cancel_scope.cancel()
 

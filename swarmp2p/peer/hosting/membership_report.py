@@ -28,7 +28,7 @@ class MemberInfo:
         address: The address of its key, or None for an unused ticket.
         expires: The end of its membership, or of its ticket's validity. None if it is revoked.
         last_round: The last round to which it submitted an update, or None if it has not or is no longer enrolled.
-        seat: Whether its ticket carries a validator's seat.
+        seat: Whether it has a validator's seat, or its ticket carries one.
     """
 
     name: str
@@ -71,7 +71,6 @@ def list_members(
     infos = []
     for key in {*enrolled, *roster.names}:
         member = enrolled.get(key)
-        admission = roster.admissions.get(key)
         expires = roster.expiries.get(key, 0) if member is None else member.expires
         state = "revoked" if key in roster.revoked else _describe_state(member, view, expires, now)
         infos.append(
@@ -81,7 +80,7 @@ def list_members(
                 address=f"0x{key.hex()}",
                 expires=None if state == "revoked" or not expires else datetime.fromtimestamp(expires, UTC),
                 last_round=None if member is None else member.last_round or None,
-                seat=admission is not None and admission.seat,
+                seat=key in roster.seated,
             )
         )
     for name, issued in tickets.items():
@@ -117,7 +116,7 @@ def list_orders(
     report = _OrderReport(roster, manifest, view, connected)
     votes = [report.describe_vote(order) for order in roster.orders if order.contract == manifest.contract]
     renewals = [report.describe_renewals()] if roster.facts(Renewal) else []
-    return [*report.describe_revocations(), *renewals, *votes]
+    return [*report.describe_revocations(), *renewals, *votes, *report.describe_raised_limit()]
 
 
 def describe_renewals(roster: Roster, manifest: Manifest, view: View) -> Order:
@@ -130,6 +129,7 @@ class _OrderReport:
         self._manifest = manifest
         self._view = view
         self._connected = connected
+        self._origin = roster.origin_of(manifest.contract)
         self._names = _name_members(roster, manifest)
         self._enrolled = [member for member in view.members if member.status.enrolled]
         self._to_expel = [member for member in self._enrolled if member.owner in roster.revoked]
@@ -157,10 +157,30 @@ class _OrderReport:
             return Order("renew", "renew the memberships", "pending", f"{self._list(due)} to reach the founder")
         return Order("renew", "renew the memberships", "done")
 
+    def describe_raised_limit(self) -> Iterator[Order]:
+        """Yield the order for more rounds, unless it has become one to vote."""
+        roster = self._roster
+        limit = roster.raised_limit(self._manifest.contract, self._view)
+        if limit is None or ((vote := roster.open_order(limit.contract)) and vote.action == CONTINUE):
+            return
+        description = f"{self._describe_limit(limit.rounds)} from the latest model"
+        if limit.contract in roster.continued:
+            yield Order(CONTINUE, description, "done")
+        else:
+            waits_for = "the founder's peer" if self._view.phase is Phase.STOPPED else "the end of the present rounds"
+            yield Order(CONTINUE, description, "pending", waits_for)
+
+    def _describe_limit(self, rounds: int) -> str:
+        total = self._origin.earlier_merges + rounds
+        return "continue without a limit" if rounds == UNLIMITED_ROUNDS else f"continue to {total} rounds"
+
     def describe_vote(self, order: VoteOrder) -> Order:
         view = self._view
-        limit = "without a limit" if order.arg == UNLIMITED_ROUNDS else f"to {order.arg} rounds"
-        descriptions = {STOP: "stop", ROLLBACK: f"roll back to round {order.arg}", CONTINUE: f"continue {limit}"}
+        descriptions = {
+            STOP: "stop",
+            ROLLBACK: f"roll back to round {self._origin.earlier_rounds + order.arg}",
+            CONTINUE: self._describe_limit(order.arg),
+        }
         description = descriptions.get(order.action, order.action)
         is_open = order == self._roster.open_order(order.contract)
         is_visible = {STOP: view.phase is Phase.STOPPED, CONTINUE: view.round > order.round}.get(order.action)

@@ -4,6 +4,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, Home, generate_and_save_member_key
@@ -23,6 +24,8 @@ NODE_SETTINGS_FILE, INVITATION_FILE = "node.json", "invitation.json"
 """The names of the files in a home directory that hold the node's settings and its invitation."""
 DEVICE_STATE_FILE = "device.json"
 """A file in the home of a ticket's holder, whose key `ticket` holds the SHA-256 digest of the secret that it used."""
+CHAIN_SETTINGS_FILE = "chain.json"
+"""The file in an experiment's folder with those of the settings that select its chain."""
 DEFAULT_LISTEN_ADDRESSES = ("0.0.0.0:4001",)
 """The default of a founder, whose port must be known in advance to open it in a firewall."""
 SHARE_NO_TEST_RESULTS_OPTION = "nothing"
@@ -76,6 +79,18 @@ class NodeSettings:
         if not self.genesis:  # Earlier releases refuse these keys, which they should do only if they matter.
             del state["genesis"], state["validator_port"]
         save_command_state(home / NODE_SETTINGS_FILE, state)
+
+    @property
+    def chain(self) -> dict[str, Any]:
+        """The settings that belong to the current experiment, and not to the member."""
+        return {name: getattr(self, name) for name in ("rpc", "chain_port", "genesis", "validator_port")}
+
+    def save_chain(self, folder: Path) -> None:
+        save_command_state(folder / CHAIN_SETTINGS_FILE, self.chain)
+
+    def with_chain_of(self, folder: Path) -> "NodeSettings":
+        """Return these settings for the experiment in `folder`. One that names no chain has the same as this one."""
+        return replace(self, **read_saved_command_state(folder / CHAIN_SETTINGS_FILE))
 
     def with_genesis(self, genesis: str) -> "NodeSettings":
         """Return these settings for a chain that the members run together, or for another one if `genesis` is empty."""

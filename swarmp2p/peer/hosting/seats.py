@@ -117,8 +117,7 @@ class Seats:
     def holders(self) -> frozenset[Address]:
         """The accounts that have been given a seat, and have not been revoked."""
         roster = self._roster.current
-        admitted = (admission.key for admission in roster.current_admissions if admission.seat)
-        return frozenset([*self.signed.holders, *admitted]) - roster.revoked
+        return roster.seated.union(self.signed.holders) - roster.revoked
 
     def adopt(self, text: str) -> None:
         """Keep another member's list if it is newer. Raise `MessageRefused` if it is invalid."""

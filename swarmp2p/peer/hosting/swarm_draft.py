@@ -13,6 +13,7 @@ from swarmp2p.control.admin.founding import complete_draft_manifest
 from swarmp2p.control.terms.draft import APP_DEFAULTS, Draft, Layer
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
+from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.core.config import SWARM_FACTS, UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
@@ -51,6 +52,12 @@ class SwarmDraft:
         if not isinstance(given.get("sync_interval"), Integral):  # A schedule applies only to the founder's training.
             given.pop("sync_interval", None)
         self.draft = draft.with_arguments(given).with_peer_settings(given.get("settings"), SWARM_FACTS)
+        if given.get("start_from") is not None:
+            if self.draft.layer_of("initial_model") is Layer.ARGUMENTS:
+                raise ConfigError("`start_from` and `initial_model` both name the initial model.", "Omit one of them.")
+            self.draft = self.draft.without("initial_model").with_defaults(
+                {"initial_model": APP_DEFAULTS["initial_model"]}
+            )
         self.draft.document()  # Refuse a codec that contradicts the rule before a home is created.
         if draft.states("members.founders"):
             raise ConfigError(
@@ -58,17 +65,26 @@ class SwarmDraft:
                 "Remove `founders` from the [members] section.",
             )
 
-    def build(self, founder: Address, stored: Manifest | None = None, earlier: Manifest | None = None) -> Manifest:
+    def build(
+        self,
+        founder: Address,
+        stored: Manifest | None = None,
+        earlier: Manifest | None = None,
+        source: Manifest | None = None,
+    ) -> Manifest:
         """Return the validated draft.
 
         Args:
             founder: The founder's address.
             stored: The swarm that is being resumed, which supplies the settings that the caller has left out.
             earlier: Another experiment of the same home, whose local settings a new swarm inherits.
+            source: The experiment from which a new swarm starts, which supplies the terms that the caller has left out.
         """
         draft = self.draft.with_defaults({"members": {"founders": [f"0x{founder.hex()}"]}})
         if inherited := stored or earlier:
             draft = draft.with_stored(inherited, "local.*")
+        if source is not None:
+            draft = _inherit_terms(draft, source)
         if stored is None and draft.value("members") is None:
             raise ConfigError(
                 "A new swarm needs `members`, the number of training members for which the first round waits.",
@@ -82,26 +98,32 @@ class SwarmDraft:
             )
         return manifest
 
-    def raised_rounds(self, stored: Manifest) -> int | None:
-        """Return the stated number of rounds if it asks a founded swarm for more, but still for a limited number."""
-        rounds: int = self.draft.value("rounds") if self.draft.states("rounds") else 0
-        return rounds if stored.max_rounds < rounds < UNLIMITED_ROUNDS else None
+    @property
+    def rounds(self) -> int | None:
+        """The stated number of rounds, if it is limited."""
+        rounds: int = self.draft.value("rounds") if self.draft.states("rounds") else UNLIMITED_ROUNDS
+        return rounds if rounds < UNLIMITED_ROUNDS else None
 
-    def differences_from(self, stored: Manifest, model: Path) -> Iterator[str]:
-        """Describe each stated setting that a founded swarm does not have. `model` is its initial model. This blocks."""
+    def differences_from(self, stored: Manifest, model: Path, origin: Origin | None = None) -> Iterator[str]:
+        """Describe each stated setting that a founded swarm does not have. This blocks.
+
+        `model` is its initial model, and `origin` says whether that came from another swarm.
+        """
         stored_codec = codec_of_rule(stored.rule) or "plain"
         if (codec := self.draft.value("codec", stored_codec)) != stored_codec:
             yield f"`codec` is {codec}, but the swarm has {stored_codec}"
-        compared = self.draft.without("codec", "rpc", "local.*").stated
+        is_derived = origin is not None and bool(origin.source)
+        compared = self.draft.without("codec", "rpc", "local.*", *["members", "initial_model"] * is_derived).stated
         if not compared:
             return
         draft = self.build(stored.founders[0], stored)
         if stored.rule in legacy_rules_for_unversioned_id(draft.rule):
             draft = replace(draft, rule=stored.rule)
-        if self.raised_rounds(stored):
+        is_later_part = origin is not None and origin.earlier_merges and stored.max_rounds < UNLIMITED_ROUNDS
+        if self.rounds and (self.rounds > stored.max_rounds or is_later_part):
             draft = replace(draft, max_rounds=stored.max_rounds)
         with TemporaryDirectory(prefix="swarmp2p-") as folder:
-            source = self.draft.initial_model or model
+            source = model if is_derived else self.draft.initial_model or model
             if source != model and source.is_file() and model.is_file():
                 source = add_method_tensors(source, read_schema(model), Path(folder) / model.name)
             wanted = complete_draft_manifest(draft, source)
@@ -126,6 +148,25 @@ class SwarmDraft:
                     name,
                     value,
                 )
+
+
+def _inherit_terms(draft: Draft, source: Manifest) -> Draft:
+    """Add another swarm's terms, except those that follow from a value which the caller has changed."""
+    patterns = ["name", "public", "members", "rounds.*", "timing.*", "metric.*", "merge.*", "privacy.*", "colluders"]
+    if not draft.states("purpose_file"):
+        patterns.append("purpose")
+    inherited = Draft().with_stored(source, *patterns)
+    if draft.states("members") and draft.value("members") < max(source.min_updates, source.q):
+        inherited = inherited.without("colluders", "min_updates")
+    if draft.states("metric") and draft.value("metric") != source.metric.name:
+        inherited = inherited.without("maximize", "target")
+    if draft.states("timing.*", "rule"):
+        inherited = inherited.without("grace", "timing.collect_timeout", "timing.merge_timeout", "timing.offline_grace")
+    if draft.states("rule", "colluders"):
+        inherited = inherited.without("min_updates")
+    if not draft.states("codec", "rule"):
+        draft = draft.without("codec")
+    return draft.with_stored(source, *map(str, inherited.settings))
 
 
 def _build_resumed(draft: Draft, stored: Manifest) -> Manifest:

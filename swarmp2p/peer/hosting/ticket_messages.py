@@ -7,14 +7,21 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, asdict, dataclass, field, fields
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from swarmp2p.common.experiment_names import EXPERIMENT_NAME_PATTERN
 from swarmp2p.control.validator.program import GENESIS_PATTERN
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
 MEMBERSHIP_OFFER_ROUTE, FILE_DOWNLOAD_ROUTE = b"/ticket/step", b"/ticket/file"
 STANDING_ROUTE = b"/ticket/standing"
+HISTORY_ROUTE = b"/ticket/history"
+UPLOAD_ROUTE = b"/ticket/upload"
+UPLOAD_CHUNK_BYTES = 2**18
+ROSTER_UPLOAD, RECORD_UPLOAD = "roster", "record"
 FILE_DOWNLOAD_CHUNK_BYTES = 4 * 2**20
 """The largest number of bytes of a file that one response contains."""
 MODEL_HEADER_FILE = "header"
@@ -23,8 +30,9 @@ MAX_MEMBERSHIP_DAYS = 36_500
 MAX_MEMBER_AGGREGATION_WEIGHT = 2**32 - 1
 MEMBER_NAME_PATTERN = re.compile(r"\w[\w.-]{0,39}")
 """The pattern of a valid member name, which has at most 40 characters."""
-TICKET_PROTOCOL_REVISION = ROSTER_REVISION = 2
-"""Revision 1 adds the offer's `seat`, and the settings `every` and `offline_grace`. Revision 2 adds the roster."""
+ROSTER_REVISION = 2
+TICKET_PROTOCOL_REVISION = MOVE_REVISION = 3
+"""Revision 1 adds the offer's `seat`, and the settings `every` and `offline_grace`. 2 adds the roster, and 3 moves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +41,14 @@ class StandingRequest:
 
     contract: str
     observer: bool = False
+    revision: int = 0
+    round: int = 0
+    model: str = ""
+    """The digest of the newest merged model that the member knows, which `round` has produced."""
+    merges: int = 0
+    """The number of merges that it knows."""
+    roster: list[dict[str, Any]] = field(default_factory=list)
+    """Its admission, which a restored founder may lack."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +60,44 @@ class StandingResponse:
     experiment: str = ""
     """The name of the founder's current experiment, if the member has asked about another one."""
     roster: list[dict[str, Any]] = field(default_factory=list)
-    """The roster's revocations, which come with `experiment`, because such a member has no other link to the founder."""
+    """The roster's revocations and moves, which come with `experiment`. Such a member has no other link to the founder."""
+    contract: str = ""
+    """The contract of `experiment`."""
+    wants_history: bool = False
+    """Whether the member seems to know more than the founder, and should send a `HistoryRequest`."""
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryRequest:
+    """What a member can upload to a restored founder. Models are named by their digests."""
+
+    terms: str
+    experiment: str
+    roster_digest: str
+    recorded: list[str]
+    """The last merged model and the head in the member's record, if it has one."""
+    models: list[str]
+    """The models whose files it has."""
+    round: int = 0
+    model: str = ""
+    """The latest model that it has received, which `round` has produced."""
+    merges: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryResponse:
+    """The file to upload before asking again, if any, and whether the founder has verified that it is out of date."""
+
+    file: str
+    is_outdated: bool
+
+
+@dataclass(frozen=True, slots=True)
+class UploadRequest:
+    """The bytes of the wanted file from the offset `at`, in Base64."""
+
+    at: int
+    data: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +126,8 @@ class StepRequest:
     """The holder's `TICKET_PROTOCOL_REVISION`. Release 0.2.0 and earlier ones send none."""
     observer: bool = False
     """Whether the holder asks to join without training, so that no round waits for it."""
+    seat: bool = False
+    """Whether the holder takes a seat that the founder has offered apart from the ticket."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,20 +167,26 @@ class MembershipOffer:
     """The name of the swarm among its sole founder's experiments."""
     roster: list[dict[str, Any]] = field(default_factory=list)
     """The entries of that founder's roster, which come with the invitation."""
+    merges: int = 0
+    """The merges in the experiment's earlier parts, which `terms` does not count."""
 
     def encode(self) -> bytes:
         """Return the offer as JSON. Earlier releases refuse unknown keys, so the later ones are left out unless set."""
-        later = "genesis", "seat", "seats", "experiment", "roster"
+        later = "genesis", "seat", "seats", "experiment", "roster", "merges"
         return json.dumps({key: value for key, value in asdict(self).items() if value or key not in later}).encode()
 
 
-MessageT = TypeVar("MessageT", FileRequest, StandingRequest, StandingResponse, StepRequest, MembershipOffer)
+MessageT = TypeVar("MessageT", bound="DataclassInstance")
 _Check = Callable[[Any], bool]
 _MAX_FOUNDERS = 64
 
 
 def _of_type(*types: type) -> _Check:
     return lambda value: type(value) in types
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and 0 <= value < 2**32
 
 
 def _matching(pattern: str | re.Pattern[str]) -> _Check:
@@ -161,7 +222,16 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "seats": _matching("[0-9a-f]*"),
     "experiment": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
     "roster": lambda value: isinstance(value, list) and all(isinstance(entry, dict) for entry in value),
-    "contract": _matching("[0-9a-f]{40}"),
+    "contract": _matching("([0-9a-f]{40})?"),
+    "round": _is_count,
+    "merges": _is_count,
+    "model": _matching("([0-9a-f]{64})?"),
+    "models": _list_of(_matching("[0-9a-f]{64}")),
+    "recorded": _list_of(_matching("[0-9a-f]{64}")),
+    "roster_digest": _matching("[0-9a-f]{64}"),
+    "wants_history": _of_type(bool),
+    "is_outdated": _of_type(bool),
+    "data": _of_type(str),
     "standing": _TEXT,
     "declined": _of_type(bool),
     "agreement": _optional(_pair_of(_TEXT, _matching("[0-9a-f]{130}"))),

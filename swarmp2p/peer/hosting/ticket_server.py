@@ -11,6 +11,7 @@ take part.
 model, the purpose document or the list of parties.
 
 `/ticket/standing` needs no ticket. It tells a member of a sole founder's roster whether it still is one.
+`/ticket/history` and `/ticket/upload` take what such a member knows beyond a restored founder (see `recovery`).
 
 The order of requests does not matter, and all progress is stored in the home directory, so either side may be killed at
 any time.
@@ -48,8 +49,10 @@ from swarmp2p.peer.hosting.ticket_messages import (
 )
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_ROUTE,
+    HISTORY_ROUTE,
     MEMBERSHIP_OFFER_ROUTE,
     STANDING_ROUTE,
+    UPLOAD_ROUTE,
     FileRequest,
     MembershipOffer,
     StandingRequest,
@@ -193,6 +196,8 @@ class TicketServer:
         The status is 403 for a refused ticket, 400 for a malformed request, and 503 for a local error.
         """
         try:
+            if target in (HISTORY_ROUTE, UPLOAD_ROUTE):
+                return 200, {}, await self._receive_history(caller, target, body)
             request = _parse_request(target, body)
             if isinstance(request, StandingRequest):
                 return 200, {}, json.dumps(asdict(await self._answer_standing(caller, request))).encode()
@@ -293,6 +298,9 @@ class TicketServer:
         return replace(offer, terms=render(self._shared_terms()), invitations=[item.to_json() for item in invitations])
 
     async def _answer_standing(self, caller: Address, request: StandingRequest) -> StandingResponse:
+        raise ValueError("the route is unknown")
+
+    async def _receive_history(self, caller: Address, target: bytes, body: bytes) -> bytes:
         raise ValueError("the route is unknown")
 
     def _shared_terms(self) -> Manifest:

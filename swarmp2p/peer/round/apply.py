@@ -231,7 +231,10 @@ class ModelLoader:
         """Load a stored model into the learner, and return its metric if there is one."""
         ctx = self._ctx
         schema = await ctx.models.weights_schema()
-        extrapolation = await self._extrapolation_steps(digest)
+        carried = self._line.state.carried
+        keeps_trained = self._is_over() and await carried.needs_trained_weights(digest)
+        kept = None if self._is_over() else carried.find_trained_weights(digest)
+        extrapolation = await self._extrapolation_steps(digest, kept)
         residual = await self._step_ahead_residual() if self._step_ahead_residual and not self._is_over() else None
         mixes_own = ctx.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
         self._merge_count += ctx.learner.state.has_trained_weights and validate
@@ -252,6 +255,10 @@ class ModelLoader:
                     mixes.append((rebase.mix, None))
                 elif mixes_own:
                     mixes.append((self._apply_rule.mix, None))
+                elif kept is not None and mixes_local_weights_into_merged(self._apply_rule):
+                    mixes.append((self._apply_rule.mix, kept))
+                if keeps_trained:
+                    carried.keep_trained_weights(learner, digest, schema)
                 ctx.learner.state.on_residual_share_gone()
                 if residual is not None and is_usable_residual(residual, schema) and not has_finished_training(learner):
                     ctx.learner.state.on_stepped_ahead()
@@ -289,10 +296,11 @@ class ModelLoader:
         view = self._ctx.view
         return view.phase is Phase.STOPPED or view.merged_rounds >= view.max_rounds
 
-    async def _extrapolation_steps(self, digest: Digest) -> list[WeightMixingStep]:
+    async def _extrapolation_steps(self, digest: Digest, kept: Path | None) -> list[WeightMixingStep]:
         """Return the steps that add momentum to a model and correct drift, if the swarm has them and training continues.
 
-        A member that has just joined does without the predecessors that it lacks.
+        A member that has just joined does without the predecessors that it lacks. `kept` has the weights that it
+        trained for this model, if the swarm has stopped and continued since.
         """
         ctx = self._ctx
         rule = await ctx.apply_rule()
@@ -300,7 +308,7 @@ class ModelLoader:
         if self._is_over() or not rule.heads:
             return []
         ancestors = [] if digest == view.head else [view.head]  # A model can be loaded before it is final.
-        ancestors += await ctx.models.ancestors(view.head_round, rule.heads - len(ancestors))
+        ancestors += await ctx.models.ancestors(view.head_round, rule.heads - len(ancestors), ctx.models_before_genesis)
         if ancestors[0] == digest:
             return []
         paths = await ctx.run_in_thread(lambda: [*map(ctx.content.path, takewhile(ctx.content.has, ancestors))])
@@ -309,9 +317,11 @@ class ModelLoader:
             steps.append((lambda _, merged, out: rule.extrapolate(paths, merged, out), paths[0]))
         state = ctx.learner.state
         # After an absence or a rollback, the member's weights say nothing about this model.
-        if corrects_drift(rule, ctx.rule) and state.has_trained_weights and state.update_base == ancestors[0]:
+        if corrects_drift(rule, ctx.rule) and (
+            kept or (state.has_trained_weights and state.update_base == ancestors[0])
+        ):
             model = await ctx.run_in_thread(partial(ctx.content.path, digest))
-            steps.append((partial(correct_drift, model), self._overlap_trainer.update_weights))
+            steps.append((partial(correct_drift, model), kept or self._overlap_trainer.update_weights))
         return steps
 
     def _load_and_evaluate(

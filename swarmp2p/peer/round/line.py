@@ -20,6 +20,7 @@ from swarmp2p.ml.auto_method.advice import DriftDetector
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.best_score import BestScore
+from swarmp2p.peer.round.carry_over import CarryOver
 from swarmp2p.peer.round.residual import CompressionResidualStore
 from swarmp2p.peer.round.update_limit import create_update_guard
 from swarmp2p.peer.score_warnings import ScoreMonitor
@@ -63,6 +64,7 @@ class LineState:
 
     def __init__(self, ctx: Context) -> None:
         self.residual = CompressionResidualStore(ctx.home.path)
+        self.carried = CarryOver(ctx)
         self.best_score = BestScore(ctx.manifest.metric)
         self.monitor = ScoreMonitor(ctx.manifest.metric)
         self.guard = create_update_guard(ctx)
@@ -128,6 +130,7 @@ class ModelLine:
 
         def discard(_: object) -> None:
             self.state.residual.discard()
+            self.state.carried.discard()
             self.state = LineState(ctx)
             if ctx.store.update is None:
                 ctx.home.journal.forget_update()

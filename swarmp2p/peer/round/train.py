@@ -238,6 +238,8 @@ class LocalUpdateTrainer:
             ctx.notify_change()
         ctx.report_step("train", round_)
         trained = await self._train_interval(action.base, round_)
+        if trained:
+            await self._line.state.carried.add_server_momentum(action.base)
         size_check = UpdateSizeCheck(ctx, self._line.state.guard, action.base, round_)
         write = await self._make_update_writer(action.base, round_, size_check, trained=trained > 0)
         with ScratchFiles(ctx.content.scratch) as scratch:
@@ -325,7 +327,7 @@ class LocalUpdateTrainer:
         """Train from the model `base` and return the number of batches, which is 0 if the learner has finished."""
         ctx, learner, interval = self._ctx, self._ctx.learner, self._interval
         ctx.interval = interval.batches = await learner.call(
-            lambda _: ctx.local_interval.batches_for_round(round_, ctx.store.report)
+            lambda _: ctx.local_interval.batches_for_round(ctx.origin.earlier_rounds + round_, ctx.store.report)
         )
         trained = await learner.train_in_parts(
             base, lambda trained: interval.next_part_size(trained, learner.seconds_per_batch)

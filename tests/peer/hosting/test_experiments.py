@@ -13,7 +13,7 @@ from swarmp2p import BlockingSwarmPeer, ConfigError, InvitationRefused, SchemaMi
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
-from swarmp2p.peer.hosting import experiments, membership
+from swarmp2p.peer.hosting import experiments, following
 from swarmp2p.peer.hosting.experiments import select_experiment
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from tests.peer.hosting.test_create_and_join import member
@@ -49,8 +49,6 @@ def test_the_same_homes_continue_and_then_train_a_wider_model(tmp_path):
 
     with pytest.raises(ConfigError, match="`members`"):
         create(5, experiment="wider").start()
-    with pytest.raises(ConfigError, match="one blockchain"):
-        create(5, experiment="wider", members=2, validators=True).start()
     assert load_weights(tmp_path / "a")["mean"].tolist() == first.tolist()
     with ExitStack() as stack:
         founder = stack.enter_context(create(5, experiment="wider", members=2, rounds=1, metric="loss"))
@@ -70,7 +68,7 @@ def test_the_same_homes_continue_and_then_train_a_wider_model(tmp_path):
     for home in "ab":
         assert load_weights(tmp_path / home)["mean"].shape == (5,)
         assert load_weights(tmp_path / home, experiment="default")["mean"].tolist() == first.tolist()
-    with pytest.raises(ConfigError, match="default, wider"):
+    with pytest.raises(ConfigError, match=r"default, .*wider"):
         load_weights(tmp_path / "a", experiment="narrow")
 
     with pytest.raises(SchemaMismatch):
@@ -84,7 +82,7 @@ def test_the_same_homes_continue_and_then_train_a_wider_model(tmp_path):
 @pytest.mark.integration
 def test_members_of_an_earlier_experiment_hear_of_the_next_one_and_of_revocations(tmp_path, monkeypatch):
     warnings = queue.SimpleQueue()
-    monkeypatch.setattr(membership._log, "warning", lambda _, message: warnings.put(str(message)))
+    monkeypatch.setattr(following._log, "warning", lambda _, message: warnings.put(str(message)))
     settings = {"listen": f"127.0.0.1:{free_ports(1)[0]}", "members": 3}
     with ExitStack() as stack:
         with BlockingSwarmPeer.create(**member(tmp_path / "a") | settings) as founder:

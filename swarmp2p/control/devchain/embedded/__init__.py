@@ -3,3 +3,5 @@
 It is a single point of failure, and its currency has no value. Run a production swarm on a chain with several
 validators.
 """
+
+DEFAULT_CHAIN_ID = 31415

@@ -23,6 +23,7 @@ from rlp.exceptions import RLPException
 
 from swarmp2p.control.chain.transaction_limits import check_transaction_structure
 from swarmp2p.control.devchain.data_dirs import EMBEDDED_CHAIN_KIND, lock_data_dir, require_matching_chain_type
+from swarmp2p.control.devchain.embedded import DEFAULT_CHAIN_ID as DEFAULT_CHAIN_ID
 from swarmp2p.control.devchain.embedded.blocks import (
     PRUNE_INTERVAL_BLOCKS,
     BlockHistory,
@@ -36,7 +37,6 @@ from swarmp2p.control.devchain.embedded.clock import ChainClock
 from swarmp2p.control.devchain.embedded.interpreter import BlockHeader, make_py_evm_chain_class
 from swarmp2p.core.errors import ConfigError
 
-DEFAULT_CHAIN_ID = 31415
 BLOCK_GAS_LIMIT = 30_000_000
 """The gas limit of a block, and therefore of a transaction."""
 INITIAL_BASE_FEE = 10**9

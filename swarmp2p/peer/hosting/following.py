@@ -1,0 +1,174 @@
+"""How a ticket's holder learns that its founder has gone on to another swarm, and follows it there."""
+
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import TypeAlias
+
+import trio
+
+from swarmp2p import timeouts
+from swarmp2p.common.experiment_names import current_experiment
+from swarmp2p.common.home import Home
+from swarmp2p.common.project_dir import read_saved_command_state
+from swarmp2p.control.chain.interface import Control
+from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.roster import Standing
+from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable, SchemaMismatch, WrongChain
+from swarmp2p.core.types import Address
+from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.experiments import Restart
+from swarmp2p.peer.hosting.founder_contact import (
+    DOUBT_CHECK_INTERVAL,
+    FounderOutdated,
+    FounderRunsOtherExperiment,
+    ask_for_standing,
+)
+from swarmp2p.peer.hosting.home_description import HomeDescription
+from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE
+from swarmp2p.peer.hosting.own_history import OwnHistory, is_on_embedded_chain, lacks_merge
+from swarmp2p.peer.hosting.roster_exchange import verify_roster
+from swarmp2p.peer.learner import LearnerThread
+from swarmp2p.peer.roster_file import RosterFile
+from swarmp2p.peer.saved_models import read_latest_merge
+
+_log = logging.getLogger(__name__)
+
+FOUNDER_START_TIMEOUT = 30.0
+"""Seconds for which a member waits for the answer of a founder whose chain it has just read."""
+_POLL_INTERVAL = 0.5
+
+StageMove: TypeAlias = Callable[[Home, str, LearnerThread | None], Awaitable[str | None]]
+"""`joining.stage_move` for one member's setup."""
+
+
+def allows_validator(home: Path) -> bool:
+    return read_saved_command_state(home / DEVICE_STATE_FILE).get("allows_validator") is True
+
+
+class Follower:
+    """A member's inquiries about one swarm, from before its start until it closes. Any of them may raise `Restart`.
+
+    Without `stage_move`, the member cannot restart, and only warns.
+
+    Attributes:
+        context: The peer's state, once it has started.
+        is_left_behind: Whether the founder runs a swarm to which this member does not follow.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        terms: Manifest,
+        description: HomeDescription,
+        roster: RosterFile,
+        stage_move: StageMove | None,
+    ) -> None:
+        self._home = home
+        self._terms = terms
+        self._roster = roster
+        self._stage_move = stage_move
+        self._is_observer = description.invitation is not None and not description.invitation.invite.max_weight
+        self._lacks_seat = bool(description.settings.genesis) and not description.settings.validator_port
+        self._allows_validator = allows_validator(home.path)
+        self._declined: set[Address] = set()
+        self._warned: set[str] = set()
+        self._lock = trio.Lock()
+        self.context: Context | None = None
+        self.is_left_behind = False
+
+    @property
+    def can_take_seat(self) -> bool:
+        is_offered = self._home.key.address in self._roster.current.offered_seats
+        return is_offered and self._lacks_seat and self._allows_validator and self._terms.contract not in self._declined
+
+    async def ask(self) -> tuple[Standing, Invitation | None]:
+        """Call `ask_for_standing`, and act on an order to move or on the offer of a seat."""
+        roster = self._roster
+        async with self._lock:
+            try:
+                answer = await ask_for_standing(self._home, self._terms, roster.current, is_observer=self._is_observer)
+            except FounderOutdated as error:
+                self._warn(str(error))
+                raise
+            except FounderRunsOtherExperiment as other:
+                await trio.to_thread.run_sync(roster.add, verify_roster(other.entries, roster.founder))
+                if self._stage_move is not None and other.contract in roster.current.successors(self._terms.contract):
+                    await self._follow(other.name, other.contract)
+                else:
+                    self._warn(str(other))
+                self.is_left_behind = True
+                raise
+            self.is_left_behind = False
+            if self.can_take_seat:
+                await self._follow(current_experiment(self._home.path), self._terms.contract)
+            return answer
+
+    async def _follow(self, name: str, contract: Address) -> None:
+        if contract in self._declined or self._stage_move is None:
+            return
+        try:
+            staged = await self._stage_move(self._home, name, None if self.context is None else self.context.learner)
+        except (ConfigError, InvitationRefused, SchemaMismatch) as error:
+            if not isinstance(error, ConfigError):  # The founder can mend the others, as by renewing the membership.
+                self._declined.add(contract)
+            self._warn(f"This member does not follow the founder's order for the experiment {name!r}: {error}")
+            return
+        if self.context is not None:
+            await self.context.prepare_to_restart()
+        origin = self._roster.current.origin_of(contract)
+        merges = read_latest_merge(self._home.path, self._terms.contract).merges
+        if origin.source == self._terms.contract and merges > origin.merges:
+            self._warn(
+                f"The founder continues after {origin.merges} merges, but this member has the model of {merges}. That "
+                f"model stays in {self._home.path / 'experiments'}."
+            )
+        raise Restart(staged)
+
+    async def ask_until_answered(self, timeout: float) -> None:
+        """Call `ask` until the founder answers, for up to `timeout` seconds. One that has to recover is awaited."""
+        deadline = trio.current_time() + timeout
+        while trio.current_time() < deadline:
+            try:
+                await self.ask()
+                return
+            except FounderOutdated:
+                deadline = float("inf")
+            except PeerUnreachable as error:
+                _log.debug("Could not ask the founder for news: %s", error)
+            await trio.sleep(DOUBT_CHECK_INTERVAL if deadline == float("inf") else _POLL_INTERVAL)
+
+    @asynccontextmanager
+    async def explaining_wrong_chain(self) -> AsyncIterator[None]:
+        """Ask the founder if the block finds another chain at its address, which is normal after a move."""
+        try:
+            yield
+        except* WrongChain:
+            try:
+                await self.ask_until_answered(timeouts.adapt(FOUNDER_START_TIMEOUT))
+            except FounderRunsOtherExperiment:
+                raise
+            except ConfigError as error:
+                _log.info("Could not ask the founder about the blockchain: %s", error)
+            raise
+
+    async def wait_for_own_history(self, contract: Control) -> None:
+        """Wait while the chain lacks a merge that this member knows. Taking part would replace its model and record."""
+        if not is_on_embedded_chain(self._terms):
+            return
+        history = await trio.to_thread.run_sync(OwnHistory, self._home.path, self._terms)
+        while await retry_until_chain_reachable(lambda: lacks_merge(contract, history.newest)):
+            if self.context is not None:  # Its other tasks still use the chain.
+                raise FounderOutdated if self._stage_move is None else Restart
+            self._warn(str(FounderOutdated()))
+            with suppress(PeerUnreachable, ConfigError):
+                await self.ask()
+            await trio.sleep(DOUBT_CHECK_INTERVAL)
+
+    def _warn(self, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            _log.warning("%s", message)

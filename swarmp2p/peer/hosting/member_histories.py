@@ -1,0 +1,253 @@
+"""A founder's collection of what its members know beyond its own home, as they do after a restore.
+
+Members upload their files, because the founder may be unable to connect to them. Nothing counts until it is verified.
+They keep everything until they follow an order, so a founder that is killed just collects again.
+"""
+
+import base64
+import logging
+import math
+import shutil
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import trio
+
+from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment
+from swarmp2p.control.audit.record import Record, load_record
+from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import parse_manifest
+from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.types import Address
+from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.accepted_models import list_accepted_models, measure_record
+from swarmp2p.peer.hosting.experiments import other_experiments
+from swarmp2p.peer.hosting.outdated_founder import RECOVERY_FOLDER, mark_outdated
+from swarmp2p.peer.hosting.own_history import is_on_embedded_chain, lacks_merge
+from swarmp2p.peer.hosting.roster_exchange import MAX_ROSTER_MESSAGE_BYTES, RosterExchange, verify_roster
+from swarmp2p.peer.hosting.ticket_messages import (
+    MOVE_REVISION,
+    RECORD_UPLOAD,
+    ROSTER_UPLOAD,
+    HistoryRequest,
+    HistoryResponse,
+    StandingRequest,
+    UploadRequest,
+)
+from swarmp2p.peer.saved_models import Merge
+
+_log = logging.getLogger(__name__)
+
+MAX_RECORD_BYTES = 2**28
+"""The audit holds a record in memory. The rest of a longer one is ignored, and witnesses cover the later rounds."""
+
+
+@dataclass(slots=True)
+class ReportedSwarm:
+    """A swarm as its members describe it. `is_ahead` says that they have proved the founder to lack some of it."""
+
+    terms: Manifest
+    name: str
+    record: Record | None = None
+    claims: dict[Address, Merge] = field(default_factory=dict)
+    is_ahead: bool = False
+
+
+@dataclass(slots=True)
+class _Sender:
+    wanted: str = ""
+    max_bytes: int = 0
+    tried: set[str] = field(default_factory=set)
+    """The files that it has uploaded, valid or not. None is asked for twice."""
+    lock: trio.Lock = field(default_factory=trio.Lock)
+
+
+class MemberHistories:
+    """The reports of one founder's members.
+
+    Attributes:
+        folder: The directory of the uploads. Verified models are named by their digests, and records by their contracts.
+        heard: The members that have nothing more to send.
+        last_upload_at: The trio time at which a piece of a file last arrived.
+    """
+
+    def __init__(self, ctx: Context, exchange: RosterExchange) -> None:
+        self._ctx = ctx
+        self._exchange = exchange
+        self._senders: dict[Address, _Sender] = {}
+        self._swarms: dict[tuple[Address, bytes], ReportedSwarm] = {}
+        self._own = {terms.contract: terms for terms in (*other_experiments(ctx.home.path), ctx.manifest)}
+        self._audit_lock = trio.Lock()
+        self._has_warned = False
+        self.folder = ctx.home.path / RECOVERY_FOLDER
+        self.heard: set[Address] = set()
+        self.last_upload_at = -math.inf
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    @property
+    def newest(self) -> ReportedSwarm | None:
+        """The last of the swarms of which the founder provably lacks something."""
+        moves = self._ctx.roster.current.moves
+
+        def age(swarm: ReportedSwarm) -> tuple[bool, int, tuple[int, int]]:
+            contract = swarm.terms.contract
+            return (
+                contract not in self._own,
+                moves[contract].id if contract in moves else 0,
+                measure_record(swarm.record),
+            )
+
+        return max((swarm for swarm in self._swarms.values() if swarm.is_ahead), key=age, default=None)
+
+    def accepted_models(self, swarm: ReportedSwarm) -> list[Merge]:
+        claims = (claim for key, claim in swarm.claims.items() if key not in self._ctx.revoked)
+        return list_accepted_models(swarm.terms, swarm.record, claims)
+
+    def model_path(self, merge: Merge) -> Path:
+        return self.folder / merge.digest.hex()
+
+    async def asks(self, member: Address, request: StandingRequest, *, is_unknown: bool = False) -> bool:
+        """Return whether a member should send its history, and if so, expect it."""
+        contract = bytes.fromhex(request.contract)
+        claim = Merge(request.round, request.merges, bytes.fromhex(request.model))
+        # Nobody may follow an order of a founder that is out of date, and an unknown member could not follow any.
+        is_needed = self.newest is not None or (is_unknown and contract != self._ctx.manifest.contract)
+        if request.revision >= MOVE_REVISION and (is_needed or await self._lacks(contract, claim)):
+            self._senders.setdefault(member, _Sender()).wanted = ""
+            return True
+        self.heard.add(member)
+        return False
+
+    async def _lacks(self, contract: Address, merge: Merge) -> bool:
+        ctx = self._ctx
+        if contract == ctx.manifest.contract:
+            return is_on_embedded_chain(ctx.manifest) and await lacks_merge(ctx.contract, merge)
+        if contract not in self._own:
+            return ctx.manifest.contract not in ctx.roster.current.successors(contract, only_ordered=False)
+        # A restored founder may have taken its own latest model for `start_from`, before any member could tell it.
+        origin = ctx.origin
+        has_just_left = (
+            contract == origin.source and origin.start_from.endswith(":latest") and not ctx.view.merged_rounds
+        )
+        return has_just_left and is_on_embedded_chain(self._own[contract]) and merge.merges > origin.merges
+
+    def _require_sender(self, member: Address) -> _Sender:
+        if member not in self._senders or member in self._ctx.revoked:
+            raise ValueError("the founder has not asked for this history")
+        return self._senders[member]
+
+    def _upload_path(self, member: Address) -> Path:
+        return self.folder / f"{member.hex()}.part"
+
+    async def receive_piece(self, member: Address, request: UploadRequest) -> None:
+        """Append to the file that a member was asked for. Raise `ValueError` for any other piece."""
+        sender = self._require_sender(member)
+
+        def append() -> None:
+            self.folder.mkdir(exist_ok=True)
+            with self._upload_path(member).open("ab") as file:
+                if not sender.wanted or file.tell() != min(request.at, sender.max_bytes):
+                    raise ValueError("the founder has not asked for this piece")
+                file.write(base64.b64decode(request.data, validate=True)[: sender.max_bytes - file.tell()])
+
+        async with sender.lock:
+            await trio.to_thread.run_sync(append)
+        self.last_upload_at = trio.current_time()
+
+    async def answer(self, member: Address, request: HistoryRequest) -> HistoryResponse:
+        """Verify a member's last upload, and ask for the next one. Raise `ValueError` for an invalid request."""
+        sender = self._require_sender(member)
+        async with sender.lock:
+            swarm = self._find_swarm(member, request)
+            upload = self._upload_path(member)
+            if sender.wanted:
+                sender.tried.add(sender.wanted)
+                try:
+                    await self._verify(swarm, sender.wanted, upload)
+                except (SwarmError, OSError, ValueError) as error:
+                    _log.warning("Ignoring a file from %s: %s", self._ctx.name_of(member), error.args[0])
+            upload.unlink(missing_ok=True)
+            await self._judge(swarm)
+            sender.wanted, sender.max_bytes = self._choose_file(swarm, request, sender)
+            if not sender.wanted:
+                self.heard.add(member)
+            return HistoryResponse(sender.wanted, is_outdated=self.newest is not None)
+
+    def _find_swarm(self, member: Address, request: HistoryRequest) -> ReportedSwarm:
+        ctx = self._ctx
+        try:
+            terms = parse_manifest(request.terms, "The member's manifest")
+            require_all_founders_signed(terms, "The member's manifest")
+        except SwarmError as error:
+            raise ValueError(error.args[0]) from None
+        if not terms.founded or terms.founders != ctx.manifest.founders:
+            raise ValueError("the manifest is not that of one of this founder's swarms")
+        terms = self._own.get(terms.contract, replace(terms, purpose_file=None, data_file=None, program_folder=None))
+        key = terms.contract, terms.digest + terms.chain_id.to_bytes(8)
+        if any(member in swarm.claims for other, swarm in self._swarms.items() if other != key):
+            raise ValueError("this member has already reported on another swarm")
+        is_own = terms.contract in self._own
+        name = current_experiment(ctx.home.path) if is_own else request.experiment or DEFAULT_EXPERIMENT
+        swarm = self._swarms.setdefault(key, ReportedSwarm(terms, name))
+        swarm.claims[member] = Merge(request.round, request.merges, bytes.fromhex(request.model))
+        return swarm
+
+    async def _verify(self, swarm: ReportedSwarm, name: str, upload: Path) -> None:
+        if name == ROSTER_UPLOAD:
+            entries = parse_untrusted_json(await trio.to_thread.run_sync(upload.read_bytes))
+            await self._exchange.add(await trio.to_thread.run_sync(verify_roster, entries, self._ctx.key.address))
+        elif name == RECORD_UPLOAD:
+            async with self._audit_lock:
+                path = upload.replace(upload.with_suffix(".jsonl"))
+                try:
+                    record = await trio.to_thread.run_sync(load_record, path, swarm.terms, abandon_on_cancel=True)
+                    swarm.record = max(swarm.record, record, key=measure_record)
+                finally:
+                    if swarm.record is None or swarm.record.path != path:
+                        path.unlink()
+        elif (await trio.to_thread.run_sync(hash_file, upload)).digest.hex() == name:
+            upload.replace(self.folder / name)
+        else:
+            raise MessageRefused("It is not the model that the swarm has accepted.")
+
+    async def _judge(self, swarm: ReportedSwarm) -> None:
+        ctx = self._ctx
+        contract = swarm.terms.contract
+        models = self.accepted_models(swarm)
+        if swarm.record is not None and (rounds := swarm.record.audit.rounds):  # A vote may have discarded this merge.
+            models.append(Merge(rounds[-1].round, len(rounds), rounds[-1].merged))
+        if not models:
+            return
+        last = max(models)
+        # Anybody can deploy signed terms again, but nobody merges there without the founder's invitations.
+        is_genuine = last.round > 0
+        if contract not in self._own and (move := ctx.roster.current.moves.get(contract)) is not None:
+            is_genuine = move.terms == swarm.terms.digest.hex()
+            swarm.name = move.name
+        swarm.is_ahead = is_genuine and await self._lacks(contract, last)
+        if swarm.is_ahead and not self._has_warned:
+            self._has_warned = True
+            _log.warning("%s", mark_outdated(ctx.home.path, ctx.manifest.contract, last))
+
+    def _choose_file(self, swarm: ReportedSwarm, request: HistoryRequest, sender: _Sender) -> tuple[str, int]:
+        if ROSTER_UPLOAD not in sender.tried and request.roster_digest != self._ctx.roster.current.digest:
+            return ROSTER_UPLOAD, MAX_ROSTER_MESSAGE_BYTES
+        if RECORD_UPLOAD not in sender.tried and request.recorded and not _covers(swarm.record, request.recorded):
+            return RECORD_UPLOAD, MAX_RECORD_BYTES
+        for merge in self.accepted_models(swarm) if swarm.is_ahead else ():
+            if self.model_path(merge).exists():
+                break
+            if (name := merge.digest.hex()) in request.models and name not in sender.tried:
+                return name, swarm.terms.size
+        return "", 0
+
+
+def _covers(record: Record | None, end: list[str]) -> bool:
+    """Return whether a record has everything that one with this last merged model and head can have."""
+    if record is None:
+        return False
+    *earlier, last = (digest.hex() for digest in (record.audit.genesis, *(item.merged for item in record.audit.rounds)))
+    return end[0] in earlier or end == [last, record.history.view.head.hex()]

@@ -1,0 +1,54 @@
+"""The file by which a founder's peer tells commands that its members know more, and they order it to recover."""
+
+from pathlib import Path
+
+from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.types import Address
+from swarmp2p.peer.saved_models import Merge
+
+OUTDATED_FILE = "outdated.json"
+RECOVERY_FOLDER = "recovery"
+FINAL_MODEL_FILE = "recovered_model.safetensors"
+
+
+def mark_outdated(home: Path, contract: Address, merge: Merge) -> ConfigError:
+    """Store that the founder of the swarm `contract` lacks a merge, and return the error that says so."""
+    found = {"contract": contract.hex(), "round": merge.round, "model": merge.digest.hex(), "has_finished": False}
+    update_command_state(home / OUTDATED_FILE, lambda state: state | found)
+    return outdated_error(home)
+
+
+def read_missing_merge(home: Path, contract: Address) -> Merge | None:
+    state = read_saved_command_state(home / OUTDATED_FILE)
+    return Merge(state["round"], 0, bytes.fromhex(state["model"])) if state.get("contract") == contract.hex() else None
+
+
+def mark_finished(home: Path) -> ConfigError:
+    update_command_state(home / OUTDATED_FILE, lambda state: state | {"has_finished": True})
+    return outdated_error(home)
+
+
+def has_nothing_to_continue(home: Path) -> bool:
+    return read_saved_command_state(home / OUTDATED_FILE).get("has_finished") is True
+
+
+def outdated_error(home: Path) -> ConfigError:
+    if has_nothing_to_continue(home):
+        return ConfigError(
+            f"The swarm has finished since this founder's backup. Its last model is now in {home / FINAL_MODEL_FILE}.",
+            f"To train further, restart the founder with more `rounds`, and run `swarmp2p fleet --recover --home {home}`.",
+        )
+    return ConfigError(
+        "This founder is out of date, as it is when restored from an older backup: its members have recorded training "
+        "that it lacks.",
+        f"Run `swarmp2p fleet --recover --home {home}` to continue from the newest model that they can prove.",
+    )
+
+
+def order_recovery(home: Path) -> None:
+    update_command_state(home / OUTDATED_FILE, lambda state: state | {"is_ordered": True})
+
+
+def is_recovery_ordered(home: Path) -> bool:
+    return read_saved_command_state(home / OUTDATED_FILE).get("is_ordered") is True

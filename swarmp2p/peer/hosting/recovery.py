@@ -1,0 +1,190 @@
+"""How a restored founder continues from the newest model that its members can prove, in another part of the experiment."""
+
+import logging
+import shutil
+from dataclasses import replace
+
+import trio
+
+from swarmp2p import timeouts
+from swarmp2p.common.files import open_atomic_write
+from swarmp2p.control.audit.record import Record, record_path
+from swarmp2p.control.terms.roster_facts import Origin
+from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.contract_events import Acquitted, Expelled
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.types import Address, StopReason
+from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
+from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.member_histories import MemberHistories, ReportedSwarm
+from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
+from swarmp2p.peer.hosting.more_rounds import remaining_rounds
+from swarmp2p.peer.hosting.orders import RETRY_DELAY
+from swarmp2p.peer.hosting.outdated_founder import (
+    FINAL_MODEL_FILE,
+    OUTDATED_FILE,
+    is_recovery_ordered,
+    mark_finished,
+    read_missing_merge,
+)
+from swarmp2p.peer.hosting.own_history import lacks_merge
+from swarmp2p.peer.hosting.succession import hand_over, waiting_for
+from swarmp2p.peer.saved_models import Merge, write_exported_model
+from swarmp2p.peer.status_text import list_first_names
+
+_log = logging.getLogger(__name__)
+
+REPORT_TIMEOUT = 60.0
+"""Seconds after the last upload for which a recovery waits for the members that have not reported."""
+MAX_COLLECTION_TIME = 3600.0
+"""Seconds after which it no longer waits for uploads, so that a member cannot delay it forever."""
+
+
+class Recovery:
+    """A background task that waits until a recovery is both needed and ordered, and then raises `Restart`.
+
+    Args:
+        ctx: The founder's peer.
+        records: Its records.
+        histories: The members' reports.
+        is_ordered: Whether the founder's program has given the order in advance.
+        rounds: The number of merges that this program asks of the experiment, if it states one.
+    """
+
+    def __init__(
+        self, ctx: Context, records: FounderRecords, histories: MemberHistories, *, is_ordered: bool, rounds: int | None
+    ) -> None:
+        self._ctx = ctx
+        self._records = records
+        self._histories = histories
+        self._is_ordered = is_ordered
+        self._rounds = rounds
+
+    async def run(self) -> None:
+        while True:
+            try:
+                await self._drop_obsolete_finding()
+                return await self._recover(*await self._wait_for_reports())
+            except (SwarmError, OSError) as error:
+                _log.warning("Could not recover the swarm: %s (retrying)", error)
+                await trio.sleep(RETRY_DELAY)
+
+    async def _drop_obsolete_finding(self) -> None:
+        ctx = self._ctx
+        merge = read_missing_merge(ctx.home.path, ctx.manifest.contract)
+        if merge is None or (merge.round and not await lacks_merge(ctx.contract, merge)):
+            (ctx.home.path / OUTDATED_FILE).unlink(missing_ok=True)
+
+    async def _wait_for_reports(self) -> tuple[ReportedSwarm, Merge]:
+        histories = self._histories
+        first_at = None
+        while True:
+            await trio.sleep(CHECK_INTERVAL)
+            if (swarm := histories.newest) is None:
+                continue
+            held = (merge for merge in histories.accepted_models(swarm) if histories.model_path(merge).exists())
+            if (merge := next(held, None)) is None:
+                continue
+            first_at = first_at or trio.current_time()
+            deadline = min(histories.last_upload_at + timeouts.adapt(REPORT_TIMEOUT), first_at + MAX_COLLECTION_TIME)
+            is_complete = not self._name_silent_members(swarm) or trio.current_time() >= deadline
+            if is_complete and (self._is_ordered or is_recovery_ordered(self._ctx.home.path)):
+                return swarm, merge
+
+    def _name_silent_members(self, swarm: ReportedSwarm) -> list[str]:
+        """The first member to report may hide the others' admissions, but not those who signed the merges in its record."""
+        ctx = self._ctx
+        keys = {*ctx.roster.current.admissions}
+        if swarm.record is not None:
+            keys |= {member.address for member in swarm.record.history.view.members if member.status.enrolled}
+        return sorted(map(ctx.name_of, keys - self._histories.heard - ctx.revoked - {ctx.key.address}))
+
+    async def _recover(self, swarm: ReportedSwarm, merge: Merge) -> None:
+        ctx = self._ctx
+        source = swarm.terms.contract
+        earlier = ctx.roster.current.origin_of(source)
+        models = self._histories.accepted_models(swarm)
+        if swarm.record is not None:
+            self._records.revoke_expelled(_find_expelled(swarm.record))
+            await self._adopt_record(swarm, swarm.record)
+        if silent := self._name_silent_members(swarm):
+            _log.warning("These members have not reported, and may have a newer model: %s", list_first_names(silent))
+        if merge != models[0]:
+            _log.warning("No member has sent the newest model, of round %d", earlier.earlier_rounds + models[0].round)
+        if source == ctx.origin.source and ctx.origin.start_from:
+            terms = ctx.manifest
+            origin = replace(ctx.origin, merges=models[0].merges)
+        else:
+            terms = replace(swarm.terms, max_rounds=remaining_rounds(self._find_limit(swarm, merge), merge.merges))
+            is_recorded = swarm.record is not None and merge.digest in swarm.record.lineage
+            ancestors = models[models.index(merge) + 1 :][: AdaptiveMomentumRule.heads] if is_recorded else []
+            origin = Origin(
+                contract=b"",
+                source=source,
+                merges=merge.merges,
+                earlier_merges=earlier.earlier_merges + merge.merges,
+                earlier_rounds=earlier.earlier_rounds + merge.round,
+                ancestors=" ".join(ancestor.digest.hex() for ancestor in ancestors),
+            )
+        if terms.max_rounds < 1:
+            await trio.to_thread.run_sync(self._keep_final_model, swarm, merge)
+            return
+        _log.warning(
+            "The experiment %r recovers from the model of round %d, %s",
+            swarm.name,
+            earlier.earlier_rounds + merge.round,
+            cid_text(merge.digest, swarm.terms.size),
+        )
+        if terms.chain_id != ctx.manifest.chain_id:
+            _log.warning(
+                "It had moved to another blockchain since the backup, and now continues on the backup's. To move it "
+                "again, pass a new --experiment with `--start-from %s`, and --validators or --rpc",
+                swarm.name,
+            )
+        trainers = min(terms.initial_members, len(self._histories.heard - ctx.revoked) + ctx.trains)
+        model = self._histories.model_path(merge)
+        await hand_over(ctx, self._records, swarm.name, waiting_for(terms, trainers), model, origin)
+
+    def _find_limit(self, swarm: ReportedSwarm, merge: Merge) -> int:
+        """Return the number of merges at which a swarm would have stopped."""
+        roster = self._ctx.roster.current
+        contract = swarm.terms.contract
+        view = None if swarm.record is None else swarm.record.history.view
+        limit = swarm.terms.max_rounds if view is None else view.max_rounds
+        raised = roster.round_limits.get(contract) if view is None else roster.raised_limit(contract, view)
+        stated = (self._rounds or 0) - roster.origin_of(contract).earlier_merges
+        if (higher := max(stated, raised.rounds if raised else 0)) > limit:
+            return higher
+        has_stopped = view is not None and view.stop_reason is not StopReason.NONE and view.head == merge.digest
+        if has_stopped and limit == UNLIMITED_ROUNDS:
+            _log.warning("The swarm had stopped, and now trains again. To end it, run `swarmp2p fleet --stop`")
+            return limit
+        return merge.merges if has_stopped else limit
+
+    async def _adopt_record(self, swarm: ReportedSwarm, record: Record) -> None:
+        """Keep the lost history for `swarmp2p audit --offline`."""
+        ctx = self._ctx
+        if swarm.terms.contract == ctx.manifest.contract:
+            await ctx.close_record()
+
+        def copy() -> None:
+            path = record_path(ctx.home.path, swarm.terms)
+            path.parent.mkdir(exist_ok=True)
+            with record.path.open("rb") as source, open_atomic_write(path) as file:
+                shutil.copyfileobj(source, file)
+
+        await trio.to_thread.run_sync(copy)
+
+    def _keep_final_model(self, swarm: ReportedSwarm, merge: Merge) -> None:
+        model = self._histories.model_path(merge)
+        path = self._ctx.home.path / FINAL_MODEL_FILE
+        write_exported_model(model, path, rule_from_id(swarm.terms.rule), lambda: shutil.copyfile(model, path))
+        _log.warning("%s", mark_finished(self._ctx.home.path))
+
+
+def _find_expelled(record: Record) -> list[Address]:
+    verdicts = {event.address: event for event in record.history.records if isinstance(event, Expelled | Acquitted)}
+    return [key for key, event in verdicts.items() if isinstance(event, Expelled)]

@@ -1,0 +1,133 @@
+"""The founding of a swarm that takes over from another one of the same founder."""
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NoReturn
+
+import rlp
+import trio
+
+from swarmp2p.common.files import link_or_copy, write_atomically
+from swarmp2p.common.home import RECORD_FOLDER, Home
+from swarmp2p.common.identity import ADDRESS_SIZE, Key, keccak256
+from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, write_file_readable_by_others
+from swarmp2p.control.admin.founding import Founded, deploy_swarm, invite
+from swarmp2p.control.chain.abi_codec import load_compiled_contract
+from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.chain.faucet import fund
+from swarmp2p.control.chain.fees import gwei_to_wei
+from swarmp2p.control.chain.rpc import RpcClient
+from swarmp2p.control.chain.transactions import NonceManager, TransactionSender
+from swarmp2p.control.terms.invitation import Invitation
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import render
+from swarmp2p.control.terms.roster_facts import AutomaticRenewal, Origin
+from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.errors import WrongChain
+from swarmp2p.core.types import Address, Status
+from swarmp2p.dataplane.content.interface import ContentStore
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.experiments import Restart, other_experiments, prepare_staging
+from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
+
+_MAX_DEPLOYMENTS = 3
+"""A swarm with rewards deploys its policy and its treasury first."""
+
+
+async def deploy_experiment(
+    home: Home, draft: Manifest, model: Path, store: ContentStore, write: Callable[[Founded], None]
+) -> Manifest:
+    """Deploy a swarm at an address that none of this founder's swarms has had, on any chain.
+
+    Records, orders and approvals name a swarm by its address. That follows from the founder's nonce, which starts again
+    on a new or restored chain.
+    """
+    roster = FounderRecords(home.path, home.key).roster.current
+    used = {terms.contract for terms in other_experiments(home.path)}
+    used |= {contract for move in roster.moves.values() for contract in (move.previous, move.contract)}
+    used_names = {contract.hex() for contract in used} | {path.stem for path in home.path.glob(f"{RECORD_FOLDER}/*")}
+    if used_names:
+        await _skip_used_addresses(draft, home.key, used_names)
+    return (await deploy_swarm(draft, home, model, content=store, write=write)).manifest
+
+
+async def _skip_used_addresses(draft: Manifest, key: Key, used: Collection[str]) -> None:
+    def is_used(nonce: int) -> bool:
+        return keccak256(rlp.encode([key.address, nonce]))[-ADDRESS_SIZE:].hex() in used
+
+    async with RpcClient(draft.rpc, round_trip=draft.settings.round_trip) as rpc:
+        rpc.max_gas_price = gwei_to_wei(draft.settings.max_gas_price)
+        sender = TransactionSender(rpc, key.secret, load_compiled_contract())
+        while True:
+            nonce = await NonceManager(rpc, key.address).mined_count()
+            if not any(map(is_used, range(nonce, nonce + _MAX_DEPLOYMENTS))):
+                return
+            await fund(rpc, key.address)
+            await sender.send(f"skip:{nonce}", key.address, b"")
+
+
+async def invite_founder(records: FounderRecords, terms: Manifest, folder: Path, max_weight: int) -> None:
+    """Store the founder's own invitation to its new swarm in `folder`."""
+    if terms.max_rounds == UNLIMITED_ROUNDS:
+        records.sign(AutomaticRenewal(terms.contract))
+    # The members depend on this node, so its membership must outlast theirs.
+    invitation = await invite(terms, records.key, records.key.address, max_weight=max_weight, days=MAX_MEMBERSHIP_DAYS)
+    write_atomically(folder / INVITATION_FILE, invitation.to_json().encode())
+
+
+def waiting_for(terms: Manifest, trainers: int) -> Manifest:
+    """Return terms whose first round waits for this many members, or for the fewest that can merge."""
+    return replace(terms, initial_members=max(trainers, terms.min_updates, terms.q))
+
+
+async def hand_over(
+    ctx: Context, records: FounderRecords, name: str, terms: Manifest, model: Path, origin: Origin
+) -> NoReturn:
+    """Found a swarm on a running founder's chain, order the members to follow, and raise `Restart`.
+
+    Members follow only a swarm that the founder runs, so one that a crash leaves behind is never used.
+
+    Args:
+        ctx: The founder's peer.
+        records: Its records.
+        name: The experiment that the swarm becomes.
+        terms: Its settings. Their contract, chain and initial model are replaced.
+        model: Its initial model, including any state of the merge rule.
+        origin: The source of that model. Its `contract` is replaced.
+    """
+    home = ctx.home
+    folder = prepare_staging(home.path, name)
+    initial = folder / INITIAL_MODEL_FILE
+    initial.unlink(missing_ok=True)
+    await trio.to_thread.run_sync(lambda: link_or_copy(model, initial, flush=True))
+    own = ctx.manifest
+    draft = replace(terms, agreement=(), rpc=own.rpc, bootstrap=own.bootstrap, settings=own.settings)
+
+    def write(founded: Founded) -> None:
+        records.sign(replace(origin, contract=founded.manifest.contract))
+        for previous in {own.contract, origin.source}:
+            records.record_move(previous, founded.manifest, name, is_ordered=True)
+
+    founded = await deploy_experiment(home, draft.with_contract(0, b""), initial, ctx.content, write)
+    await invite_founder(records, founded, folder, Invitation.load(home.path / INVITATION_FILE).invite.max_weight)
+    NodeSettings.load(home.path).save_chain(folder)
+    write_file_readable_by_others(folder / MANIFEST_FILE, render(founded))
+    await ctx.prepare_to_restart()
+    raise Restart(name)
+
+
+async def find_expelled(
+    contract: SwarmContract, terms: Manifest, home: Path, keys: Collection[Address]
+) -> set[Address]:
+    """Return those of `keys` that a home's other experiments have expelled, on the chain of the swarm `terms`."""
+    expelled = set()
+    for other in await trio.to_thread.run_sync(other_experiments, home):
+        if other.chain_id == terms.chain_id:
+            client = SwarmContract(contract.rpc, other.contract, Key.generate().secret)
+            with suppress(WrongChain):  # Two chains can have one ID.
+                expelled |= {key for key in keys if (await client.member(key)).status is Status.BARRED}
+    return expelled

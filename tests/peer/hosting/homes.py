@@ -1,0 +1,59 @@
+"""A founder and its members in one process, with the real network and the embedded chain."""
+
+import time
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from swarmp2p import BlockingSwarmPeer, SwarmError, load_weights
+from swarmp2p.common.ports import free_ports
+from swarmp2p.peer.hosting import following, founder_contact
+
+MARKS = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
+    pytest.mark.filterwarnings("ignore::ResourceWarning"),
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+    pytest.mark.integration,
+]
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 180
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+class Homes(ExitStack):
+    """Each `with` block closes the peers that were started in it."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.folder = folder
+        self.address = f"127.0.0.1:{free_ports(1)[0]}"
+
+    def __enter__(self):
+        patch = self.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(founder_contact, "FIRST_INQUIRY_DELAY", 0.2)
+        for module in (founder_contact, following):
+            patch.setattr(module, "DOUBT_CHECK_INTERVAL", 0.2)
+        return self
+
+    def create(self, learner, **options):
+        home = self.folder / "founder"
+        return self._start(BlockingSwarmPeer.create(home=home, listen=self.address, learner=learner, **options))
+
+    def join(self, name, learner, ticket=None, **options):
+        home = self.folder / name
+        return self._start(BlockingSwarmPeer.join(ticket, home=home, listen="127.0.0.1:0", learner=learner, **options))
+
+    def _start(self, peer):
+        self.callback(peer.close)
+        return peer.start()
+
+    def count(self, name, *which, **options):
+        """Return the rounds that a `CountingLearner`'s saved model has counted, or None if there is none."""
+        with suppress(SwarmError):
+            return round(load_weights(self.folder / name, *which, **options)["rounds"][0])
+
+    def wait_for(self, rounds, *names):
+        wait_until(lambda: all(self.count(name) == rounds for name in names))

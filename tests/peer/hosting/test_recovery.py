@@ -1,0 +1,135 @@
+"""A founder that is restored from an old backup. interop/acceptance/accept_lifecycle.py uses real processes."""
+
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+from safetensors.numpy import save_file
+
+from interop.support.counting_learner import CountingLearner, genesis
+from swarmp2p.common.experiment_names import current_experiment
+from swarmp2p.control.audit.record import load_record, record_path
+from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.peer.hosting.accepted_models import list_accepted_models
+from swarmp2p.peer.saved_models import Merge, read_latest_merge
+from tests.cli.in_process import swarmp2p
+from tests.peer.hosting.homes import MARKS, Homes, wait_until
+
+pytestmark = MARKS
+
+
+def forge_history(home, terms=None):
+    """Make a stopped member's record and saved model name a model of its own."""
+    terms = terms or load_manifest(home / "swarm.toml")
+    real = read_latest_merge(home, terms.contract)
+    models = home / "models"
+    for path in [*models.glob("latest-*"), *models.glob("merge-*")]:
+        path.unlink()
+    save_file({name: values + 666 for name, values in genesis().items()}, models / "forged")
+    digest = hash_file(models / "forged").digest.hex()
+    (models / "forged").rename(models / f"latest-{99:012}-{digest}")
+    (models / f"merge-{terms.contract.hex()}-99-99-{digest}").touch()
+    record = record_path(home, terms)
+    assert real.digest.hex() in record.read_text()
+    record.write_text(record.read_text().replace(real.digest.hex(), digest))
+
+
+def has_recorded_latest(home, terms=None):
+    terms = terms or load_manifest(home / "swarm.toml")
+    path = record_path(home, terms)
+    return path.exists() and read_latest_merge(home, terms.contract).digest.hex() in path.read_text()
+
+
+def restore(folder):
+    shutil.rmtree(folder / "founder")
+    shutil.copytree(folder / "backup", folder / "founder", ignore=shutil.ignore_patterns("content", "journal.sqlite*"))
+
+
+def test_a_backup_from_before_any_ticket_recovers_despite_a_forged_history(tmp_path, caplog, capsys):
+    settings = {"members": 2, "rounds": 3}
+    learner = CountingLearner(2, limit=2)
+    with Homes(tmp_path) as homes, ThreadPoolExecutor() as pool:
+        homes.create(CountingLearner(1, limit=2), **settings).close()
+        shutil.copytree(tmp_path / "founder", tmp_path / "backup")
+        founder = homes.create(CountingLearner(1, limit=2))
+        founder.ticket("stolen")
+        founder.revoke("stolen")
+        peers = [
+            homes.join("liar", None, founder.ticket("liar")),
+            homes.join("south", learner, founder.ticket("south")),
+        ]
+        homes.wait_for(2, "south", "liar")
+        wait_until(lambda: has_recorded_latest(tmp_path / "south") and has_recorded_latest(tmp_path / "liar"))
+        for peer in (*peers, founder):
+            peer.close()
+        check_proofs(tmp_path / "south")
+        forge_history(tmp_path / "liar")
+        restore(tmp_path)
+
+        founder = homes.create(CountingLearner(1, limit=9), **settings)
+        liar = pool.submit(homes.join, "liar", None, timeout=180)
+        wait_until(lambda: "Ignoring a file from liar" in caplog.text)
+        assert "This founder is out of date" not in caplog.text
+        learner.limit = 9
+        south = pool.submit(homes.join, "south", learner, timeout=180)
+        wait_until(lambda: "This founder is out of date" in caplog.text)
+        assert swarmp2p(tmp_path, "check", "--home", "founder") == 1
+        assert "swarmp2p fleet --recover" in capsys.readouterr().out
+        assert homes.count("south") == 2
+
+        assert swarmp2p(tmp_path, "fleet", "--recover", "--home", "founder") == 0
+        assert south.result().run().rounds == liar.result().run().rounds == founder.run().rounds == 3
+        assert homes.count("founder") == 3
+        assert "revoke stolen" in [order.description for order in founder.orders()]
+    assert swarmp2p(tmp_path, "check", "--home", "founder") == 0
+    lost = load_manifest(tmp_path / "founder/experiments/default.1/swarm.toml")
+    assert load_record(record_path(tmp_path / "founder", lost), lost).history.view.merged_rounds == 2
+
+
+def check_proofs(home):
+    terms = load_manifest(home / "swarm.toml")
+    record = load_record(record_path(home, terms), terms)
+    recorded = read_latest_merge(home, terms.contract)
+    later = Merge(3, 3, b"x" * 32)
+    first = Merge(9, 9, record.audit.rounds[0].merged)
+    for colluders, claims, newest in (
+        (0, [later], recorded),
+        (1, [later, later._replace(merges=99)], later),
+        (1, [later, later._replace(digest=b"y" * 32)], recorded),
+        (2, [later, later], recorded),
+        (1, [first, first], recorded),
+    ):
+        assert list_accepted_models(replace(terms, f=colluders), record, claims)[0] == newest
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost", ["experiment", "repeated experiment", "rounds before a move", "end"])
+def test_a_running_member_supplies_what_the_backup_lacks(tmp_path, lost):
+    second = {"experiment": "second", "start_from": "default"}
+    learner = CountingLearner(2, limit=1)
+    with Homes(tmp_path) as homes:
+        founder = homes.create(CountingLearner(1, limit=1), members=2, rounds=3 if lost == "end" else None)
+        homes.join("south", learner, founder.ticket("south"))
+        homes.wait_for(1, "founder", "south")
+        founder.close()
+        shutil.copytree(tmp_path / "founder", tmp_path / "backup")
+        learner.limit = 3
+        founder = homes.create(CountingLearner(1, limit=3), **second if "experiment" in lost else {})
+        homes.wait_for(3, "founder", "south")
+        wait_until(lambda: has_recorded_latest(tmp_path / "south"))
+        founder.close()
+        restore(tmp_path)
+
+        options = second if lost in ("repeated experiment", "rounds before a move") else {}
+        own = CountingLearner(1, limit=0)
+        founder = homes.create(own, recover=True, **options)
+        if lost == "end":
+            wait_until(lambda: homes.count("founder/recovered_model.safetensors") == 3)
+            founder.close()
+            homes.create(own, recover=True, rounds=4)
+        homes.wait_for(3, "founder")
+        own.limit = learner.limit = 4
+        homes.wait_for(4, "founder", "south")
+        assert current_experiment(tmp_path / "founder") == ("default" if lost == "end" else "second")
