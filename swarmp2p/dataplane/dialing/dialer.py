@@ -72,6 +72,8 @@ MAX_ANSWERED_CALLS = 64
 """The number of relayed calls that this member answers at the same time."""
 HANDSHAKE_WAIT_BEFORE_NEXT_DIAL = 1.0
 """Seconds that further routes wait for a running handshake. On a busy CPU all are slow, and more would make it worse."""
+CALL_WAIT_BEFORE_NEXT_DIAL = 0.5
+"""Seconds that further routes wait for a call through a relay, which takes two handshakes of its own."""
 DIRECT_PROOF_WAIT = 1.0
 """Seconds that a caller waits for the key to answer on a punched connection, before it uses the relayed one."""
 MAX_CONCURRENT_PROBES = 4
@@ -423,7 +425,7 @@ class Dialer:
         """Keep a session alive until it ends. If its path is lost, all of the key's sockets go with it."""
         state = self._state(key)
         started_at = trio.current_time()
-        state.check_sessions()  # A key that connects again has usually lost its earlier session.
+        state.doubt_sessions()  # A key that connects again has usually lost its earlier session.
         state.sessions.append(session)
         self.record_present(key)
         self._forget_absences_at(key)
@@ -454,7 +456,8 @@ class Dialer:
         _log.info("Lost a connection to 0x%s", key.hex())
         state = self._state(key)
         state.abort_sockets(lost_at)
-        state.check_sessions()
+        state.doubt_sessions()
+        state.has_open_port = False
         self._check_relays()
         if not any(session.socket in self._punched for session in state.sessions):
             state.punches.record_loss(direct_seconds)
@@ -687,20 +690,24 @@ async def _race(
 ) -> tuple[Route, _ResultT]:
     """Return the first route on which `prove` succeeds, with its result. Raise `NoRouteError` if there is none."""
     failures: dict[str, Exception] = {}
+    calls: list[trio.Event] = []
     handshakes: list[trio.Event] = []
 
     async def try_route(route: Route) -> tuple[Route, _ResultT] | None:
-        with trio.move_on_after(handshake_time):
-            for handshake in [*handshakes]:
-                await handshake.wait()
+        for running, seconds in (calls, timeouts.adapt(CALL_WAIT_BEFORE_NEXT_DIAL)), (handshakes, handshake_time):
+            with trio.move_on_after(seconds):
+                for attempt in [*running]:
+                    await attempt.wait()
         done = trio.Event()
+        if route.relay is not None:
+            calls.append(done)
         try:
             opened = await route.open()
             handshakes.append(done)
             return route, await prove(route, opened)
         except PeerUnreachable as error:
             failures[route.description] = ConnectionError(error.args[0])
-        except OSError as error:
+        except (OSError, ValueError) as error:  # The resolver raises the latter for some names.
             failures[route.description] = error
         finally:
             done.set()

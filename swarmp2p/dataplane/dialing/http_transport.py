@@ -85,7 +85,11 @@ class _DialerBackend(httpcore.AsyncNetworkBackend):
                 except PeerUnreachable as error:
                     if not isinstance(error.__cause__, trio.TooSlowError):  # Release 0.4.0 lacks the protocol.
                         self._refusing_session = session
-            secure = await self._dialer.connect(self._key, ALPN_HTTP, self._hints, "only")
+            try:
+                secure = await self._dialer.connect(self._key, ALPN_HTTP, self._hints, "only")
+            except BaseException:
+                self._refusing_session = None  # The stream may have failed for another reason.
+                raise
         return _SecuredStream(SecureStream(secure), partial(self._should_replace, secure))
 
     def _should_replace(self, secure: SecureSocket) -> bool:

@@ -75,6 +75,10 @@ class KeyState:
         for session in self.sessions:
             session.heartbeat.check()
 
+    def doubt_sessions(self) -> None:
+        for session in self.sessions:
+            session.heartbeat.doubt()
+
     def abort_sockets(self, lost_at: float) -> None:
         """Reset the connections from before a loss, so that their users fail now and not after a timeout."""
         for sock, proved_at in [*self.sockets.items()]:

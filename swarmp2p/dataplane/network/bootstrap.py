@@ -321,9 +321,10 @@ def _parse_member_address(text: str) -> tuple[Address, Multiaddr, ID]:
     hint = "Use the address that the other peer prints, such as /ip4/192.0.2.7/tcp/4001/p2p/16Uiu2…."
     info = parse_peer_info(text, "a peer", hint)
     address = account_address_from_peer_id(info.peer_id)
-    if address is None or not info.addrs:
+    protocols = [protocol.name for protocol in info.addrs[0].protocols()] if info.addrs else []
+    if address is None or protocols[1:2] != ["tcp"]:
         raise ConfigError(
-            f"The peer address {text!r} must consist of a network address and the libp2p peer ID of a secp256k1 key.",
+            f"The peer address {text!r} must consist of a host, a TCP port and the libp2p peer ID of a secp256k1 key.",
             hint,
         )
     return address, info.addrs[0], info.peer_id

@@ -37,18 +37,22 @@ class Heartbeat:
 
     Attributes:
         received_at: The trio time at which the other side was last heard.
+        is_overdue: Whether an answer should have arrived by now.
     """
 
     def __init__(self, activity: Activity) -> None:
         self.received_at = trio.current_time()
+        self.is_overdue = False
         self._sent_at = self.received_at
         self._activity = activity
         self._check_due = trio.Event()
         self._awaiting_answer = trio.CancelScope()
+        self._doubted = trio.Event()
         self._slowest_answer = 0.0
 
     def record_received(self) -> None:
         self.received_at = trio.current_time()
+        self.is_overdue = False
         self._awaiting_answer.cancel()
 
     def record_sent(self) -> None:
@@ -57,6 +61,11 @@ class Heartbeat:
     def check(self) -> None:
         """Ping now, or as soon as the last ping has been answered."""
         self._check_due.set()
+
+    def doubt(self) -> None:
+        """Ping, and need no probe to give up on a ping that is already waiting, because the other side has moved."""
+        self._doubted.set()
+        self.check()
 
     async def run(
         self,
@@ -85,6 +94,7 @@ class Heartbeat:
             while True:
                 await self._wait_until_due(interval)
                 asked_at = self._sent_at = trio.current_time()
+                self._doubted = trio.Event()
                 with suppress(trio.WouldBlock):
                     request_ping.send_nowait(None)
                 with trio.CancelScope() as self._awaiting_answer:
@@ -121,11 +131,18 @@ class Heartbeat:
             await _wait_while_running(probe_seconds + timeouts.scale_for_latency(GRACE_AFTER_PROBE))
             nursery.cancel_scope.cancel()
 
+        async def wait_for_doubt() -> None:
+            await self._doubted.wait()
+            await _wait_while_running(timeouts.scale_for_latency(GRACE_AFTER_PROBE))
+            nursery.cancel_scope.cancel()
+
         # An answer takes far less CPU time than the handshakes and requests for which the load factor is meant.
         shortest = max(timeouts.scale_for_latency(MIN_ANSWER_TIMEOUT), timeouts.scale_for_load(MIN_ANSWER_TIMEOUT / 2))
         await _wait_while_running(max(shortest, min(2 * self._slowest_answer, MAX_ANSWER_TIMEOUT)))
+        self.is_overdue = not self._awaiting_answer.cancel_called
         async with trio.open_nursery() as nursery:
             nursery.start_soon(probe_until_answered)
+            nursery.start_soon(wait_for_doubt)
             await _wait_while_running(timeouts.adapt(MAX_SILENCE - MIN_ANSWER_TIMEOUT))
             nursery.cancel_scope.cancel()
 

@@ -71,6 +71,8 @@ class Session:
         if data:
             self.heartbeat.record_received()
         elif n != 0:
+            if self.heartbeat.is_overdue:  # The kernel or a relay has given up first.
+                self._give_up(trio.current_time())
             self.ended.set()
         return data
 

@@ -75,3 +75,14 @@ async def test_a_side_that_only_receives_still_pings(autojump_clock, nursery):
         await trio.sleep(1)
         link.heartbeat.record_received()
     assert link.pings == 4
+
+
+@pytest.mark.parametrize(("delay", "expected"), [(math.inf, 9), (0.1, None)])
+async def test_a_new_session_ends_only_a_silent_one_and_does_not_wait_for_a_probe(
+    autojump_clock, nursery, delay, expected
+):
+    link = Link(nursery, delay, probe_seconds=math.inf)
+    await trio.sleep(8)
+    link.heartbeat.doubt()
+    await trio.sleep(100)
+    assert link.lost_at == expected

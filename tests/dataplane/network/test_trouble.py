@@ -20,6 +20,7 @@ from trio.abc import Clock
 from swarmp2p import timeouts
 from swarmp2p.common.identity import Key
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.bootstrap import (
     MAX_CONCURRENT_DIALS,
@@ -79,6 +80,12 @@ async def test_the_address_that_a_member_names_first_is_tried_first(
             while len(dialled) < 2:
                 await trio.sleep(0.01)
     assert dialled[:2] == addresses
+
+
+async def test_a_members_address_without_a_port_is_refused() -> None:
+    async with open_host(key("b").secret) as b:
+        with pytest.raises(ConfigError, match="TCP port"):
+            b.know([f"/ip4/127.0.0.1/p2p/{peer_id_of(key('a').public)}"])
 
 
 def placeholder_addresses(count: int) -> list[str]:
