@@ -1,9 +1,9 @@
-"""Compare the project that `swarmp2p new --data` drafts with scikit-learn's standard models, on ten public tables.
+"""Compare the project that `swarmp2p new --data` drafts with scikit-learn's standard models, on twelve public tables.
 
 A quarter of each table is set aside for testing. The largest site drafts the project from its other rows, and each
 site runs the drafted script on its own. The learners then train in this process, with the draft's merge rule. The
-baselines get exactly the rows that the scripts passed to the learners. No site consents to small groups, except for the
-figure `with consent`, and for the linear model that must equal the pooled one.
+baselines get exactly the rows that the scripts passed to the learners. The sites consent only if one of them is asked to,
+and for the figure `with consent` and the linear model that must equal the pooled one.
 
 The swarm then trains again with one number in a thousand mistyped, in training and test rows alike. It keeps the clean
 table's project and split, and is scored against the true outcomes.
@@ -28,13 +28,13 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import r2_score, roc_auc_score
 
 import swarmp2p
-from benchmarks.learning.public_tables import TABLES, PublicTable
+from benchmarks.learning.public_tables import GENE_TABLES, TABLES, GeneTable, PublicTable
 from swarmp2p.adapters import boosting
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
 from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, build_script_project_files
-from swarmp2p.sandbox.dry_run import load_project_swarm_settings
+from swarmp2p.sandbox.dry_run import load_project_draft_manifest, placeholder_founder_address
 from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits
 from swarmp2p.simulation.standard_models import predict_with_standard_models
 
@@ -56,15 +56,23 @@ def train_draft(
             patch.object(boosting, "BoostingLearner", partial(boosting.BoostingLearner, send_small_groups=consents)),
         ):
             scripts.append(runpy.run_path(str(folder / "program/train.py")))
+        scripts[-1]["model"].evaluate = lambda: None  # The sites' own test rows have no influence on the model.
         scripts[-1]["model"].weight = round_to_two_significant_digits(scripts[-1]["model"].weight)
-    terms = load_project_swarm_settings(ProjectDir(folder))
-    history = swarmp2p.simulate(
-        lambda member: scripts[member]["model"],
-        members=len(scripts),
-        rounds=terms.max_rounds,
-        sync_interval=terms.sync_interval,
-        rule=terms.rule,
+    terms = load_project_draft_manifest(
+        ProjectDir(folder), [*map(placeholder_founder_address, range(1, len(tables) + 1))]
     )
+    try:
+        history = swarmp2p.simulate(
+            lambda member: scripts[member]["model"],
+            members=len(scripts),
+            rounds=terms.max_rounds,
+            sync_interval=terms.sync_interval,
+            rule=terms.rule,
+        )
+    except swarmp2p.ConfigError as question:
+        if consents or "send_small_groups" not in question.hint:
+            raise
+        return train_draft(folder, tables, consents=True)
     return scripts, len(history.rounds)
 
 
@@ -99,7 +107,8 @@ def score(y: pd.Series, predicted: Any) -> float:
     """Return the AUC, which is the mean over the classes if there are several, or R² for a numeric outcome."""
     if predicted.ndim == 1:
         return float(r2_score(y, predicted))
-    return float(roc_auc_score(pd.get_dummies(y), predicted))
+    classes = np.unique(y.cat.codes)
+    return float(roc_auc_score(pd.get_dummies(y).iloc[:, classes], predicted[:, classes]))
 
 
 def calibration_slope(y: pd.Series, predicted: Any) -> float:
@@ -107,7 +116,9 @@ def calibration_slope(y: pd.Series, predicted: Any) -> float:
     if predicted.ndim == 1:
         return float(np.polyfit(predicted, y, 1)[0])
     log_odds = logit(predicted.clip(1e-6, 1 - 1e-6)).T
-    fits = [LogisticRegression(C=1e9).fit(each[:, None], y.cat.codes == code) for code, each in enumerate(log_odds)]
+    fits = [
+        LogisticRegression(C=1e9).fit(log_odds[code, :, None], y.cat.codes == code) for code in np.unique(y.cat.codes)
+    ]
     return float(np.mean([fit.coef_ for fit in fits]))
 
 
@@ -123,13 +134,23 @@ def is_readable_with_draft(folder: Path, label: str) -> bool:
     return True
 
 
-def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
+def is_training_patient(folder: Path, label: str) -> Any:
+    """Return the rows of `all.csv` that the drafted script trains on, at whichever site they are."""
+    (folder / "draft.data.toml").write_text(draft_data_dictionary_from_table(folder / "all.csv", label).text, "utf-8")
+    patients = swarmp2p.read_table(folder / "all.csv", folder / "draft.data.toml", by_patient=True).index
+    return np.isin(np.arange(len(patients)), swarmp2p.split_patients(patients).train)
+
+
+def measure(source: PublicTable | GeneTable, seed: int, folder: Path) -> dict[str, float]:
     """Return the figures for one random split of a table."""
     rows, sites = source.load()
     is_test = np.random.default_rng(seed).random(len(rows)) < 0.25
+    rows.to_csv(folder / "all.csv", index=False)
+    if isinstance(source, GeneTable):
+        sites = source.assign_sites(rows[source.label], ~is_test & is_training_patient(folder, source.label))
+    assert sites is not None
     counts = sites[~is_test].value_counts()
     at_site = [~is_test & (sites == name).to_numpy() for name in counts.index[counts > 1]]
-    rows.to_csv(folder / "all.csv", index=False)
     rows[at_site[0]].to_csv(folder / "founder.csv", index=False)
     if not is_readable_with_draft(folder, source.label):  # The partners would ask for their categories to be added.
         rows[~is_test].to_csv(folder / "founder.csv", index=False)
@@ -149,12 +170,19 @@ def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
         figures[name] = score(y_test, predicted)
         if template == "sklearn":
             figures["same linear"] = score(y_test, fit_pooled_reference(scripts, x_test))
-    model = train_draft(folder, [table[selected] for selected in at_site], consents=True)[0][0]["model"]
+    model = scripts[0]["model"]
+    figures["needs consent"] = int(model.min_count == 1)
+    figures["omits values"] = int(bool(model.omissions_))
+    if isinstance(source, GeneTable):
+        assert {0, 3} <= {(script["y"] == source.cases).sum() for script in scripts}
+    if model.min_count > 1 and (model.omissions_ or model.failures_):  # Otherwise, consent changes nothing.
+        model = train_draft(folder, [table[selected] for selected in at_site], consents=True)[0][0]["model"]
     figures["with consent"] = score(y_test, model.table_predictor()[0](x_test))
-    figures["only evaluate"] = sum(script["model"].weight == 1 for script in scripts)
     measured = [field.name for field in read_data_dictionary(folder / "program/data.toml").fields if field.is_numeric]
     dirty = mistype(table, measured, np.random.default_rng([seed, 1]))
-    model = train_draft(folder, [dirty[selected] for selected in at_site])[0][0]["model"]
+    model = train_draft(folder, [dirty[selected] for selected in at_site], consents=bool(figures["needs consent"]))[0][
+        0
+    ]["model"]
     figures["mistyped"] = score(y_test, model.table_predictor()[0](dirty[is_test]))
     figures["failures"] = len(scripts[0]["model"].failures_) + len(model.failures_)
     for place, used in (("pooled", scripts), ("largest", scripts[:1])):
@@ -169,7 +197,8 @@ def measure(source: PublicTable, seed: int, folder: Path) -> dict[str, float]:
 def main() -> int:
     """Print each table's means and the aims that it misses. Returns 1 if a bound is exceeded."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tables", nargs="+", choices=TABLES, default=[*TABLES])
+    tables: dict[str, PublicTable | GeneTable] = {**TABLES, **GENE_TABLES}
+    parser.add_argument("--tables", nargs="+", choices=tables, default=[*tables])
     parser.add_argument("--splits", type=int, default=3, help="the number of random splits of each table")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")
     options = parser.parse_args()
@@ -180,7 +209,7 @@ def main() -> int:
         splits = results[name] = []
         for seed in range(options.splits):
             with TemporaryDirectory() as folder:
-                splits.append(measure(TABLES[name], seed, Path(folder)))
+                splits.append(measure(tables[name], seed, Path(folder)))
         mean = pd.DataFrame(splits).mean()
         gap = max(abs(split["swarm linear"] - split["same linear"]) for split in splits)
         failed |= gap > MAX_LINEAR_GAP
@@ -190,9 +219,11 @@ def main() -> int:
         misses += ["THE BOUND ON THE LINEAR GAP"] * (gap > MAX_LINEAR_GAP)
         figures = ", ".join(f"{key} {round(value, 4):g}" for key, value in mean.items())
         print(f"{name}: {figures}, largest linear gap {gap:.4f}; misses: {', '.join(misses) or 'none'}", flush=True)
-    losses = [split["with consent"] - split["swarm"] for splits in results.values() for split in splits]
+    losses = [
+        split["with consent"] - split["swarm"] for name in results if name in TABLES for split in results[name]
+    ] or [0.0]
     print(f"Leaving out small groups loses {np.mean(losses):.4f} on average. The bound is {MAX_MEAN_LOSS}.")
-    failed |= bool(np.mean(losses) > MAX_MEAN_LOSS) and options.tables == [*TABLES]
+    failed |= bool(np.mean(losses) > MAX_MEAN_LOSS) and options.tables == [*tables]
     if options.json:
         options.json.write_text(json.dumps(results, indent=2), encoding="utf-8")
     return int(failed)

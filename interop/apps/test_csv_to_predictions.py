@@ -110,7 +110,7 @@ def test_a_partners_own_codes_limits_and_patients_need_only_the_printed_line(tmp
 
 @pytest.mark.long
 @pytest.mark.parametrize("consents", [False, True])
-def test_a_partner_with_few_events_only_evaluates_unless_it_consents(consents: bool, tmp_path: Path) -> None:
+def test_a_partner_with_few_events_decides_before_it_signs(consents: bool, tmp_path: Path) -> None:
     theirs = patients("binary", seed=2)
     theirs = theirs[(theirs.outcome == theirs.outcome.iloc[0]) | (theirs.groupby("outcome").cumcount() < 8)]
     with ExitStack() as stack:
@@ -118,16 +118,22 @@ def test_a_partner_with_few_events_only_evaluates_unless_it_consents(consents: b
         run_in_process(founder.folder, "new", "heart", "--data", save(patients("binary"), tmp_path / "ours.csv"))
         founder.cd("heart")
         opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
-        said = partner("accept", *tickets_of(opened, "south"), "--data", save(theirs, tmp_path / "t.csv"), given="y\n")
-        assert "only evaluates" in said.partition("[y/N]")[0]
-        assert "only evaluates" in (partner.cd("heart") / "REVIEW.md").read_text()
-        if consents:
-            (partner.folder / "data/own.toml").write_text(re.findall(r"send_small_groups = \[.*\]", said)[0])
+        accept = ("accept", *tickets_of(opened, "south"), "--data", save(theirs, tmp_path / "t.csv"))
+        said = partner(*accept, given="y\n", code=1)
+        assert "whole rows" in said
+        assert "whole rows" in (partner.cd("heart") / "REVIEW.md").read_text()
+        assert "has approved" not in opened.said
+        key = "send_small_groups" if consents else "stay_out"
+        (partner.folder / "data/own.toml").write_text(re.findall(rf"{key} = \[.*\]", said)[0])
+        said += partner(*accept, given="y\n")
+        opened.until(f"(?s)south will {'train on all' if consents else 'only evaluate'}.*Created the swarm")
         output = partner("run")
         opened.until(BEST)
         assert bool(re.search("south: .*only evaluates", founder("status"))) != consents
         assert "changed no" not in output
         print(said, output, partner("sites"))
-    assert ("only evaluates" in output) != consents
+        results = [founder("report"), founder("export"), founder("predict", tmp_path / "t.csv", "--out", "-")]
+    assert ["only evaluated it" in each for each in results] == [not consents] * 3
+    assert ("not trained on the data of south" in results[0]) != consents
     assert "its AUC is 0." in output or "its AUC is 1" in output
     assert read_training_sites(load_file(founder.folder / "best_model.safetensors")["sums.sites"])[0] == 1 + consents

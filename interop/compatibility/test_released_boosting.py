@@ -1,4 +1,4 @@
-"""`BoostingLearner` takes the same steps as release 0.3.0 in a swarm of that release, and opens its pickles."""
+"""`BoostingLearner` takes the same steps as releases 0.3.0 and 0.4.0 in their swarms, and opens their pickles."""
 
 import pickle
 
@@ -7,10 +7,10 @@ import pytest
 
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.ml.boosting.model import Stage, read_stage
+from swarmp2p.ml.boosting.omissions import RECORD_TENSOR
 from tests.adapters.test_boosting import TASKS, make_sites, patients
 from tools.revisions import checkout, run_script
 
-RELEASE = "a5528a94"
 RECORD = """
 import pickle, sys
 from swarmp2p.ml.merge.tensors import write_weights
@@ -30,11 +30,11 @@ for task in TASKS:
 """
 
 
-@pytest.fixture(scope="module")
-def recorded(tmp_path_factory):
+@pytest.fixture(scope="module", params=["a5528a94", "028d8fb2"])
+def recorded(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("boosting")
     (folder / "record.py").write_text(RECORD)
-    with checkout(RELEASE) as tree:
+    with checkout(request.param) as tree:
         run_script(folder / "record.py", tree, str(folder))
     return folder
 
@@ -50,7 +50,12 @@ def test_a_member_upgrades_in_any_round(recorded, task):
         site.train(1)
         sent = site.get_weights()
         assert sent.keys() == update.keys()
-        for name in update.keys() - {"sums.trees"}:  # Each site chooses its own splits.
+        different = {"sums.trees"}  # Each site chooses its own splits.
+        if read_stage(model) is Stage.INITIAL:  # A new tag no longer follows from the rows.
+            different |= {"sums.slots", "sums.sites"}
+        if read_stage(update) is Stage.FINISHED:
+            different.add(RECORD_TENSOR)
+        for name in update.keys() - different:
             np.testing.assert_allclose(sent[name], update[name], rtol=1e-9, atol=1e-12, err_msg=name)
     for model in (site, unpickled, BoostedModel.load(recorded / f"{task}.safetensors")):
         predict = model.predict if task == "numeric" else model.predict_proba

@@ -16,13 +16,13 @@ from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
 from swarmp2p.ml.boosting.losses import Loss
+from swarmp2p.ml.boosting.masked_format import unpack
 from swarmp2p.ml.boosting.missing import find_columns_with_gaps
 from swarmp2p.ml.boosting.model import (
     TARGET_PREFIX,
     VERSION,
     ScoredRows,
     Stage,
-    describe_failures,
     kept_trees,
     read_limits,
     read_scaling,
@@ -30,6 +30,7 @@ from swarmp2p.ml.boosting.model import (
     read_version,
     unscaled_coefficients,
 )
+from swarmp2p.ml.boosting.omissions import describe_failures, describe_omissions
 from swarmp2p.ml.boosting.schedule import Schedule
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.merge.buffers import parse_json_string_list
@@ -62,6 +63,8 @@ class BoostedModel:
         ```
     """
 
+    _metadata: Mapping[str, str] = {}
+
     def __init__(
         self, model: Tensors, inputs: Sequence[Any], classes: Sequence[Any], encode: Callable[[Any], FloatArray]
     ) -> None:
@@ -76,7 +79,7 @@ class BoostedModel:
     @staticmethod
     @simplify_user_facing_errors()
     def load(path: str | Path) -> "BoostedModel":
-        """Load a saved model, and log a warning for each of its `failures_`.
+        """Load a saved model, and log a warning for each of its `failures_` and `omissions_`.
 
         Args:
             path: A model's safetensors file, or a member's home directory, whose latest model is loaded.
@@ -108,12 +111,19 @@ class BoostedModel:
 
     @property
     def failures_(self) -> list[str]:
-        """The reasons not to rely on the model, such as a fit that did not converge. A sound model has none."""
-        return describe_failures(self._model)
+        """The reasons not to rely on the model, such as a site or a class that it lacks. A sound model has none."""
+        return describe_failures(self._model, self._metadata)
+
+    @property
+    def omissions_(self) -> list[str]:
+        """A sentence for each kind of value that was left out to protect a few patients, with the columns' names."""
+        return describe_omissions(self._model, self._metadata)
 
     def _warn_of_failures(self) -> None:
         for failure in self.failures_:
             _log.warning("Do not rely on the predictions, because %s. See docs/guides/training/boosting.md.", failure)
+        for omission in self.omissions_:
+            _log.warning("%s", omission)
 
     @property
     def n_trees_(self) -> int:
@@ -222,9 +232,11 @@ def read_boosted_model(weights: Mapping[str, Any], metadata: Mapping[str, str]) 
         expected = schedule.initial_tensors(numeric, len(classes), version)
         require_matching_shapes(expected, weights)
         model = {name: np.array(weights[name], value.dtype) for name, value in expected.items()}
-        return BoostedModel(schedule.without_invalid_trees(model), names, classes, encode)
+        loaded = BoostedModel(schedule.without_invalid_trees(unpack(model)), names, classes, encode)
     except (LookupError, TypeError, ValueError) as error:
         raise MalformedModel(f"The model is damaged: {error!r:.100}.", "Export it again.") from None
+    loaded._metadata = dict(metadata)
+    return loaded
 
 
 def _read_version_1_names(metadata: Mapping[str, str], numeric: int) -> tuple[list[Any], list[Any]]:

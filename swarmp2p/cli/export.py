@@ -64,6 +64,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     from swarmp2p.ml.merge.tensors import validate_model_output_path
     from swarmp2p.peer.role_file import KnownRoles
     from swarmp2p.peer.roster_file import read_roster_names
+    from swarmp2p.reporting.fitted_model import read_model_warnings
     from swarmp2p.reporting.model_export import export_model
 
     if out_dir and click.get_current_context().get_parameter_source("out") is ParameterSource.COMMANDLINE:
@@ -89,6 +90,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     with suppress(ConfigError, OSError):  # The model is already written, and the names are only for display.
         names |= read_names(names_file(manifest))
     contributions = KnownRoles.read(home, terms.contract).list_contributions(model.tally, terms, names) if terms else ()
+    model_warnings = [] if out_dir else read_model_warnings(expand_user(out))
     body = {
         "file": str(out),
         "which": kind,
@@ -98,6 +100,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         "missing": model.missing_cid and {"round": model.missing_round, "cid": model.missing_cid},
         "is_best_judged": model.is_best_judged,
         "contributions": [asdict(each) for each in contributions],
+        "warnings": model_warnings,
     }
     label = kind if model.is_best_judged else "latest"
     subject = f"an earlier {label} model" if model.missing_cid else f"the {label} model"
@@ -110,7 +113,8 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         *([model.best_note] if model.best_note and not latest else []),
         *(f"  {each}" for each in contributions),
     )
-    for warning in filter(None, [*_explain_why_not_final(model, kind, home), *map(describe_shortfall, contributions)]):
+    shortfalls = map(describe_shortfall, contributions)
+    for warning in filter(None, [*_explain_why_not_final(model, kind, home), *shortfalls, *model_warnings]):
         echo(f"Warning: {warning}", err=True)
 
 

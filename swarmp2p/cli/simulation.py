@@ -74,6 +74,8 @@ def _run_simulation(
         show_status("preparing the simulation")
         simulate = prepare()
         restore_gc_frequency()
+        from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
+        from swarmp2p.reporting.fitted_model import FittedModel
         from swarmp2p.simulation.settings import SimulationSettings
 
         last_round = SimulationSettings(settings).draft.value("rounds")
@@ -109,6 +111,9 @@ def _run_simulation(
 
         for text in format_simulation_results(history, is_script=is_script):
             echo(f"\n{text}")
+    if COEFFICIENTS_TENSOR in history.final:
+        for warning in FittedModel.from_tensors(dict(history.final), history.model_metadata).warnings:
+            echo(f"Warning: {warning}", err=True)
     if request.csv_file is not None:
         write_csv(history.to_csv(), request.csv_file)
     if request.figure is not None:

@@ -81,7 +81,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     from swarmp2p.peer.roster_file import read_roster_names
     from swarmp2p.peer.status_file import read_connection_paths, wait_for_fresh_status
     from swarmp2p.peer.status_text import describe_pace_setter, describe_round_seconds
-    from swarmp2p.reporting.missing_members import MissingMembers
+    from swarmp2p.reporting.missing_members import MissingMembers, find_required_sites
 
     condition = _WaitCondition(**wait_options)
     source = HistorySource(manifest, require_existing_home_if_given(home), is_patient=condition.is_set)
@@ -103,6 +103,8 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     contributions = KnownRoles.read(home, terms.contract).list_contributions(tally, terms, names)
     status["contributions"] = [asdict(each) for each in contributions]
     status["is_best_judged"] = is_best_judged(view, terms.contracts, tally)
+    required = find_required_sites(home, terms.contract, view, config)
+    status["required_sites"] = sites = [names.get(owner, f"0x{owner.hex()}") for owner in required]
     status["awaited_members"] = missing.count
     status["unused_tickets"] = missing.tickets
     status["job"] = job = read_job_status(home)
@@ -128,6 +130,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         *filter(None, [job, status["lack_of_mergers"]]),
         f"{status['name']}: round {status['round']}, {status['phase']}; {status['merged_rounds']} rounds merged",
         *([f"The first round is waiting for {missing.phrase}."] if missing.count else []),
+        *([f"Training waits for {', '.join(sites)}, because secure aggregation needs every site."] if sites else []),
         f"latest model {status['head']}",
         *([f"best model   {status['best']}"] if status["is_best_judged"] else []),
         *([best_note] if best_note and view.merged_rounds else []),

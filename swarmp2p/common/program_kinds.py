@@ -7,13 +7,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_FILE
+from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.statistics_program import (
     ANALYSIS_FILE,
     is_statistics_project,
     runs_statistics,
     statistics_merge_rule,
 )
+from swarmp2p.common.table_program import MASKED_SITE_COUNTS, MASKED_SUMS_RULE, trains_on_all_rows
 from swarmp2p.core.errors import ConfigError
 
 
@@ -25,8 +26,8 @@ class Script:
     prefers_shared_chain = True
     """Whether a study uses its sites' validators by default."""
 
-    def manifest_defaults(self, sites: int) -> dict[str, dict[str, Any]]:
-        """Return the defaults that depend on the number of sites, which a draft does not state, by section."""
+    def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
+        """Return the defaults that depend on the number of sites and on whether the draft declines masks, by section."""
         return {}
 
     def default_min_sites(self, sites: int, majority: int) -> int:
@@ -46,13 +47,27 @@ class Script:
         return f"trained on one batch ({samples:,} local samples); {result}"
 
 
+class TableModel(Script):
+    """A script that trains the default model on all rows of a table."""
+
+    def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
+        """Mask the sums if there are enough sites, and wait for all of them."""
+        if is_unmasked or sites not in MASKED_SITE_COUNTS:
+            return {}
+        return {"merge": {"rule": MASKED_SUMS_RULE}, "rounds": {"min_updates": sites}}
+
+    def default_min_sites(self, sites: int, majority: int) -> int:
+        """Require all sites, because the totals of two different sets of sites reveal one site."""
+        return sites
+
+
 class Statistics(Script):
     """A program that starts the built-in analyses. It may also contain code of its own."""
 
     main_file = ANALYSIS_FILE
     prefers_shared_chain = False  # Every round needs all sites anyway, and more sites would see their sample counts.
 
-    def manifest_defaults(self, sites: int) -> dict[str, dict[str, Any]]:
+    def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
         """Wait for all sites, and use secure aggregation if there are enough of them."""
         return {"merge": {"rule": statistics_merge_rule(sites)}, "rounds": {"min_updates": sites}}
 
@@ -83,9 +98,14 @@ class Statistics(Script):
 
 def kind_of(files: Mapping[str, bytes]) -> Script:
     """Return the kind of the program with these files."""
-    return Statistics() if runs_statistics(files) else Script()
+    if runs_statistics(files):
+        return Statistics()
+    return TableModel() if trains_on_all_rows(files) else Script()
 
 
 def kind_in(folder: Path) -> Script:
     """Return the kind of the program in a project directory."""
-    return Statistics() if is_statistics_project(folder) else Script()
+    if is_statistics_project(folder):
+        return Statistics()
+    scripts = (folder / TRAINING_SCRIPT_DIR).glob("*.py")
+    return kind_of({script.name: script.read_bytes() for script in scripts if script.is_file()})

@@ -12,6 +12,7 @@ from swarmp2p.common.files import read_toml
 from swarmp2p.common.study_run import STUDY_FILE, StudyRunSettings, find_study_site
 from swarmp2p.core.errors import ConfigError
 
+VALIDATION_PARAMETER = "validation_site"
 MAX_RUNS = 200
 MAX_PARAMETER_BYTES = 1 << 15
 """The size limit of one run's parameters as JSON. They reach the training script in an environment variable."""

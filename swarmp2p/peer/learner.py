@@ -345,6 +345,11 @@ class LearnerThread:
             self._current_training = batches, started_at
             try:
                 returned = learner.train(batches)
+            except ConfigError as error:
+                if not self.capabilities.manages_rounds:
+                    raise
+                # Such a learner's step follows from the merged model alone, so a retry would fail in the same way.
+                raise LearnerFailed(error.args[0], error.hint) from error
             finally:
                 self._current_training = None
                 self.training_seconds += time.monotonic() - started_at

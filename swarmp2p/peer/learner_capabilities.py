@@ -19,6 +19,7 @@ from typing import (
 )
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ class TrainingPlan(NamedTuple):
     """A number from 0 that no other training member has."""
     batches: int
     """The number of batches that the member is expected to train from now until the end of the last round."""
+    exposure: Exposure | None = None
+    """What other members see of the updates, or None in a trial run."""
 
 
 class PlanningLearner(Protocol):

@@ -278,6 +278,7 @@ class PeerMainLoop:
         if not self._ctx.view.closed:
             await self._stragglers.delay_submission()
             await self._completion.wait_for_training_members()
+            await self._masking.wait_for_partners()
         await self._transactions.submit(replace(action, flags=await self._scores.vote(action.flags)))
 
     async def _report(self, action: act.SendReport) -> None:

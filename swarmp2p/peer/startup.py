@@ -91,6 +91,7 @@ from swarmp2p.peer.round.line import LinePosition
 from swarmp2p.peer.round.residual import CompressionResidualStore
 from swarmp2p.peer.round_log import describe_membership_expiry
 from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManager, open_tls_connection_manager
+from swarmp2p.peer.update_exposure import find_exposure
 
 _log = logging.getLogger(__name__)
 
@@ -512,7 +513,8 @@ def _plan_training(context: Context) -> TrainingPlan:
     view = context.view
     me = view.member(context.store.me)
     place = 0 if me is None else place_among_trainers(view.members, me.index)
-    return TrainingPlan(place, max(1, view.max_rounds - view.merged_rounds) * context.interval)
+    exposure = find_exposure(context.rule.id, context.config.f, context.key.secret)
+    return TrainingPlan(place, max(1, view.max_rounds - view.merged_rounds) * context.interval, exposure)
 
 
 async def _check_earlier_spending(layers: OpenedPeerResources, learner: LearnerCapabilities) -> None:

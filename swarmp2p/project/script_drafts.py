@@ -75,8 +75,8 @@ def _configure_boosting(texts: dict[str, str], *, has_trees: bool) -> str:
     )
     if has_trees:
         return (
-            "The script trains a linear model with boosted trees, and your partners will see your trees. With secure "
-            "aggregation, or with --for sklearn, it trains only the linear model."
+            "The script trains a linear model with boosted trees, and your partners will see your trees. With "
+            "--for sklearn, it trains only the linear model."
         )
     script = f"{TRAINING_SCRIPT_DIR}/{TRAINING_SCRIPT_FILE}"
     texts[script] = re.sub(r"max_trees=\d+", "max_trees=0", texts[script])

@@ -110,6 +110,8 @@ class TrainedModel:
         new = read([field for field in dictionary.fields if field.name != dictionary.label])
         boosted = self._read_boosted_model()
         failures = [] if boosted is None else boosted.failures_
+        for omission in () if boosted is None else boosted.omissions_:
+            _log.warning("%s", omission)
         if boosted is not None and self._needs_no_script(boosted, new.rows, dictionary):
             tables = self._read_analyzed_tables(dictionary, path)
             return new.annotate(*_predict_with_boosted_model(boosted, new.rows, tables), failures)

@@ -1,16 +1,17 @@
 """The coefficients and other fitted values that the report reads from the best model's untrusted tensors."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
-from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
+from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
+from swarmp2p.ml.boosting.masked_format import unpack
 from swarmp2p.ml.boosting.missing import find_columns_with_gaps
 from swarmp2p.ml.boosting.model import (
     Stage,
-    describe_failures,
     kept_trees,
     read_limits,
     read_scaling,
@@ -18,6 +19,8 @@ from swarmp2p.ml.boosting.model import (
     read_version,
     unscaled_coefficients,
 )
+from swarmp2p.ml.boosting.omissions import describe_failures, describe_omissions
+from swarmp2p.ml.merge.tensors import read_schema
 
 _DTYPES = {"F32": "<f4", "F64": "<f8", "I32": "<i4", "I64": "<i8"}
 
@@ -41,19 +44,32 @@ class FittedModel:
     """The numeric inputs whose terms for a missing value are the last of `coefficients`."""
     failures: Sequence[str] = ()
     """The reasons not to rely on the model."""
+    omissions: Sequence[str] = ()
+    """The sentences on what else the model did not learn."""
+
+    @property
+    def warnings(self) -> list[str]:
+        """A sentence for each failure and omission."""
+        return [*(f"Do not rely on the predictions, because {failure}." for failure in self.failures), *self.omissions]
 
     @classmethod
     def parse(cls, schema: ModelFileSchema, content: bytes) -> "FittedModel":
         """Read the values from the bytes of a model's file."""
+        model = {
+            each.name: np.frombuffer(content[each.start : each.stop], _DTYPES[each.dtype]).reshape(each.shape)
+            for each in schema.tensors
+            if each.dtype in _DTYPES and each.stop <= len(content)
+        }
+        return cls.from_tensors(model, schema.metadata)
+
+    @classmethod
+    def from_tensors(cls, model: Tensors, metadata: Mapping[str, str]) -> "FittedModel":
+        """Read the values from a model's arrays."""
         try:
-            model = {
-                each.name: np.frombuffer(content[each.start : each.stop], _DTYPES[each.dtype]).reshape(each.shape)
-                for each in schema.tensors
-                if each.dtype in _DTYPES
-            }
             if COEFFICIENTS_TENSOR not in model:
                 intercepts = model["intercept_"].ravel()
                 return cls(np.column_stack([intercepts, model["coef_"].reshape(len(intercepts), -1)]).tolist())
+            model = unpack(model)
             trees = len(kept_trees(model))
             coefficients = () if trees else np.atleast_2d(unscaled_coefficients(model).T).tolist()
             importance = model["sums.importance"].ravel().clip(0).tolist()
@@ -62,6 +78,14 @@ class FittedModel:
             limits = [*zip(lowest.tolist(), highest.tolist(), strict=True)] if read_version(model) > 1 else []
             is_unfinished = read_stage(model) is not Stage.FINISHED
             gaps = find_columns_with_gaps(model).tolist()
-            return cls(coefficients, trees, importance, is_unfinished, means, limits, gaps, describe_failures(model))
+            failures = describe_failures(model, metadata)
+            omissions = describe_omissions(model, metadata)
+            return cls(coefficients, trees, importance, is_unfinished, means, limits, gaps, failures, omissions)
         except (LookupError, TypeError, ValueError):
             return cls()
+
+
+def read_model_warnings(path: Path) -> list[str]:
+    """Return the `warnings` of a model's file. Only the default model for tables has any."""
+    schema = read_schema(path)
+    return FittedModel.parse(schema, path.read_bytes()).warnings if COEFFICIENTS_TENSOR in schema.by_name() else []

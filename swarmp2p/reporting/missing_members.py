@@ -1,4 +1,4 @@
-"""The members for which a swarm's first round still waits, as `status`, `check` and the dashboard show them."""
+"""The members without which a swarm cannot go on, as `status`, `check` and the dashboard show them."""
 
 from contextlib import suppress
 from dataclasses import dataclass
@@ -8,6 +8,8 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.round_rules import count_awaited_members
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.peer.masking_partners import read_masking_partners
 from swarmp2p.peer.status_text import describe_missing_members
 
 
@@ -36,3 +38,14 @@ class MissingMembers:
             if describe_home(home, manifest).role is not Role.MANUAL:
                 tickets = unused_ticket_names(home, view, RosterFile(home, config.founders[0]))
         return cls(count, tuple(tickets), describe_missing_members(view, config, tickets))
+
+
+def find_required_sites(home: Path, contract: Address, view: View, config: Config) -> list[Address]:
+    """Return the owners whose updates are missing from a masked round that cannot end without them."""
+    if not config.mask_group or view.phase is not Phase.COLLECTING:
+        return []
+    trainers = {member.owner for member in view.members if not member.is_observer}
+    required = trainers if len(trainers) <= config.min_updates else set()
+    with suppress(SwarmError, OSError):
+        required |= read_masking_partners(home, contract)
+    return sorted(required - {member.owner for member in view.members if view.submitted >> member.index & 1})

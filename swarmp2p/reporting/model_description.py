@@ -16,6 +16,7 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_FILE,
     TRAINING_SCRIPT_VERSIONS_DIR,
 )
+from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, compute_data_dictionary_bundle_cid
 from swarmp2p.control.terms.summary import join_with_and
@@ -24,6 +25,7 @@ from swarmp2p.core.tensor_schema import ModelFileSchema, parse_header_length, pa
 from swarmp2p.core.types import CHUNK_SIZE, Digest
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
 from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
 from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
@@ -65,8 +67,12 @@ class ModelDescription:
             models: The digests of merged models, which all have the same header. The first that the home holds is read.
             best: The digest of the best model.
         """
-        files, content = _read_agreed_files(manifest, home, project), _read_small_model(manifest, home, project, best)
+        files = _read_agreed_files(manifest, home, project)
         schema, dictionary = _read_model_header(manifest, home, models), None
+        has_warnings = uses_default_model(files) or (schema is not None and COEFFICIENTS_TENSOR in schema.by_name())
+        content = (
+            _read_model(manifest, home, project, best) if has_warnings or manifest.size <= MAX_READ_MODEL_BYTES else b""
+        )
         fitted = FittedModel()
         with suppress(SwarmError):
             if content:
@@ -103,8 +109,8 @@ class ModelDescription:
             yield f"The model predicts these classes: {_list_or_count(classes, 'classes')}."
 
     def warnings(self) -> list[str]:
-        """Return a sentence for each reason not to rely on the model."""
-        return [f"Do not rely on the predictions, because {failure}." for failure in self.fitted.failures]
+        """Return a sentence for each reason not to rely on the model, and for what it did not learn."""
+        return self.fitted.warnings
 
     def describe_tensors(self) -> str:
         """Describe the model's size and tensors, or return an empty string if they are unknown."""
@@ -251,9 +257,9 @@ def _read_model_header(manifest: Manifest, home: Path, models: Iterable[Digest])
     return None
 
 
-def _read_small_model(manifest: Manifest, home: Path, project: Path, digest: Digest | None) -> bytes:
-    """Return a model, or no bytes if it is large. A study's finished run has only the exported file."""
-    if digest is None or manifest.size > MAX_READ_MODEL_BYTES:
+def _read_model(manifest: Manifest, home: Path, project: Path, digest: Digest | None) -> bytes:
+    """Return a model, or no bytes if the home lacks it. A study's finished run has only the exported file."""
+    if digest is None:
         return b""
     with suppress(SwarmError, OSError):
         store = StoreDirectoryReader(home / CONTENT_STORE_FOLDER)

@@ -36,11 +36,12 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.common.terminal import print_lines
 from swarmp2p.control.terms.draft import Draft, Layer, warn_of_unused
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS
+from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, uses_secure_aggregation
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Phase
@@ -129,8 +130,9 @@ def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address],
 def read_project_draft(folder: ProjectDir, sites: int) -> Draft:
     """Return a project's draft, with the defaults that its kind of program has for this number of sites."""
     hint = "Run `swarmp2p new` to create a project with a draft swarm configuration."
-    defaults = kind_in(folder.path).manifest_defaults(sites)
-    return Draft.read(folder / DRAFT_MANIFEST_FILE, hint).with_defaults(defaults, Layer.ADAPTER)
+    draft = Draft.read(folder / DRAFT_MANIFEST_FILE, hint)
+    is_unmasked = draft.states("rule") and not uses_secure_aggregation(draft.value("rule"))
+    return draft.with_defaults(kind_in(folder.path).manifest_defaults(sites, is_unmasked=is_unmasked), Layer.ADAPTER)
 
 
 def warn_of_replaced_settings(draft: Draft) -> None:
@@ -623,9 +625,8 @@ def simulate_swarm_with_script(
             learner.queue_round(_summarize_simulated_round(simulated, terms))
         on_round(_with_metrics_formatted_for_display(simulated, terms))
 
-    with runner.trial(
-        TrainingScriptBundle.read(runner.folder / TRAINING_SCRIPT_DIR), terms, approved=runner.has_approved
-    ) as make_learner:
+    program = TrainingScriptBundle.read(runner.folder / TRAINING_SCRIPT_DIR)
+    with runner.trial(program, terms, approved=runner.has_approved) as make_learner:
         members = members or _count_data_partitions(make_learner, partition, seed)
 
         def learner_for_member(_: Any, member: int | None) -> TrainingScriptProxyLearner:
@@ -639,7 +640,9 @@ def simulate_swarm_with_script(
                 gpu_variables=gpu_variables(devices, member or 0, runner.rank_count),
             )
             if member is not None and member not in learners:
-                learners[member] = start_learner(results=results / str(member), warns=member == 0)
+                # Each part of a table has its own small groups. Other warnings would only be repeated.
+                warns = member == 0 or uses_default_model(program.files)
+                learners[member] = start_learner(results=results / str(member), warns=warns)
                 return learners[member]
             if settings.get("leave_one_out") and member is not None:
                 # A whole swarm runs at once. Each start has its own results, so that it finds no earlier checkpoint.

@@ -101,6 +101,7 @@ class BatchesTrained(NamedTuple):
     batches: int
     trained_tensors: list[str] | None = None
     """The tensors that these batches should have changed, if the learner knows them."""
+    only_evaluates: bool = False
 
 
 class GetUpdateWeight(NamedTuple):

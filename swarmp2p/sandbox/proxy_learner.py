@@ -487,6 +487,7 @@ class TrainingScriptProxyLearner:
     def _request_training(self, channel: TrainingScriptIpcChannel, batches: int) -> int:
         answer = self._send_request(channel, messages.TrainBatches(batches, self._plan), messages.BatchesTrained)
         self.trained_tensors = frozenset(answer.trained_tensors or ())
+        self.only_evaluates = answer.only_evaluates
         return _require_int_in_range(answer.batches, 0, batches)
 
     def _fetch_weights(self, channel: TrainingScriptIpcChannel) -> None:

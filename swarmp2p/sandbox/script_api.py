@@ -372,7 +372,8 @@ class ScriptSidePeerProxy:
                     use_plan(plan or TrainingPlan(0, self._progress.max_rounds * self._progress.interval))
                 if isinstance(trained := learner.train(batches), PartialTrainingResult):
                     batches = int(trained.batches)
-                return messages.BatchesTrained(batches, sorted(self._capabilities.trained_tensors) or None)
+                tensors = sorted(self._capabilities.trained_tensors) or None
+                return messages.BatchesTrained(batches, tensors, self._capabilities.only_evaluates)
             case messages.GetUpdateWeight():
                 weight = self._weight() if callable(self._weight) else self._weight
                 return messages.UpdateWeight(parse_integer_option("weight", weight))

@@ -3,16 +3,18 @@
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeAlias
 
 from swarmp2p.common.files import replace_nonatomic
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.auto_method.advice import DriftDetector
 from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
 from swarmp2p.ml.detailed_results import SiteResults
+from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.merge.apply_rules import LocalTrainingDeltaRebaser, mixes_local_weights_into_merged
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, add_residual_share, uses_step_ahead
 from swarmp2p.ml.merge.tensors import (
@@ -40,6 +42,7 @@ from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.model_files import detect_weights_form
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.train import write_validated_weights
+from swarmp2p.peer.update_exposure import find_exposure
 from swarmp2p.simulation.data import (
     Metrics,
     ModelMergeSettings,
@@ -325,6 +328,8 @@ class MemberFactory:
     """A function that logs each warning once for all members."""
     batches: int = 1
     """The number of batches that each member trains in the whole simulation."""
+    manifest: Manifest | None = None
+    """The swarm's terms, or None if each member trains alone."""
     is_remote: ClassVar[bool] = False
     """Whether the learners live in worker processes."""
 
@@ -334,7 +339,7 @@ class MemberFactory:
 
     def fresh_member(self, number: int) -> SimulatedMember:
         """Create an untrained copy of a member, for its local-only baseline."""
-        return self._create_member(number, [*self.rows][number], f"{number}-alone", keep=True)
+        return replace(self, manifest=None)._create_member(number, [*self.rows][number], f"{number}-alone", keep=True)
 
     def with_all_rows(self, number: int) -> SimulatedMember:
         """Create a copy of the member with index `number` whose learner receives the whole dataset."""
@@ -370,7 +375,11 @@ class MemberFactory:
 
     def plan_training(self, number: int | None) -> TrainingPlan:
         """Return the plan of a member, or for None of the centralized baseline, which trains all members' batches."""
-        return TrainingPlan(0, self.batches * len(self.rows)) if number is None else TrainingPlan(number, self.batches)
+        exposure = Exposure("private")
+        if self.manifest is not None and number is not None and len(self.rows) > 1:
+            exposure = find_exposure(self.manifest.rule, self.manifest.f)
+        batches = self.batches * (len(self.rows) if number is None else 1)
+        return TrainingPlan(number or 0, batches, exposure._replace(secret=f"{self.seed} {number}"))
 
     def central(self) -> SimulatedMember | None:
         """Create the member with all of the data for the centralized baseline, or return None if there is no shared

@@ -760,6 +760,7 @@ def simulate(
             keep_learners,
             _parse_optional_training_method(method),
             batches=batches,
+            manifest=manifest,
         )
         processes = parse_integer_option("processes", processes)
         evaluator = None if evaluate is None else _isolate_evaluator_side_effects(evaluate, seed)

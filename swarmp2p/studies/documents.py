@@ -21,6 +21,7 @@ from pydantic import (
 )
 
 from swarmp2p.common.identity import Key
+from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.signed_json import canonical_json, recover_json_signer, sign_json
 from swarmp2p.control.validator.program import GENESIS_PATTERN, MIN_VALIDATORS
@@ -43,7 +44,6 @@ MAX_ROSTER_LIFETIME = 8 * 86_400
 """The seconds within which a proposed roster must expire, because a signature binds a site until then."""
 MAX_CLOCK_DIFFERENCE = 300.0
 """Seconds by which the clocks of two sites may differ."""
-VALIDATION_PARAMETER = "validation_site"
 _SIGNATURE_DOMAIN = b"swarmp2p consortium document\0"
 
 SiteId: TypeAlias = Annotated[str, Field(pattern=r"^0x[0-9a-f]{40}$")]

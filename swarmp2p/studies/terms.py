@@ -4,13 +4,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Self
 
-from swarmp2p.common.study_parameters import expand_parameters
+from swarmp2p.common.study_parameters import VALIDATION_PARAMETER, expand_parameters
+from swarmp2p.common.table_program import UNMASKED_TABLE_HINT
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
 from swarmp2p.control.terms.manifest_schema import (
     colluders_by_default,
     default_invite_signature_threshold,
     default_min_updates_to_merge,
+    hides_only_sums,
 )
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, MessageRefused, SwarmError
@@ -18,7 +20,7 @@ from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.options import resolve_evaluation_disclosure
 from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
-from swarmp2p.studies.documents import VALIDATION_PARAMETER, Study, is_reserved_study_name
+from swarmp2p.studies.documents import Study, is_reserved_study_name
 
 MAX_MODEL_SIZE = 2**63
 
@@ -121,11 +123,12 @@ def _check_plan(study: Study, terms: Manifest) -> None:
     resolve_evaluation_disclosure(terms, study.tell, study.lend)
     if len({run.held_out is None for run in study.runs}) > 1:
         raise ConfigError("Either all runs of a study hold out a site, or none does.")
-    if study.runs[0].held_out and (terms.sums_only or study.tell is None):
+    if study.runs[0].held_out and (terms.masked or terms.sums_only or study.tell is None):
         raise ConfigError(
             "`leave_one_out` discloses each site's own test result, and comparing the models trained with and "
             "without a site can reveal that site's update.",
-            'Do not combine `leave_one_out` with secure aggregation, differential privacy or `share_results = "nothing"`.',
+            'Do not combine `leave_one_out` with secure aggregation, differential privacy or `share_results = "nothing"`.'
+            + f" {UNMASKED_TABLE_HINT}" * hides_only_sums(terms.rule),
         )
     if study.validation_sites and (study.runs[0].held_out or terms.epsilon is not None or study.tell is None):
         raise ConfigError(

@@ -15,7 +15,9 @@ from swarmp2p.ml.boosting.bins import MISSING_BIN
 from swarmp2p.ml.boosting.model import Stage, grown_trees, read_stage
 from swarmp2p.ml.boosting.schedule import MAX_ROUNDS, PATIENCE
 from swarmp2p.ml.boosting.trees import TreeFormat
+from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.peer.learner_capabilities import TrainingPlan
 from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.model_description import ModelDescription
 from swarmp2p.simulation.standard_models import predict_with_standard_models
@@ -48,6 +50,7 @@ def train(sites, **options):
 
 def merge_round(sites, model, tamper=lambda update: None):
     for site in sites:
+        site.use_training_plan(TrainingPlan(0, 1, Exposure(secret=str(np.asarray(site.table_predictor()[1][-1:])))))
         site.set_weights(model)
         site.train(1)
     updates = [site.get_weights() for site in sites]
@@ -86,7 +89,7 @@ def test_more_columns_than_patients(genes):
     pathways = rng.normal(size=(400, 10))
     x = pd.DataFrame(8 + pathways @ rng.normal(0, 0.2, (10, genes)) + rng.normal(size=(400, genes)))
     y = pd.Series(2 * pathways[:, 0] > rng.logistic(size=400), dtype="category")
-    sites = [BoostingLearner(x[site:200:3], y[site:200:3]) for site in range(3)]
+    sites = [BoostingLearner(x[site:200:3], y[site:200:3], send_small_groups=True) for site in range(3)]
     train(sites)
     scaled = ((x - x[:200].mean()) / x[:200].std(ddof=0)).to_numpy()
     expected = LogisticRegression(tol=1e-9, max_iter=1000).fit(scaled[:200], y[:200]).predict_proba(scaled[200:])

@@ -265,7 +265,7 @@ def test_an_array_must_have_the_models_number_of_columns():
 
 @pytest.mark.parametrize(
     ("change", "error"),
-    [({"version": np.array([3.0])}, SchemaMismatch), ({"trees.nodes": np.zeros(3, np.int32)}, MalformedModel)],
+    [({"version": np.array([4.0])}, SchemaMismatch), ({"trees.nodes": np.zeros(3, np.int32)}, MalformedModel)],
 )
 def test_a_later_or_damaged_file_is_refused(trained, tmp_path, change, error):
     weights = trained.get_weights()

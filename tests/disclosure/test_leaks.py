@@ -1,7 +1,8 @@
-"""No array that a site really sends describes a few patients, and the same search finds the leaks of release 0.3.0."""
+"""No array that a site really sends describes a few patients, and the same search finds the leaks of earlier releases."""
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -74,3 +75,15 @@ def test_the_search_finds_the_leaks_of_an_earlier_release():
     leaks = dict(zip(calls, json.loads(output.stdout), strict=True))
     print(*(f"{call}: {found[:2]}" for call, found in leaks.items()), sep="\n")
     assert [call for call, found in leaks.items() if not found] == []
+
+
+@pytest.mark.long
+@pytest.mark.real_start
+def test_one_members_view_has_the_leaks_of_release_0_4_0():
+    command = [sys.executable, "-m", "pytest", "tests/disclosure/test_member_view.py", "-m", "not long", "--tb=no"]
+    with checkout("028d8fb2") as tree:
+        for file in Path(__file__).parent.glob("*member_view.py"):
+            shutil.copy(file, tree / "tests/disclosure")
+        variables = os.environ | {"PYTHONPATH": str(tree), "COLUMNS": "300"}
+        output = subprocess.run([*command, "-rf"], cwd=tree, env=variables, capture_output=True, text=True).stdout
+    assert sorted(re.findall(r"\[(\w+)\] - .*LEAK", output)) == ["drafted", "product", "stated", "wide"], output

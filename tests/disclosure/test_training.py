@@ -1,4 +1,4 @@
-"""The default model leaves out what is too small at a site, says so, and changes nothing in an ordinary table."""
+"""Without `all_rows`, the default model leaves out what is too small at a site, and says so."""
 
 import re
 from dataclasses import replace
@@ -12,10 +12,12 @@ import pytest
 from interop.support.cli_runner import run_in_process
 from swarmp2p import ConfigError, swarm_scaler
 from swarmp2p.adapters.boosting import BoostingLearner
+from swarmp2p.adapters.boosting_rows import SiteRows
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.ml.boosting import linear
 from swarmp2p.ml.boosting.model import Stage, read_stage
+from swarmp2p.ml.boosting.omissions import must_stay_private
 from swarmp2p.ml.disclosure.sums import UncheckedArrayError
 from swarmp2p.project.reviews import training_data
 from swarmp2p.project.reviews.training_data import describe_small_training_groups, small_training_groups_section
@@ -83,7 +85,7 @@ def test_a_small_site_only_evaluates_and_does_not_change_the_model(small, caplog
 
     evaluating = fit(small)
     assert "only evaluates" in caplog.text
-    assert evaluating.failures_ == []
+    assert ["only evaluated" in failure for failure in evaluating.failures_] == [True]
     pd.testing.assert_frame_equal(evaluating.coefficients_, fit().coefficients_, atol=1e-3)
 
 
@@ -99,14 +101,62 @@ def test_a_site_that_only_evaluates_hides_nobody_in_secure_aggregation():
         train(sites, rule="weighted_mean;wire=masked")
         return sites[0]
 
-    assert fit(3).failures_ == []
+    assert ["only evaluated" in failure for failure in fit(3).failures_] == [True]
     with pytest.raises(ConfigError, match="3 sites that train"):
         fit(2)
 
 
-def test_more_columns_than_patients_cause_a_warning(caplog):
-    assert make_learner(np.random.default_rng(0).normal(size=(40, 300)), np.arange(40) % 2).weight == 40
-    assert "more input columns than patients (300 for 40)" in caplog.text
+def test_more_columns_than_patients_need_an_answer():
+    site = np.random.default_rng(0).normal(size=(40, 300)), np.arange(40) % 2
+    with pytest.raises(ConfigError, match="whole rows"):
+        send(make_learner(*site), rounds=1)
+    assert send(make_learner(*site, send_small_groups=True))[-1]["sums.gradients"].any()
+    assert not any(each["scaler.mean"].any() for each in send(make_learner(*site, stay_out=True), rounds=3))
+
+
+def test_the_model_names_the_classes_and_columns_that_a_site_left_out():
+    x, y = simulate_site()
+    y[:9] = 2
+    x.loc[20:22, "ward"] = "c"
+    train(sites := [make_learner(*site, classes=[0, 1, 2]) for site in (simulate_site(seed=1), (x, y))])
+    assert ["underestimates the outcome '2'" in failure for failure in sites[0].failures_] == [True]
+    assert [omission.endswith(": 'ward'.") for omission in sites[0].omissions_] == [True]
+
+
+def test_no_gradient_has_the_value_of_the_only_tested_case():
+    x, y = simulate_site(400)
+    x["lab"] = (x.age + 0.5).where((y == 0) | (x.index == y.argmax()))
+    gradients = send(learner := make_learner(x, y))[-1]["sums.gradients"]
+    assert gradients[:, 1].any()
+    assert not gradients[:, 1 + learner.inputs_.index("lab")].any()
+
+
+def test_the_tag_does_not_follow_from_the_rows():
+    def send_tag():
+        (learner := make_learner(*simulate_site())).train(1)
+        return learner.get_weights()["sums.slots"].sum(axis=0)[-4:]
+
+    assert (send_tag() != send_tag()).all()
+
+
+def test_the_model_alone_has_all_rows_and_must_stay_private():
+    x, y = simulate_site()
+    y[:9] = 2
+    x.loc[:8, "age"] += 70
+    learner = make_learner(x, y, classes=[0, 1, 2])
+    *_, merged = send(learner)
+    learner.set_weights(merged)
+    learner.train(1)
+    update = learner.get_weights()
+    learner.forget_model()
+    while not learner.finished:
+        learner.train(1)
+        learner.set_weights(learner.get_weights())
+    assert (learner.predict(x[:9]) == 2).all()
+    assert must_stay_private(learner.get_weights())
+    learner.set_weights(merged)
+    learner.train(1)
+    np.testing.assert_equal(dict(learner.get_weights()), dict(update))
 
 
 def test_a_scaling_that_another_site_aims_at_one_patient_gets_no_sum_of_that_patient():
@@ -125,7 +175,7 @@ def test_a_scaling_that_another_site_aims_at_one_patient_gets_no_sum_of_that_pat
 
 
 def test_the_learner_cannot_send_an_undeclared_array(monkeypatch):
-    monkeypatch.setattr(BoostingLearner, "_sum_gradients", lambda *_: {"sums.losses": linear.STEP_SIZES})
+    monkeypatch.setattr(SiteRows, "_sum_gradients", lambda *_: {"sums.losses": linear.STEP_SIZES})
     with pytest.raises(UncheckedArrayError, match=r"sums\.losses"):
         send(make_learner(*simulate_site()))
 
@@ -149,6 +199,8 @@ def test_only_the_site_can_consent_in_a_project(tmp_path, monkeypatch):
     x.assign(died=y).to_csv(tmp_path / "patients.csv", index=False)
     run_in_process(tmp_path, "new", "trial", "--data", "patients.csv", "--label", "died")
     folder = ProjectDir(tmp_path / "trial")
+    script = folder / "program/train.py"
+    script.write_text(script.read_text().replace("    all_rows=True,\n", ""))
     program, terms = TrainingScriptBundle.read(folder / "program"), load_project_swarm_settings(folder)
     context = SimpleNamespace(folder=folder, terms=terms, peer_settings={"part": None})
     monkeypatch.setattr(site_minimum, "get_script_context", lambda: context)

@@ -38,7 +38,12 @@ def make_learner(case, index, secrets):
         learner = BoostingLearner(x.assign(secret=secrets), y * 1, classes=[0, 1], max_trees=9, **options)
     else:
         learner = BoostingLearner(x, secrets, max_trees=9, **options)
-    learner._seed = index  # It is a short hash of all rows, and chooses the site's slot and its trees' columns.
+    # The random choices of a site, such as its slot and its trees' columns, must not change with its rows here.
+    if hasattr(learner, "_seed"):
+        learner._seed = index
+    else:
+        learner._site.secret = str(index)
+        learner._site.censored_rows.checksum = 0
     return learner
 
 

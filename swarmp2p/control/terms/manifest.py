@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeAlias
 from multiformats import CID, multihash
 
 from swarmp2p.common.deprecation import warn_deprecated
-from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, uses_secure_aggregation
+from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, hides_only_sums, uses_secure_aggregation
 from swarmp2p.control.terms.manifest_schema import METRIC_FIXED_POINT_SCALE as METRIC_FIXED_POINT_SCALE
 from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY as SECONDS_PER_DAY
 from swarmp2p.control.terms.manifest_schema import colluders_by_default as colluders_by_default
@@ -260,7 +260,7 @@ class Manifest:
         """Whether members disclose test results only as sums over all sites, because of masked updates or a privacy
         budget.
         """
-        return self.masked or self.epsilon is not None
+        return (self.masked and not hides_only_sums(self.rule)) or self.epsilon is not None
 
     @property
     def may_die(self) -> int:

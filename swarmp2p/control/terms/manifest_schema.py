@@ -301,6 +301,11 @@ def uses_secure_aggregation(rule: str) -> bool:
     return "wire=masked" in normalize_rule_spelling(rule).split(";")
 
 
+def hides_only_sums(rule: str) -> bool:
+    """Return whether a merge rule masks a table's sums, but lets members see each site's trees and test results."""
+    return "hides=sums" in normalize_rule_spelling(rule).split(";")
+
+
 def colluders_by_default(initial_members: int) -> int:
     """Return the default number of colluding members, f, that a swarm tolerates.
 

@@ -13,6 +13,7 @@ from swarmp2p.control.terms.manifest import (
     min_updates_per_masked_sum,
     secure_aggregation_group_size,
 )
+from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.control.terms.metric_direction import describe_reversed_direction
 from swarmp2p.control.terms.timeouts import (
     ADVISED_GRACE_TO_TRAINING_TIME_RATIO,
@@ -119,7 +120,8 @@ def describe_update_visibility(manifest: Manifest) -> str:
     """Return a sentence that states how much of each other's updates members can see."""
     if manifest.masked:
         visible = f"sums of {min_updates_per_masked_sum(manifest)} updates or more"
-        return f"With secure aggregation, members see only {visible}, as long as no more than {manifest.f} of them collude."
+        text = f"With secure aggregation, members see only {visible}, as long as no more than {manifest.f} of them collude."
+        return text + " They do see each site's trees and shared test results." * hides_only_sums(manifest.rule)
     return "Members can read each other's model updates, which can reveal information about the training data."
 
 
@@ -170,6 +172,7 @@ def secure_aggregation_stall_warning(manifest: Manifest) -> str:
     members, updates = 4 * manifest.f, 2 * manifest.f + 1
     if (
         not manifest.masked
+        or hides_only_sums(manifest.rule)  # Such a swarm needs all its sites anyway.
         or secure_aggregation_group_size(manifest.rule) > 1
         or (manifest.initial_members >= members and manifest.min_updates >= updates)
     ):

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
 from swarmp2p.ml.boosting.slots import MIN_SHARE
+from swarmp2p.ml.disclosure.group_counts import find_unused_gaps
 from swarmp2p.ml.disclosure.sums import PatientSum, combine
 
 PREFIX = "missing."
@@ -26,7 +27,10 @@ def initial_tensors(linear: Tensors, numeric_inputs: int) -> Tensors:
 
 def find_columns_with_gaps(model: Tensors) -> NDArray[np.intp]:
     """Return the numeric columns that have an indicator. A model of version 1 has none."""
-    return np.flatnonzero((model["scaler.present"] < 1 - MIN_SHARE) & (PREFIX + COEFFICIENTS_TENSOR in model))
+    has_gaps = (model["scaler.present"] < 1 - MIN_SHARE) & (PREFIX + COEFFICIENTS_TENSOR in model)
+    if "fit.groups" in model:
+        has_gaps &= ~find_unused_gaps(np.rint(model["fit.groups"]))[: len(has_gaps)]
+    return np.flatnonzero(has_gaps)
 
 
 def join_terms(model: Tensors, names: tuple[str, ...] = _TENSORS) -> Tensors:

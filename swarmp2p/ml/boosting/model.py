@@ -1,7 +1,8 @@
 """The tensors of a linear model with boosted trees, and its scores for a set of rows.
 
 Version 1 has no tensor `version`. Version 2 only adds tensors. It scales by winsorized moments, clips the standardized
-numbers, has terms for missing numbers, starts again for a late site, and records whether its fit failed.
+numbers, has terms for missing numbers, starts again for a late site, and records whether its fit failed. Version 3 adds
+the tensors of `masked_format`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,7 +18,7 @@ from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
 from swarmp2p.ml.boosting.trees import Bins, TreeFormat, Trees
 from swarmp2p.ml.tabular.scaling import MAX_STANDARD_SCORE, FloatArray, column_means, compute_standardization_divisors
 
-VERSION = 2
+VERSION = 3
 TARGET_PREFIX = "target."
 _MIN_COEFFICIENT_NORM = 0.003
 """The length of the standardized coefficients below which a linear model predicts practically the same for all rows."""
@@ -48,6 +49,16 @@ def read_stage(model: Tensors) -> Stage:
     return Stage(read_count(model, "stage", Stage.FINISHED))
 
 
+def is_masked_fit(model: Tensors) -> bool:
+    """Return whether the sites train the model as `masked_schedule` describes."""
+    return "fit.check" in model and read_count(model, "fit.check") > 0
+
+
+def read_verdicts(model: Tensors) -> NDArray[Any]:
+    """Return the `Verdict` on each group of a masked fit."""
+    return np.asarray(np.rint(model["fit.groups"]))
+
+
 def grown_trees(model: Tensors) -> Trees:
     """Return all trees, including those that have not lowered the validation loss yet."""
     return model["trees.nodes"][: read_count(model, "trees.grown")]
@@ -58,8 +69,8 @@ def kept_trees(model: Tensors) -> Trees:
     return grown_trees(model)[: read_count(model, "trees.kept")]
 
 
-def describe_failures(model: Tensors) -> list[str]:
-    """Return a clause about "the model" for each reason not to rely on it."""
+def describe_failed_fit(model: Tensors) -> list[str]:
+    """Return a clause about "the model" for each way in which its fit has failed."""
     if read_stage(model) is not Stage.FINISHED:
         return ["the model is from before the end of training"]
     if not slots.has_training_site(model["sums.slots"]):

@@ -6,6 +6,7 @@ large numbers and rounds small ones. A site whose moments do not fit therefore s
 the round is repeated with better units.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -56,6 +57,21 @@ def local_sums(state: Tensors, prefix: str, moments: ColumnMoments, *, is_first_
         f"{prefix}scaler.mean": moments.present * np.where(fits, mean, 0),
         f"{prefix}scaler.square": moments.present * np.where(fits, size, 0) ** 2,
         magnitudes_name(prefix): np.stack([left_out, left_out * logarithm, _checksum(exponent, origin)]),
+    }
+
+
+def hide_partial_totals(update: Tensors, prefix: str, draw_noise: Callable[[tuple[int, ...]], FloatArray]) -> Tensors:
+    """Adapt `local_sums` to a masked fit, where a total without one site would reveal that site's moments.
+
+    A site whose moments do not fit spoils their total, and rounds their size up to a power of two.
+    """
+    left_out, logarithm, _ = update[magnitudes_name(prefix)]
+    is_left_out = left_out > 0
+    rounded = np.ceil(_LOGARITHM_SCALE * divide_or_zero(logarithm, left_out)) / _LOGARITHM_SCALE
+    names = [f"{prefix}scaler.{name}" for name in ("present", "mean", "square")]
+    return {
+        **{name: np.where(is_left_out, draw_noise(left_out.shape), update[name]) for name in names},
+        magnitudes_name(prefix): np.stack([is_left_out, rounded, _checksum(*_read_units(update, prefix))]),
     }
 
 

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from swarmp2p.ml.boosting import linear, missing, scaling, slots
+from swarmp2p.ml.boosting import linear, masked_format, missing, scaling, slots
 from swarmp2p.ml.boosting.bins import choose_grid
 from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.boosting.model import (
     TARGET_PREFIX,
-    VERSION,
     Stage,
     grown_trees,
+    is_masked_fit,
     read_count,
     read_scaling,
     read_stage,
@@ -38,7 +38,9 @@ MIN_RELATIVE_GAIN = 1e-3
 """The part of the validation loss that further trees must remove to be kept."""
 PROBE = 4 + np.pi / 2000
 """A number that every site sends. Secure aggregation changes it slightly, and 16-bit codecs by more than 0.001."""
-_SUMS = ("sums.", f"{missing.PREFIX}sums.")
+SUMS = ("sums.", f"{missing.PREFIX}sums.")
+FITTED = ("scaler.", TARGET_PREFIX, "linear.", "search.", missing.PREFIX, "trees.", "fit.failures")
+"""The prefixes of the tensors that are lost when training starts again."""
 
 _log = logging.getLogger(__name__)
 
@@ -52,12 +54,12 @@ class Schedule:
     learning_rate: float
     l2: float
 
-    def initial_tensors(self, numeric_inputs: int, classes: int, version: int = VERSION) -> Tensors:
+    def initial_tensors(self, numeric_inputs: int, classes: int, version: int) -> Tensors:
         """Return the initial model, which says nothing about any site's rows."""
         shape = self.tree_format
-        scalars = ("stage", "round", "probe", "log_rows", "trees.grown", "trees.kept", "trees.rounds", "trees.stale")
+        counters = ("stage", "round", "probe", "log_rows", "trees.grown", "trees.kept", "trees.rounds", "trees.stale")
         model = {
-            **{name: np.zeros(1) for name in scalars},
+            **{name: np.zeros(1) for name in counters},
             **linear.initial_tensors(shape.inputs, shape.outputs),
             "trees.grid": np.zeros((numeric_inputs, 2), np.int64),
             "trees.nodes": np.zeros((self.max_trees, shape.width), np.int32),
@@ -71,8 +73,10 @@ class Schedule:
             model |= scaling.initial_tensors(prefix, columns)
         if version == 1:
             return model
+        if version > 2:
+            model |= masked_format.initial_tensors(model, classes)
         return model | {
-            **_scalars({"version": version, "fit.start": 0}),
+            **scalars({"version": version, "fit.start": 0}),
             **missing.initial_tensors(model, numeric_inputs),
             **{scaling.magnitudes_name(prefix): np.zeros((3, columns)) for prefix, columns in scaled.items()},
             "names": np.zeros(shape.inputs + classes, np.int32),
@@ -90,7 +94,7 @@ class Schedule:
         _log.warning("Tree %d of the model is malformed. It and all later trees are left out.", count)
         kept = min(count, read_count(merged, "trees.kept"))
         counters = {"stage": Stage.TREES, "trees.grown": count, "trees.kept": kept, "trees.stale": 0, "trees.rounds": 0}
-        return _cleared(merged, *_SUMS) | _scalars(counters)
+        return cleared(merged, *SUMS) | scalars(counters)
 
     def next_state(self, merged: Tensors, *, may_grow_trees: bool) -> Tensors:
         """Return the next state, with zeros in place of the sums."""
@@ -99,10 +103,10 @@ class Schedule:
         present_rows = slots.count_rows(merged["sums.slots"])
         rows = max(present_rows, 10 ** merged["log_rows"].clip(0, 12)[0])
         is_complete = present_rows > 0.98 * rows  # An absent site gets the rest of a stage's rounds to return.
-        state = _cleared(merged, *_SUMS) | _scalars({"round": rounds + 1, "probe": PROBE, "log_rows": np.log10(rows)})
+        state = cleared(merged, *SUMS) | scalars({"round": rounds + 1, "probe": PROBE, "log_rows": np.log10(rows)})
         if read_version(merged) == 1:
             if stage < Stage.LINEAR:
-                return state | _scalars({"stage": stage + 1})
+                return state | scalars({"stage": stage + 1})
         elif stage is not Stage.FINISHED:
             known = merged["fit.sites"] > 0.5
             present = merged["sums.sites"] > slots.MIN_SHARE
@@ -111,8 +115,7 @@ class Schedule:
             is_late = stage > Stage.SCALING and ((present & ~known).any() or has_returned)
             if stage is Stage.INITIAL or (is_late and rounds <= LAST_RESTART_ROUND):
                 # The late site's values may lie beyond the limits, and the trees correct the earlier linear model.
-                fitted = ("scaler.", TARGET_PREFIX, "linear.", "search.", missing.PREFIX, "trees.", "fit.failures")
-                return _cleared(state, *fitted) | _begin(Stage.SCALING, merged)
+                return cleared(state, *FITTED) | _begin(Stage.SCALING, merged)
             if stage is Stage.SCALING:
                 return state | _continue_scaling(merged, is_complete=is_complete)
             if is_late and stage is Stage.TREES:
@@ -125,12 +128,12 @@ class Schedule:
                 _log.warning("The linear model has not converged on all sites' rows in %d steps.", linear.MAX_STEPS)
                 if read_version(merged) > 1:
                     state["fit.failures"] = np.array([not linear.has_converged(state), not is_complete], np.float64)
-            state = _cleared(state, "search.", f"{missing.PREFIX}search.")
+            state = cleared(state, "search.", f"{missing.PREFIX}search.")
             if may_grow_trees:
-                return state | {"trees.grid": choose_grid(*read_scaling(merged))} | _scalars({"stage": Stage.TREES})
+                return state | {"trees.grid": choose_grid(*read_scaling(merged))} | scalars({"stage": Stage.TREES})
         elif stage is Stage.TREES and may_grow_trees:
             return state | self._add_trees(merged, is_complete=is_complete)
-        return state | _scalars({"stage": Stage.FINISHED})
+        return state | scalars({"stage": Stage.FINISHED})
 
     def _add_trees(self, merged: Tensors, *, is_complete: bool) -> Tensors:
         trees = grown_trees(merged)
@@ -147,7 +150,7 @@ class Schedule:
             trees = trees[:kept]
         counters = {"trees.grown": len(trees), "trees.kept": kept, "trees.stale": stale, "trees.rounds": rounds}
         nodes = np.pad(trees, [(0, self.max_trees - len(trees)), (0, 0)])
-        return {"trees.nodes": nodes} | _scalars({"stage": stage, **counters})
+        return {"trees.nodes": nodes} | scalars({"stage": stage, **counters})
 
     def _receive_trees(self, merged: Tensors) -> Trees:
         """Return the sites' valid new trees, each scaled by the learning rate and by its site's share."""
@@ -162,21 +165,23 @@ class Schedule:
 
 def count_stage_rounds(model: Tensors) -> int:
     """Return the number of rounds that the sites have spent on scaling or on the linear fit, including this model's."""
-    start = {"start": model["fit.start"] * _START_SCALE} if read_version(model) > 1 else _scalars({"start": 1})
+    start = {"start": model["fit.start"] * _START_SCALE} if read_version(model) > 1 else scalars({"start": 1})
     return read_count(model, "round") - read_count(start, "start")
 
 
 def _begin(stage: Stage, merged: Tensors) -> Tensors:
-    return _scalars({"stage": stage, "fit.start": read_count(merged, "round") / _START_SCALE})
+    return scalars({"stage": stage, "fit.start": read_count(merged, "round") / _START_SCALE})
 
 
 def _continue_scaling(merged: Tensors, *, is_complete: bool) -> Tensors:
     rounds = count_stage_rounds(merged)
     units: Tensors = {}
+    has_noise = False
     for prefix in ("", TARGET_PREFIX):
         if scaling.magnitudes_name(prefix) in merged:
             units |= scaling.improve_units(merged, prefix, rounds)
-    if (units or not is_complete) and rounds < scaling.MAX_ROUNDS:
+            has_noise |= is_masked_fit(merged) and (merged[scaling.magnitudes_name(prefix)][0] > slots.MIN_SHARE).any()
+    if has_noise or ((units or not is_complete) and rounds < scaling.MAX_ROUNDS):
         return units
     # The weight of a site that only evaluates must not look like missing values.
     share = slots.read_training_sites(merged["sums.sites"])[1]
@@ -184,9 +189,11 @@ def _continue_scaling(merged: Tensors, *, is_complete: bool) -> Tensors:
     return _begin(Stage.LINEAR, merged) | {name: merged[name] / share for name in names if 0 < share < 1 - 1e-5}
 
 
-def _cleared(model: Tensors, *prefixes: str) -> Tensors:
+def cleared(model: Tensors, *prefixes: str) -> Tensors:
+    """Return the model with zeros in the tensors whose names have one of the prefixes."""
     return {name: np.zeros_like(value) if name.startswith(prefixes) else value for name, value in model.items()}
 
 
-def _scalars(values: Mapping[str, float]) -> Tensors:
+def scalars(values: Mapping[str, float]) -> Tensors:
+    """Return one tensor for each number."""
     return {name: np.array([value], np.float64) for name, value in values.items()}

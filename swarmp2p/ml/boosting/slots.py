@@ -8,6 +8,7 @@ recognizes it by a tag. Two sites that picked the same row find their tags mixed
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.tabular.scaling import FloatArray
 
 SLOTS = 64
@@ -23,9 +24,8 @@ SITE_FILTER_LENGTH = 1024
 
 def claim_slot(merged: FloatArray, tag: FloatArray, rows: int, rng: np.random.Generator) -> tuple[int, FloatArray]:
     """Return a site's slot and the headers for its update, given those of the merged model."""
-    used, headers = _read_headers(merged)
-    own = used[np.abs(headers[:, -TAG_LENGTH:] - tag).max(axis=1) < _TAG_TOLERANCE]
-    free = np.setdiff1d(np.arange(SLOTS), used)
+    own = _find_slots(merged, tag)
+    free = np.setdiff1d(np.arange(SLOTS), _read_headers(merged)[0])
     slot = int(own[0] if len(own) else rng.choice(free) if len(free) else rng.integers(SLOTS))
     update = np.zeros_like(merged)
     update[slot] = [1, np.log10(rows), tag @ tag, *tag]
@@ -35,6 +35,15 @@ def claim_slot(merged: FloatArray, tag: FloatArray, rows: int, rng: np.random.Ge
 def mark_site(tag: FloatArray) -> FloatArray:
     """Return the Bloom filter that contains only the site with this tag."""
     return np.bincount((tag * SITE_FILTER_LENGTH).astype(np.intp), minlength=SITE_FILTER_LENGTH).astype(np.float64)
+
+
+def is_known(model: Tensors, tag: FloatArray) -> bool:
+    """Return whether a site has trained the model with this tag."""
+    if len(_find_slots(model["sums.slots"], tag)):
+        return True
+    is_marked = model.get("fit.sites", np.zeros(SITE_FILTER_LENGTH)) > 0.5
+    # A member could fill the filter, so that every tag seems known.
+    return bool(is_marked[mark_site(tag) > 0].all() and is_marked.sum() <= SLOTS * TAG_LENGTH)
 
 
 def read_training_sites(marks: FloatArray) -> tuple[int, float]:
@@ -48,6 +57,11 @@ def has_training_site(merged: FloatArray) -> bool:
     return bool((_read_headers(merged)[1][:, 1] > np.log10(1.5)).any())
 
 
+def has_idle_site(merged: FloatArray) -> bool:
+    """Return whether any slot has the one row that a site claims if it only evaluates."""
+    return bool((_read_headers(merged)[1][:, 1] < np.log10(1.5)).any())
+
+
 def count_rows(merged: FloatArray) -> float:
     """Return the number of rows at the sites of a round. It is too low while two sites share a slot."""
     return max(1.0, float((10 ** _read_headers(merged)[1][:, 1].clip(0, 12)).sum()))
@@ -59,6 +73,11 @@ def read_slots(merged: FloatArray, contents: FloatArray) -> tuple[FloatArray, Fl
     tag_variance = headers[:, 2] - np.square(headers[:, -TAG_LENGTH:]).sum(axis=1)
     used = used[np.abs(tag_variance) < 1e-10]
     return merged[used, 0], contents[used] / merged[used, :1]
+
+
+def _find_slots(merged: FloatArray, tag: FloatArray) -> NDArray[np.intp]:
+    used, headers = _read_headers(merged)
+    return np.asarray(used[np.abs(headers[:, -TAG_LENGTH:] - tag).max(axis=1) < _TAG_TOLERANCE])
 
 
 def _read_headers(merged: FloatArray) -> tuple[NDArray[np.intp], FloatArray]:

@@ -1,7 +1,10 @@
-"""A site's check of the rows to which it fits a linear model with others. What is too small is left out, not refused."""
+"""A site's training table, and the search for patients whom its readable sums would describe.
+
+Programs for release 0.4.0 leave those out. With `all_rows=True`, finding any means that the site must decide.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -11,6 +14,8 @@ from swarmp2p.ml.disclosure.leverage import Matrix, find_isolated_sets
 from swarmp2p.ml.disclosure.rare_values import find_middle_value, find_rare_categories, is_small, replace_rare_numbers
 from swarmp2p.ml.disclosure.sums import PatientGroup, Patients, whole_site
 
+PATIENTS_PER_INPUT = 2
+"""The ratio below which a table is wide, so that chance alone lets combinations of its columns isolate patients."""
 _MAX_NAMED_COLUMNS = 30
 
 
@@ -34,6 +39,35 @@ class TrainingTable:
     classes: Sequence[Any]
     patients: Patients
 
+    @property
+    def patient_count(self) -> int:
+        """The number of different patients."""
+        return whole_site(len(self.inputs), self.patients).size
+
+    @property
+    def positions(self) -> dict[Any, slice]:
+        """The inputs of each column, by its name."""
+        return {name: slice(index, index + 1) for index, name in enumerate(self.numeric)} | {**self.categorical}
+
+    @property
+    def outcome_codes(self) -> Matrix:
+        """One number for each row's outcome."""
+        return np.asarray(self.targets @ np.arange(1, self.targets.shape[1] + 1))
+
+    @property
+    def class_indicators(self) -> NDArray[np.bool_]:
+        """Whether each row has each class."""
+        if len(self.classes) == 2:
+            return np.hstack([self.targets == 0, self.targets == 1])
+        return self.targets[:, : len(self.classes)] > 0
+
+    def select(self, rows: NDArray[np.bool_]) -> "TrainingTable":
+        """Return the table of some rows."""
+        if rows.all():
+            return self
+        patients = None if self.patients is None else self.patients[rows]
+        return replace(self, inputs=self.inputs[rows], targets=self.targets[rows], patients=patients)
+
 
 @dataclass(slots=True)
 class CheckedRows:
@@ -55,8 +89,6 @@ class CheckedRows:
 def check_training_rows(table: TrainingTable, minimum: int) -> CheckedRows:
     """Leave out the classes, values and patients that sums over fewer than `minimum` patients would describe."""
     group = whole_site(len(table.inputs), table.patients)
-    if minimum < 2:
-        return CheckedRows(group, table.inputs)
     omissions: list[str] = []
     warning = None
     while True:  # Without some patients, further categories can become small.
@@ -103,7 +135,9 @@ def _check_outcomes(
         outcomes = targets[:, 0] if len(classes) == 2 else targets.argmax(axis=1)
         small = [code for code in range(len(classes)) if is_small(group, outcomes == code, minimum)]
         is_left_out = np.isin(outcomes, small)
-        reason = f"fewer than {minimum} of its training patients have the outcome {_quote(classes[x] for x in small)}"
+        reason = (
+            f"fewer than {minimum} of its training patients have the outcome {quote_names(classes[x] for x in small)}"
+        )
     else:
         outcomes = targets[:, 0]
         is_left_out = _find_isolated_rows(group, _build_design(targets), minimum)
@@ -135,7 +169,7 @@ def _replace_rare_values(group: PatientGroup, table: TrainingTable, minimum: int
         f"Fewer than {minimum} missing values are replaced with this site's median in": filled,
         f"Fewer than {minimum} patients have a value, so all count as missing in": sparse,
     }
-    return inputs, [f"{text} {_quote(names)}." for text, names in texts.items() if names]
+    return inputs, [f"{text} {quote_names(names)}." for text, names in texts.items() if names]
 
 
 def _build_design(inputs: Matrix) -> Matrix:
@@ -157,16 +191,17 @@ def _find_isolated_rows(group: PatientGroup, design: Matrix, minimum: int) -> ND
 
 def _describe_width(inputs: int, patients: int) -> str:
     """Warn of a design in which chance alone would isolate many patients, so that none could be kept."""
-    if 2 * inputs <= patients:
+    if PATIENTS_PER_INPUT * inputs <= patients:
         return ""
     comparison = "more input columns than patients" if inputs > patients else "fewer than two patients per input column"
     return (
         f"This site has {comparison} ({inputs:,} for {patients:,}). Its sums can then reveal who is among its patients, "
-        "and their outcomes, and no check prevents that. Use fewer columns, or secure aggregation with larger partners."
+        "their outcomes, and with enough columns their whole rows."
     )
 
 
-def _quote(names: Iterator[Any] | Sequence[Any]) -> str:
+def quote_names(names: Iterator[Any] | Sequence[Any]) -> str:
+    """List the first names, which may be untrusted, and count the others."""
     quoted = [f"{str(name)!r:.80}" for name in names]
     surplus = len(quoted) - _MAX_NAMED_COLUMNS
     return ", ".join(quoted[:_MAX_NAMED_COLUMNS]) + (f" and {surplus:,} more" if surplus > 0 else "")

@@ -21,6 +21,7 @@ from typing import IO, Any, ClassVar
 import numpy as np
 
 from swarmp2p.common.deprecation import warn_deprecated
+from swarmp2p.common.table_program import MASKED_SUMS_RULE
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, require_chunk_aligned_elements
 from swarmp2p.core.types import CHUNK_SIZE
@@ -143,12 +144,13 @@ PARAMETERS_SHARED_BY_ALL_RULES = (
     Parameter("range", 8.0, 0, 1e6, above=True),
     Parameter("top", 5000, 1, 2**23),
     Parameter("group", 1, 1, MAX_MEMBERS_PER_MASKED_SUM // 2),
+    Parameter("hides", "all", words=("all", "sums")),
 )
 """The parameters that every merge rule accepts.
 
 `wire` is the codec of updates, and `down` is the encoding of merged models. The others apply to secure aggregation:
 `range` is the largest distance from the head, `top` is the cap on weights, and `group` is the minimum number of members
-that mask together (1 means all).
+that mask together (1 means all). With `hides=sums`, the members agree that trees and test results are not hidden.
 """
 
 
@@ -229,7 +231,7 @@ class Rule(ABC):
         self.wire: Wire = self._select_codec()
 
     def _select_codec(self) -> Wire:
-        name, masking_parameters = str(self.parameters["wire"]), {"range", "top", "group"}
+        name, masking_parameters = str(self.parameters["wire"]), {"range", "top", "group", "hides"}
         if name != MaskedCodec.name:
             changed = [
                 parameter.name
@@ -243,6 +245,16 @@ class Rule(ABC):
                 )
             return UPDATE_CODECS_BY_NAME[name]
         clip_range, weight_cap, group = self.number("range"), int(self.parameters["top"]), int(self.parameters["group"])
+        if self.parameters["hides"] == "sums" and (self.NAME, clip_range, weight_cap, group) != (
+            "weighted_mean",
+            8,
+            1,
+            1,
+        ):
+            raise ConfigError(
+                "The merge rule parameter hides=sums needs an exact total, in which every site has the same weight.",
+                f'Use the rule "{MASKED_SUMS_RULE}".',
+            )
         if not self.OF_THE_MEAN and group == 1:
             raise ConfigError(
                 f"The merge rule {self.NAME} needs to compare individual updates, but secure aggregation hides them.",

@@ -36,12 +36,13 @@ def find_fences(values: FloatArray, widths: float = 1) -> tuple[float, float]:
     return low - widths * (high - low), high + widths * (high - low)
 
 
-def winsorize(table: NDArray[Any], patients: NDArray[Any] | None = None) -> FloatArray:
+def winsorize(table: NDArray[Any], patients: NDArray[Any] | None = None, *, keeps_few: bool = False) -> FloatArray:
     """Return a copy of `table` whose columns are clipped to their fences. A column with too few patients becomes NaN.
 
     Args:
         table: The numbers, with NaN for missing values.
         patients: The index of each row's patient. A value that a patient's rows repeat counts once for the fences.
+        keeps_few: Whether values that are too few for fences stay as they are, because a masked total counts on them.
     """
     clipped = np.array(table, np.float64, order="F")
     for column in clipped.T:
@@ -52,7 +53,9 @@ def winsorize(table: NDArray[Any], patients: NDArray[Any] | None = None) -> Floa
             pairs = np.unique(patients[is_present] + 1j * values)
             values = pairs.imag
             count = len(np.unique(pairs.real))
-        column[:] = column.clip(*find_fences(values)) if count >= MIN_PATIENTS_FOR_SCALING else np.nan
+        low, high = find_fences(values) if count >= MIN_PATIENTS_FOR_SCALING else (np.nan, np.nan)
+        if low < high or not keeps_few:
+            column[:] = column.clip(low, high)
     return clipped
 
 

@@ -40,6 +40,7 @@ STATISTICS_KEYS = {
     "allow_two_sites": Key(True, alias="allowTwoSites"),
     "allow_unstratified_cox": Key(True, alias="allowUnstratifiedCox"),
     "send_small_groups": Key([]),
+    "stay_out": Key([]),
     "private_columns": Key([]),
 }
 SANDBOX_KEYS = {

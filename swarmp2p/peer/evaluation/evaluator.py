@@ -23,6 +23,7 @@ from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.content.interface import remove_file_from_store
 from swarmp2p.dataplane.content.unixfs import Hashed, cid_text, hash_file, parse_cid
 from swarmp2p.ml.auto_method.model_files import add_method_tensors
+from swarmp2p.ml.boosting.omissions import must_stay_private
 from swarmp2p.ml.boosting.slots import has_training_site
 from swarmp2p.ml.cases import ClassificationResults
 from swarmp2p.ml.detailed_results import DetailedResults
@@ -201,6 +202,12 @@ class _FinalEvaluation:
                 source = local_model
                 if trains_alone and not await self._has_usable_local_model():
                     await self._train_alone(source := scratch.new_path())
+                if trains_alone and table.shares_model and await _must_stay_private(source):
+                    table.shares_model = False
+                    _log.warning(
+                        "This site's local model is not shared, because it is unfinished or describes a few patients. "
+                        "See docs/guides/training/boosting.md."
+                    )
                 prepared.append(await self._prepare_local_model(source, copy))
 
             if trains_alone or (self._disclosure_level != "sums" and local_model.exists()):
@@ -224,7 +231,9 @@ class _FinalEvaluation:
         version of the learner.
         """
         file, schema = self._ctx.disclosure.local_model, await self._ctx.models.weights_schema()
-        return file is not None and read_schema(file).by_name().keys() == schema.by_name().keys()
+        if file is None or read_schema(file).by_name().keys() != schema.by_name().keys():
+            return False
+        return not (self._table.shares_model and await _must_stay_private(file))
 
     async def _train_alone(self, output: Path) -> None:
         """Train from the initial model as the only member, and then restore the learner's weights."""
@@ -232,6 +241,12 @@ class _FinalEvaluation:
         forget_model = ctx.learner.capabilities.forget_model
         if forget_model is None and not await ctx.models.has_model(ctx.config.genesis):
             await self._fetch(ctx.config.genesis, ctx.config.size)
+
+        plan = ctx.learner.plan_training() if ctx.learner.plan_training else None
+        if plan is not None and plan.exposure is not None:
+            plan = plan._replace(
+                exposure=plan.exposure._replace(kind="lent" if self._table.shares_model else "private")
+            )
 
         def train_in_thread(learner: Learner) -> None:
             with ScratchFiles(ctx.content.scratch) as scratch:
@@ -245,6 +260,8 @@ class _FinalEvaluation:
                         load(ctx.content.path(ctx.config.genesis))
                     else:
                         forget_model()
+                    if (use_plan := ctx.learner.capabilities.use_training_plan) and plan is not None:
+                        use_plan(plan)
                     for _ in range(min(ctx.manifest.max_rounds, MAX_ROUNDS_ALONE)):
                         learner.train(ctx.manifest.sync_interval)
                         save_learner_weights(learner, output, schema)
@@ -521,6 +538,10 @@ class _FinalEvaluation:
         return len(
             {me, *(owners[account_address] for account_address in others if account_address in owners)}
         ) >= masked_sums.min_secure_sum_participants(ctx.config.f)
+
+
+async def _must_stay_private(model: Path) -> bool:
+    return must_stay_private(await trio.to_thread.run_sync(read_weights, model))
 
 
 async def _run_and_log_failure(failure_message: str, work: Callable[[], Awaitable[object]]) -> None:

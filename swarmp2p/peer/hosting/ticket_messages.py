@@ -128,6 +128,8 @@ class StepRequest:
     """Whether the holder asks to join without training, so that no round waits for it."""
     seat: bool = False
     """Whether the holder takes a seat that the founder has offered apart from the ticket."""
+    table_answer: str = ""
+    """Whether the holder `trains` a table without consent, `consents` or `stays_out`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from swarmp2p.common.identity import public_keys_by_address
 from swarmp2p.common.locks import exclude_descriptor_from_forks
+from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import MaskDraft
 from swarmp2p.core.chain_view import View
@@ -24,6 +25,7 @@ from swarmp2p.core.local_state import PublishedModelUpdate, WeightsAwaitingMaski
 from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Address, Digest
+from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR
 from swarmp2p.ml.merge.secure_aggregation import (
     MAX_MEMBERS_PER_MASKED_SUM,
     MaskedCodec,
@@ -34,10 +36,13 @@ from swarmp2p.ml.merge.secure_aggregation import (
 )
 from swarmp2p.peer.chain_watcher import verified_member_owners
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.masking_partners import keep_masking_partners, read_masking_partners
 from swarmp2p.peer.model_files import ScratchFiles
+from swarmp2p.peer.status_text import LogReminderSchedule, list_first_names
 
 _log = logging.getLogger(__name__)
 
+PARTNER_POLL_INTERVAL = 1.0
 FALLBACK_X25519_SHARED_SECRET = bytes(32)
 """The substitute for the X25519 shared secret with an invalid public key. That key's owner corrupts the round."""
 
@@ -65,6 +70,8 @@ class SecureAggregationMasker:
         self._announce = announce
         self._held_draft: _UpdateAwaitingMasking | None = None
         self._public_keys: dict[Address, bytes] = {}
+        # With this rule, the learner weights its sums itself, and the declared weight only reports its part.
+        self._caps_weight = not hides_only_sums(context.rule.id)
 
     async def hold_draft(self, weights: IO[bytes], update: PublishedModelUpdate) -> None:
         """Keep the unnamed file `weights` as the draft: the trained update that awaits masking for secure aggregation.
@@ -73,10 +80,9 @@ class SecureAggregationMasker:
         await trio.lowlevel.checkpoint()
         file = os.fdopen(os.dup(weights.fileno()), "rb")
         exclude_descriptor_from_forks(file.fileno())
-        key, wire = X25519PrivateKey.generate(), self._codec()
-        draft = WeightsAwaitingMasking(
-            update.base, key.public_key().public_bytes_raw(), min(update.weight, wire.weight_cap), update.trained
-        )
+        key = X25519PrivateKey.generate()
+        weight = min(update.weight, self._codec().weight_cap) if self._caps_weight else update.weight
+        draft = WeightsAwaitingMasking(update.base, key.public_key().public_bytes_raw(), weight, update.trained)
         self.discard_draft()
         self._held_draft = _UpdateAwaitingMasking(draft, key, file)
         self._ctx.record_outcome(peer_action_outcomes.record_unmasked_trained_weights, self._ctx.store, draft)
@@ -93,6 +99,37 @@ class SecureAggregationMasker:
         if held is not None:
             held.weights.close()
 
+    async def wait_for_partners(self) -> None:
+        """Join no round that could close without one of the `masking_partners`. Refusing to mask would suspend members."""
+        ctx = self._ctx
+        if (
+            not ctx.config.mask_group
+            or sum(not each.is_observer for each in ctx.view.members) <= ctx.config.min_updates
+        ):
+            return
+        partners = read_masking_partners(ctx.home.path, ctx.manifest.contract)
+        reminders = LogReminderSchedule()
+        while absent := partners - self._find_expected_owners():
+            me = ctx.view.member(ctx.store.me)
+            if me is None or not ctx.view.wait_for >> me.index & 1:  # The others wait for this member to go first.
+                return
+            if reminders.check(absent, trio.current_time()):
+                names = ctx.member_names()
+                listed = list_first_names([ctx.name_of(owner, names) for owner in sorted(absent)])
+                _log.warning("Training waits for %s, because secure aggregation needs every site", listed)
+            with trio.move_on_after(PARTNER_POLL_INTERVAL):
+                await ctx.wait_for_new_view()
+
+    def _find_expected_owners(self) -> set[Address]:
+        """Return the owners of the members that have joined the round, or that are online and waited for."""
+        view = self._ctx.view
+        connected = self._ctx.host.connected()
+        return {
+            member.owner
+            for member in view.members
+            if view.submitted >> member.index & 1 or (view.wait_for >> member.index & 1 and member.address in connected)
+        }
+
     async def mask(self, action: MaskDraft) -> None:
         """Add secure aggregation masks to the trained weights (the draft) once the round's participants are fixed, and
         store the result as this member's update.
@@ -103,14 +140,22 @@ class SecureAggregationMasker:
         ctx, held, salt, head = self._ctx, self._held_draft, self._ctx.view.salt, self._ctx.view.head
         roster = masking_group_public_keys(ctx.view, ctx.config, ctx.store.me)
         public_keys = await self._get_public_keys(roster)
-        require_enough_owners_in_masking_group(
-            roster, {ctx.store.me: ctx.store.me, **await verified_member_owners(ctx, roster)}, ctx.config
-        )
+        owners = await verified_member_owners(ctx, roster)
+        require_enough_owners_in_masking_group(roster, {ctx.store.me: ctx.store.me, **owners}, ctx.config)
+        if ctx.config.mask_group == 1 and ROLL_TENSOR in (await ctx.models.weights_schema()).by_name():
+            await trio.to_thread.run_sync(
+                keep_masking_partners,
+                ctx.home.path,
+                ctx.manifest.contract,
+                {owners[address] for address in roster.keys() & owners.keys() - {ctx.store.me}},
+            )
         if held is None or held is not self._held_draft or ctx.view.round != action.round:
             return
         if roster != masking_group_public_keys(ctx.view, ctx.config, ctx.store.me):
             return  # The step's hook must see the group with which the update is masked.
-        weight = min(held.draft.weight, total_weight_of_other_members(ctx.view, roster, ctx.store.me))
+        weight = held.draft.weight
+        if self._caps_weight:
+            weight = min(weight, total_weight_of_other_members(ctx.view, roster, ctx.store.me))
         ctx.report_step("mask", action.round)
         self._held_draft = None  # Give up the draft before the first byte is written.
 

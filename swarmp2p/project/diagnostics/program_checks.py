@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
+from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT
@@ -16,6 +17,7 @@ from swarmp2p.project.diagnostics.device_check import check_script_devices
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.program_kinds import kind_of
+from swarmp2p.project.reviews.training_data import require_answer
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.devices import ScriptDevices
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner, dry_run_script_on_one_batch
@@ -172,6 +174,8 @@ def require_runnable_script(
     Raises:
         ConfigError: If a model cannot be fetched, and after the first check that fails.
     """
+    if not trial_options.get("params", {}).get(VALIDATION_PARAMETER):
+        require_answer(runner.folder, program, terms)
     for notice in kind_of(program).data_notices(runner.folder, program, terms, study_sites):
         report(notice)
     fetch_models(read_model_list(program.files), runner.folder, runner.home, report)

@@ -76,6 +76,7 @@ from swarmp2p.project.reviews.document import MEMBERSHIP_REVIEW_KIND, build_memb
 from swarmp2p.project.reviews.network import NetworkSettings, proxied_chain_access_warning
 from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE
 from swarmp2p.project.reviews.privacy import describe_test_result_sharing
+from swarmp2p.project.reviews.training_data import read_answer
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
 ResultT = TypeVar("ResultT")
@@ -472,6 +473,8 @@ class _SwarmJoinSession:
         signatures to join with.
         """
         request: dict[str, Any] = {"yes": True, "invitations": []}
+        if answer := read_answer(self._folder, proposal.program, proposal.terms):
+            request["table_answer"] = answer
 
         async def step() -> tuple[MembershipOffer, Manifest, Invitation | None]:
             nonlocal proposal

@@ -33,6 +33,7 @@ from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE
+from swarmp2p.project.reviews.training_data import ANSWER_DESCRIPTIONS
 from swarmp2p.sandbox.dry_run import placeholder_founder_address, strip_derived_manifest_fields
 
 SWARM_PURPOSE_FILE_STEM = "purpose"
@@ -74,6 +75,7 @@ class PartnerTicketServer(TicketServer):
         self._founders = [*founders]
         self._programs = TrainingScriptStore(home)
         self._packed_program: tuple[Digest, bytes] = b"", b""
+        self._answers: dict[str, str] = {}
 
     def attach(self, relay: ConnectionAndRpcRelay) -> None:
         super().attach(relay)
@@ -124,6 +126,9 @@ class PartnerTicketServer(TicketServer):
     async def _complete_offer(
         self, offer: MembershipOffer, issued: IssuedInvitationTicket, caller: Address, request: StepRequest
     ) -> MembershipOffer:
+        if (answer := ANSWER_DESCRIPTIONS.get(request.table_answer)) and self._answers.get(issued.name) != answer:
+            self._answers[issued.name] = answer
+            self._report(f"{issued.name} {answer}")
         if change := self._programs.read_state().active_change:
             offer = replace(offer, change=change.to_json())
         if self._terms.founded:

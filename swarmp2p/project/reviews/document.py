@@ -25,6 +25,7 @@ from swarmp2p.control.terms.script_source_display import (
 from swarmp2p.control.terms.summary import founder_takeover_warning
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import Address
+from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
 from swarmp2p.ml.merge.method_tensors import uses_auto
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.project.reviews.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
@@ -207,8 +208,12 @@ def build_script_change_review(
 
 
 def model_contains_feature_scaler(model: Path) -> bool:
-    """Return whether a model contains the statistics of a table's columns, as a shared scaler stores them."""
-    return any("scaler." in tensor.name for tensor in read_schema(model).tensors)
+    """Return whether a model contains the statistics of a table's columns, as a shared scaler stores them.
+
+    From its version 2 on, the default model starts without any, and has its own paragraph in the review.
+    """
+    names = read_schema(model).by_name().keys()
+    return any("scaler." in name for name in names) and not {COEFFICIENTS_TENSOR, "version"} <= names
 
 
 def warn_of_unapproved_ports_and_paths(

@@ -2,9 +2,12 @@
 
 from collections.abc import Iterator
 
+from swarmp2p.common.table_program import trains_on_all_rows, uses_default_model
 from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
+from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.options import EvaluationDisclosureSettings
+from swarmp2p.peer.update_exposure import find_exposure
 from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
 
 _ENFORCED_GUARANTEE_LABEL, _UNENFORCED_GUARANTEE_LABEL = "Enforced", "**Agreed, not enforced**"
@@ -62,15 +65,28 @@ def summarize_training_disclosure(
     }
 
 
-def uses_default_model(program: TrainingScriptBundle) -> bool:
-    """Return whether a script names `BoostingLearner`."""
-    return any(b"BoostingLearner" in code for name, code in program.files.items() if name.endswith(".py"))
-
-
 def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest) -> tuple[dict[str, str], list[str]]:
     """Return a topic for the summary and paragraphs for `data_disclosure_section`, if the script names `BoostingLearner`."""
-    if not uses_default_model(program):
+    if not uses_default_model(program.files):
         return {}, []
+    if not trains_on_all_rows(program.files):
+        protection = (
+            "Without this site's consent, the learner first leaves out classes, values and combinations of columns that "
+            "describe few patients, and at the end tells the members which classes and columns were affected."
+        )
+    elif find_exposure(terms.rule, terms.f).is_masked:
+        protection = (
+            "Members see only the totals of these sums, so training waits whenever a site is missing. They also see this "
+            "site's number of patients, and the total number in each small group. A class or column whose total would "
+            "describe few patients is left out at all sites. If the table is too wide for all sites' patients, the totals "
+            "can contain whole rows, so this site must first consent or stay out. The checks of the totals assume that "
+            "all sites report truthfully, and do not cover combinations of columns."
+        )
+    else:
+        protection = (
+            "Members can read these sums. If they would describe few patients, or the table is wide, they can contain "
+            "whole rows, so this site must first consent or stay out."
+        )
     linear = (
         "The script uses `BoostingLearner`. Its weights consist of the shared model and of the following. In every round: "
         "this site's exact number of training rows and a random tag, which secure aggregation does not hide. For scaling: "
@@ -78,15 +94,15 @@ def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest)
         "a numeric outcome. For the linear model: the mean loss and gradient at seven points, and each input's mean and "
         "mean square weighted by the loss's curvature. These give the number of patients in each class and category and in "
         "each class within a category, and each input's mean by class. With trees: one tree and two validation losses per "
-        "round. At the end: the importance of each predictor. Without this site's consent, the learner first leaves out "
-        "classes, values and combinations of columns that describe few patients. **These are checks against known kinds of "
+        f"round. At the end: the importance of each predictor. {protection} **These are checks against known kinds of "
         "disclosure. Only differential privacy gives a bound, and this learner does not support it.**"
     )
-    if terms.masked:
+    if terms.masked and not hides_only_sums(terms.rule):
         trees = "Secure aggregation cannot hide trees, so `BoostingLearner` trains only its linear model."
         return {"Trees": trees}, join_paragraphs(linear, trees)
     summary = (
         "Unless the script sets `max_trees=0`, members see decision trees that describe groups of this site's rows."
+        + " Secure aggregation does not hide them." * terms.masked
     )
     return {"Trees": summary}, join_paragraphs(
         linear,
@@ -138,6 +154,7 @@ def _model_rows(
     terms: Manifest, has_statistics: bool, is_founder: bool, in_study: bool, uses_auto: bool
 ) -> Iterator[tuple[str, ...]]:
     update_readers = "Members, only as part of a sum" if terms.masked else "All members"
+    update_readers += ", except for trees" * hides_only_sums(terms.rule)
     model_readers = {True: "Anyone", False: "Members", None: "Members, and anyone with whom a member shares it"}
     if in_study:
         yield (
@@ -330,6 +347,8 @@ def _secure_aggregation_row(terms: Manifest, in_study: bool) -> tuple[str, str, 
         f"The node masks each update. Members see only sums of at least {min_updates_per_masked_sum(terms)} updates, "
         f"unless more than {terms.f} of them collude."
     )
+    if hides_only_sums(terms.rule):
+        explanation += " **They do see this site's trees.**"
     if in_study:
         explanation += " Each site repeats an interrupted round only with the same sites."
     elif terms.min_updates < terms.initial_members:

@@ -1,96 +1,143 @@
-"""What the default model leaves out of a site's table, for the site's operator to read before the site signs."""
+"""What the default model would reveal or leave out of a site's table, and the site's answer before it signs."""
 
 import hashlib
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, ProjectDir
+from swarmp2p.common.home import key_of
+from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, PEER_HOME_DIR, ProjectDir
+from swarmp2p.common.table_program import trains_on_all_rows, uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.exposure import Exposure
+from swarmp2p.ml.disclosure.risks import describe_censored_risk, foresee_risk
 from swarmp2p.ml.disclosure.training_rows import check_training_rows
 from swarmp2p.ml.tabular.data_dictionary import SiteSettings, parse_data_dictionary_text, read_site_settings
+from swarmp2p.peer.update_exposure import find_exposure
 from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
 from swarmp2p.project.reviews.markdown import code_span, join_paragraphs
-from swarmp2p.project.reviews.privacy import uses_default_model
 from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.sandbox.site_minimum import SiteMinimum, read_site_minimum
 
+ANSWER_DESCRIPTIONS = {
+    "trains": "will train on all its rows, and needs no consent for that.",
+    "consents": "will train on all its rows, and has consented to what they may reveal.",
+    "stays_out": "will only evaluate, unless masks protect its patients. The model may lack its data.",
+}
+"""What the inviter is told about a site, by the result of `read_answer`."""
 _CONSENTED = (
-    "This site has consented to small groups for this script, so it sends their sums, which can reveal those patients' "
-    "values. To withdraw that, remove the code from `send_small_groups` in own.toml."
+    "This site has consented for this script, so it sends sums from which other members may recover its patients' whole "
+    "rows. To withdraw that, remove the code from `send_small_groups` in own.toml."
+)
+_STAYS_OUT = (
+    "Wherever this site would have to consent, it stays out and only evaluates. To change that, remove the code from "
+    "`stay_out` in own.toml."
 )
 
 
-class _Findings(NamedTuple):
-    """The messages of `CheckedRows`. They are cached, so they come without its rows."""
+class _Question(NamedTuple):
+    """Everything on which the findings depend, apart from the table."""
 
-    omissions: tuple[str, ...]
-    warning: str
+    minimum: int
+    censors: bool
+    exposure: Exposure
+    sites: int
+
+
+class _Findings(NamedTuple):
+    """The risk on which the site must decide, and the messages of `CheckedRows`."""
+
+    risk: str
+    omissions: tuple[str, ...] = ()
+    warning: str = ""
+
+
+def require_answer(folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> None:
+    """Raise `ConfigError` if masks cannot protect the site's patients, and it neither consents nor stays out."""
+    if (judged := _judge_table(folder, program, terms)) is not None:
+        findings, minimum = judged
+        if findings.risk and not (minimum.has_consent or minimum.stays_out):
+            raise minimum.ask(findings.risk)
+
+
+def read_answer(folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> str:
+    """Return the key in `ANSWER_DESCRIPTIONS` for a site that has passed `require_answer`, or "" for other scripts."""
+    if not trains_on_all_rows(program.files):
+        return ""
+    minimum = read_site_minimum(folder, program, terms)
+    return "consents" if minimum.has_consent else "stays_out" if minimum.stays_out else "trains"
 
 
 def describe_small_training_groups(folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> list[str]:
-    """Return notices about the site's table, or none if nothing is left out. The trial run explains an invalid table."""
+    """Return notices about the site's table, or none if all is well. The trial run explains an invalid table."""
     if (judged := _judge_table(folder, program, terms)) is None:
         return []
-    checked, minimum = judged
-    notices = [_CONSENTED] if minimum.has_consent else [*checked.omissions]
-    if checked.omissions and not minimum.has_consent:
-        notices.append(minimum.consent_hint)
-    return [*notices, *filter(None, [checked.warning])]
+    findings, minimum = judged
+    if minimum.has_consent:
+        return [*filter(None, [findings.risk or findings.warning, _CONSENTED])]
+    if findings.risk:
+        return [findings.risk, *([_STAYS_OUT] if minimum.stays_out else [minimum.consent_hint, minimum.stay_out_hint])]
+    return [*findings.omissions, *[minimum.consent_hint] * bool(findings.omissions), *filter(None, [findings.warning])]
 
 
 def small_training_groups_section(
     folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest
 ) -> dict[str, list[str]]:
     """Return the review's section by its heading, or nothing for a script without the default model."""
-    if not uses_default_model(program):
+    if not uses_default_model(program.files):
         return {}
     if (judged := _judge_table(folder, program, terms)) is None:
         text = (
             "This site's table could not be checked yet. The script checks its rows at each start, and logs the result."
         )
         return {SMALL_GROUPS_HEADING: [text]}
-    checked, minimum = judged
+    minimum = judged[1]
+    notices = describe_small_training_groups(folder, program, terms)
     lines = join_paragraphs(
-        f"`BoostingLearner` leaves out what would describe fewer than {minimum.count:,} patients (`min_count` in "
-        "`own.toml`). This section assumes the split and the columns of the drafted script. The learner checks its "
-        "actual rows at each start, and logs the result. **Do not give this section to other sites.**",
-        f"**{checked.warning}**" if checked.warning else "",
-        "Without consent, the following applies:" if checked.omissions else "Nothing is left out of this site's table.",
+        f"A group is small if it has fewer than {minimum.count:,} patients (`min_count` in `own.toml`). This section assumes "
+        "the split and the columns of the drafted script. The learner checks its actual rows at each start, and stops to "
+        "ask if it needs your consent. **Do not give this section to other sites.**",
+        f"**This site has {'' if minimum.has_consent else 'not '}consented.**",
+        "" if notices else "As far as this site can tell, it has nothing to decide and nothing to leave out.",
     )
-    lines += (f"* {code_span(omission)}" for omission in checked.omissions)
-    if minimum.has_consent:
-        lines += ["", f"**{_CONSENTED}**"]
-    elif checked.omissions:
-        lines += ["", "**This site has not consented.** With consent, its sums can reveal those patients' values."]
-        lines += [code_span(minimum.consent_hint)]
-    return {SMALL_GROUPS_HEADING: lines}
+    return {SMALL_GROUPS_HEADING: lines + [f"* {code_span(notice)}" for notice in notices]}
 
 
 def _judge_table(
     folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest
 ) -> tuple[_Findings, SiteMinimum] | None:
-    if not uses_default_model(program) or DATA_DICTIONARY_FILE not in program.files:
+    if not uses_default_model(program.files) or DATA_DICTIONARY_FILE not in program.files:
         return None
+    exposure = Exposure() if _joins_late(folder, terms) else find_exposure(terms.rule, terms.f)
     try:
         minimum = read_site_minimum(folder, program, terms)
-        return _check_table(folder, program.files[DATA_DICTIONARY_FILE].decode("utf-8-sig"), minimum.count), minimum
+        question = _Question(minimum.count, not trains_on_all_rows(program.files), exposure, terms.initial_members)
+        return _check_table(folder, program.files[DATA_DICTIONARY_FILE].decode("utf-8-sig"), question), minimum
     except (ConfigError, OSError, ValueError):
         return None
 
 
-def _check_table(folder: ProjectDir, dictionary_text: str, minimum: int) -> _Findings:
-    """Check the site's table, unless its files are unchanged. One approval needs the result up to three times."""
+def _joins_late(folder: ProjectDir, terms: Manifest) -> bool:
+    """Return whether the others may have trained without this site. Comparing the totals then reveals its sums."""
+    with suppress(ConfigError):
+        is_complete = terms.masked and terms.founded and len(terms.founders) >= terms.initial_members
+        return is_complete and key_of(folder / PEER_HOME_DIR).address not in terms.founders
+    return False
+
+
+def _check_table(folder: ProjectDir, dictionary_text: str, question: _Question) -> _Findings:
+    """Check the site's table, unless its files are unchanged. One approval needs the result several times."""
     require_package_extra_installed("tables", "pandas")
     from swarmp2p.ml.tabular.reader import find_site_settings
 
     path = find_project_table(folder)
     settings = find_site_settings(path)
     digests = tuple(_hash_file(file) for file in (path, settings) if file is not None)
-    return _check_files(path, settings, dictionary_text, minimum, digests)
+    return _check_files(path, settings, dictionary_text, question, digests)
 
 
 def _hash_file(path: Path) -> bytes:
@@ -100,7 +147,7 @@ def _hash_file(path: Path) -> bytes:
 
 @lru_cache(maxsize=1)
 def _check_files(
-    path: Path, settings: Path | None, dictionary_text: str, minimum: int, _digests: tuple[bytes, ...]
+    path: Path, settings: Path | None, dictionary_text: str, question: _Question, _digests: tuple[bytes, ...]
 ) -> _Findings:
     from swarmp2p.adapters.table_encoding import encode_training_table
     from swarmp2p.ml.tabular.patient_split import split_patients
@@ -116,5 +163,7 @@ def _check_files(
         )
     x = rows.iloc[split_patients(rows.index).train]
     _, table = encode_training_table(x.drop(columns=dictionary.label), x[dictionary.label], None, x.index)
-    checked = check_training_rows(table, minimum)
-    return _Findings(tuple(checked.omissions), checked.warning)
+    if not question.censors:
+        return _Findings(foresee_risk(table, question.minimum, question.exposure, question.sites))
+    checked = check_training_rows(table, question.minimum)
+    return _Findings(describe_censored_risk(table, checked.group.size), tuple(checked.omissions), checked.warning)

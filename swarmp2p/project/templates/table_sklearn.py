@@ -4,7 +4,6 @@ from collections.abc import Mapping
 
 import numpy as np
 
-# This script needs a later swarmp2p than 0.3.0.
 from swarmp2p import ClassificationResults, read_table, run_config, run_learner, split_patients
 from swarmp2p.adapters.boosting import BoostingLearner
 
@@ -40,11 +39,12 @@ def evaluate() -> Mapping[str, float] | None:
 
 
 # YOUR MODEL: a logistic or linear regression on all members' rows, with up to `max_trees` boosted trees on top.
-# Secure aggregation cannot hide trees, so with it, only the regression is trained.
-model = BoostingLearner(
+# From three sites on, secure aggregation hides each site's sums for the regression. Partners see the trees.
+model = BoostingLearner(  # Needs swarmp2p 0.5
     x,
     y,
     patients=x.index,
+    all_rows=True,
     l2=run_config().get("l2", 1.0),
     max_trees=1000,
     learning_rate=run_config().get("lr", 0.5),  # This applies only to the trees.

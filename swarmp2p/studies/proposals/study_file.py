@@ -18,11 +18,12 @@ from swarmp2p.common.program_kinds import kind_of
 from swarmp2p.common.project_dir import DRAFT_MANIFEST_FILE, ProjectDir
 from swarmp2p.common.study_parameters import expand_parameters
 from swarmp2p.common.study_run import STUDY_FILE
+from swarmp2p.common.table_program import UNMASKED_TABLE_HINT
 from swarmp2p.common.toml_output import format_toml, toml_value
 from swarmp2p.control.terms.draft import warn_of_unused
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, WORK_WAIT_LIMIT, Manifest
 from swarmp2p.control.terms.manifest_file import VERSION_MARKER_KEY, parse_manifest, render
-from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS
+from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, hides_only_sums
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.timeouts import DERIVED_TIMEOUTS, derive_timeouts
 from swarmp2p.core.config import PeerSettings
@@ -162,6 +163,11 @@ def build_study(store: DocumentStore, folder: ProjectDir, program: TrainingScrip
         )
     warn_of_unproposed_settings(folder, training_count)
     full = derive_timeouts(replace(_load_terms(folder, training_count), size=model_size))
+    if min_sites < training_count and hides_only_sums(full.rule):
+        raise ConfigError(
+            "A table's masked sums need all sites, because the totals of two different sets of sites reveal one site.",
+            f"Remove `min_sites` from {STUDY_FILE}. {UNMASKED_TABLE_HINT}",
+        )
     timing = {name: getattr(full, name) for name in DERIVED_TIMEOUTS}
     terms = {str(training_count): terms_text(full)}
     for count in range(min_sites, training_count):
@@ -325,6 +331,9 @@ def short_draft_text(terms: Manifest, name: str) -> str:
     if terms.offline_grace and (terms.wait_limit == WORK_WAIT_LIMIT or terms.grace == DEFAULT_TIMEOUTS["grace"]):
         del document["timing"]["grace"]  # Nobody has chosen these, and a study may need other values.
         document["timing"]["offline_grace"] = "auto"
+    if hides_only_sums(terms.rule):  # Both follow from the number of sites.
+        document["merge"].pop("rule")
+        document["rounds"].pop("min_updates", None)
     expected = parse_manifest(format_toml(document))
     for table in (value for value in document.values() if isinstance(value, dict)):
         for key in [key for key in reversed(table) if key not in _ESSENTIAL_DRAFT_KEYS]:

@@ -1,0 +1,20 @@
+"""The script and the swarm settings that identify the default model for tables (docs/guides/training/boosting.md)."""
+
+import re
+from collections.abc import Mapping
+
+MASKED_SUMS_RULE = "weighted_mean;codec=masked;top=1;hides=sums"
+MASKED_SITE_COUNTS = range(3, 65)
+"""The numbers of sites that can mask their sums together."""
+UNMASKED_TABLE_HINT = 'To train a table without masks, set `merge.rule = "weighted_mean"` in draft.toml.'
+
+
+def uses_default_model(files: Mapping[str, bytes]) -> bool:
+    """Return whether a program names `BoostingLearner`."""
+    return any(b"BoostingLearner" in code for name, code in files.items() if name.endswith(".py"))
+
+
+def trains_on_all_rows(files: Mapping[str, bytes]) -> bool:
+    """Return whether a program passes `all_rows=True` to that learner. The learner itself enforces what follows."""
+    scripts = (code for name, code in files.items() if name.endswith(".py"))
+    return uses_default_model(files) and any(re.search(rb"(?m)^[^#\n]*\ball_rows *= *True", code) for code in scripts)

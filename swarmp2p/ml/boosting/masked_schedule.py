@@ -1,0 +1,77 @@
+"""The rounds in which the sites of a masked fit judge their totals, before any of them sends a sum.
+
+Two totals over different sites reveal their difference. So a fit has a fixed set of sites (`fit.slots`), and starts again
+when that changes. A site whose sums were in a total (`fit.summed`) must then be in every later one.
+"""
+
+from enum import IntEnum
+
+import numpy as np
+
+from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.boosting.linear import Tensors
+from swarmp2p.ml.boosting.model import Stage, read_count, read_verdicts
+from swarmp2p.ml.boosting.roll_call import RollCall, Status
+from swarmp2p.ml.boosting.schedule import FITTED, SUMS, Schedule, cleared, scalars
+from swarmp2p.ml.disclosure.group_counts import OUTCOME, Verdict, judge_totals
+
+
+class Check(IntEnum):
+    """What the sites count in a round. The classes come first, because leaving one out changes all other groups."""
+
+    NONE = 0
+    SITES = 1
+    OUTCOME = 2
+    INPUTS = 3
+    DONE = 4
+
+    @property
+    def columns(self) -> slice:
+        """The columns of the groups that are counted."""
+        return slice(OUTCOME, None) if self is Check.OUTCOME else slice(OUTCOME)
+
+
+def read_check(model: Tensors) -> Check:
+    """Return the check to which a model's sums belong."""
+    return Check(read_count(model, "fit.check", Check.DONE))
+
+
+def next_state(schedule: Schedule, merged: Tensors, colluders: int, *, may_grow_trees: bool) -> Tensors:
+    """Return the next state of a masked fit, with zeros in place of the sums.
+
+    Raises:
+        ConfigError: If fewer sites train than have sent sums before.
+    """
+    roll = RollCall.read(merged)
+    check = read_check(merged)
+    has_summed = (merged["fit.summed"] > 0.5) & (roll.shares > 0)
+    state = (
+        cleared(merged, *SUMS) | scalars({"round": read_count(merged, "round") + 1}) | {"fit.summed": has_summed * 1.0}
+    )
+    has_other_sites = check > Check.SITES and (roll.is_training != (merged["fit.slots"] > 0.5)).any()
+    if check is Check.NONE or Status.CHANGED in roll.statuses or has_other_sites:
+        return cleared(state, *FITTED, "stage", "log_rows") | scalars({"fit.check": Check.SITES})
+    if Status.NEW in roll.statuses:
+        return state
+    if check is Check.DONE:
+        return schedule.next_state(merged, may_grow_trees=may_grow_trees)
+    sites = roll.is_training * 1.0
+    state |= scalars({"fit.check": check + 1})
+    if check is Check.SITES:
+        if sites.sum() < read_count(merged, "fit.min_sites"):
+            raise ConfigError(
+                "A site that has trained this model no longer trains, and a total without it would reveal its sums.",
+                "Have that site train again with its key and its table.",
+            )
+        return state | {"fit.slots": sites} | scalars({"stage": Stage.INITIAL if sites.any() else Stage.FINISHED})
+    capped, small_sites = merged["sums.groups"] / roll.smallest_share
+    judged = judge_totals(np.rint(capped * roll.minimum), small_sites > 0.5, (colluders + 1) * roll.minimum)
+    verdicts = read_verdicts(merged)
+    if has_summed.any():  # The totals with and without a group would reveal the earlier sites' part of it.
+        judged[verdicts == Verdict.LEFT_OUT] = Verdict.LEFT_OUT
+    verdicts[:, check.columns] = judged[:, check.columns]
+    state["fit.groups"] = verdicts.astype(np.float32)
+    if check is Check.OUTCOME:
+        return state
+    checked = {name: state[name] for name in ("fit.check", "fit.groups")} | scalars({"fit.min_sites": sites.sum()})
+    return schedule.next_state(merged | checked | {"fit.summed": sites}, may_grow_trees=may_grow_trees)

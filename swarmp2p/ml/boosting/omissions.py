@@ -1,0 +1,146 @@
+"""A finished model's record of the sites, classes and columns that it did not learn from. It has no counts.
+
+The sites write it into the gradients of the last round, which no version of the format uses otherwise. Members on
+earlier releases send zeros there, so they can still train with the others.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.ml.boosting import slots
+from swarmp2p.ml.boosting.linear import Tensors
+from swarmp2p.ml.boosting.model import TARGET_PREFIX, Stage, describe_failed_fit, is_masked_fit, read_stage
+from swarmp2p.ml.disclosure.training_rows import quote_names
+from swarmp2p.ml.merge.buffers import parse_json_string_list
+from swarmp2p.ml.merge.weights_description import (
+    CLASS_NAMES_METADATA_KEY,
+    COLUMN_NAMES_METADATA_KEY,
+    TABLE_METADATA_KEY,
+)
+
+RECORD_TENSOR = "sums.gradients"
+_THRESHOLD = 5e-5
+"""The value up to which an entry may be a rounding error of secure aggregation."""
+
+
+class Fact(IntEnum):
+    """The first entries of the record."""
+
+    RECORDED = 0
+    """Every site writes 1, so the mean is the share of those that keep the record."""
+    SITE_LEFT_OUT = 1
+    PATIENTS_LEFT_OUT = 2
+    MUST_STAY_PRIVATE = 3
+    """One site has trained the model alone, on rows whose sums it has not agreed to send."""
+    CONSENT_ASSUMED = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Omissions:
+    """One flag for each `Fact`, each class, each input's values and each input's gaps."""
+
+    facts: NDArray[np.bool_]
+    classes: NDArray[np.bool_]
+    values: NDArray[np.bool_]
+    gaps: NDArray[np.bool_]
+
+    @classmethod
+    def read(cls, model: Tensors) -> Self:
+        """Return the flags that any site has set. An unfinished model has none."""
+        _, terms, outputs = model[RECORD_TENSOR].shape
+        classes = 0 if f"{TARGET_PREFIX}scaler.mean" in model else max(2, outputs)
+        flags = (model[RECORD_TENSOR].ravel() > _THRESHOLD) & (read_stage(model) is Stage.FINISHED)
+        return cls(*np.split(flags, np.cumsum([len(Fact), classes, terms - 1, terms - 1]))[:-1])
+
+    def write(self, state: Tensors, rng: np.random.Generator, *, is_masked: bool) -> Tensors:
+        """Return a site's part. Each flag has a random size, so that the mean does not give the site's weight."""
+        flags = np.concatenate([self.facts, self.classes, self.values, self.gaps])
+        record = np.zeros_like(state[RECORD_TENSOR])
+        record.flat[: len(flags)] = flags * rng.uniform(1, 3.9 if is_masked else 1000, len(flags))
+        record.flat[Fact.RECORDED] = 1
+        return {RECORD_TENSOR: record}
+
+
+def must_stay_private(model: Mapping[str, Any]) -> bool:
+    """Return whether a local model has sums that its site may not send. Only a finished one can rule that out."""
+    if "sums.slots" not in model:
+        return False
+    tensors = dict(model)
+    return read_stage(tensors) is not Stage.FINISHED or bool(Omissions.read(tensors).facts[Fact.MUST_STAY_PRIVATE])
+
+
+def describe_failures(model: Tensors, metadata: Mapping[str, str]) -> list[str]:
+    """Return a clause about "the model" for each reason not to rely on it."""
+    failures = describe_failed_fit(model)
+    if read_stage(model) is not Stage.FINISHED or not slots.has_training_site(model["sums.slots"]):
+        return failures
+    record = Omissions.read(model)
+    has_unrecorded_site = (
+        not is_masked_fit(model) and not _is_complete(model) and slots.has_idle_site(model["sums.slots"])
+    )
+    if record.facts[Fact.SITE_LEFT_OUT] or has_unrecorded_site:
+        failures.append("the model lacks the patients of at least one site, which only evaluated it")
+    if record.classes.any():
+        names = _read_names(metadata, CLASS_NAMES_METADATA_KEY, len(record.classes))
+        listed = quote_names(names[index] for index in np.flatnonzero(record.classes))
+        where = "in total" if is_masked_fit(model) else "at some sites"
+        failures.append(
+            f"the model underestimates the outcome {listed}, whose patients were too few {where} to be used"
+        )
+    return failures
+
+
+def describe_omissions(model: Tensors, metadata: Mapping[str, str]) -> list[str]:
+    """Return a sentence for each omission that is not among the failures."""
+    if read_stage(model) is not Stage.FINISHED:
+        return []
+    record = Omissions.read(model)
+    subject = (
+        "The linear model did not learn from"
+        if is_masked_fit(model)
+        else "At some sites, the model did not fully learn from"
+    )
+    sentences = [
+        f"{subject} {what}, which would describe too few patients: {_name_inputs(flags, metadata)}."
+        for what, flags in (("these columns or categories", record.values), ("the gaps in these columns", record.gaps))
+        if flags.any()
+    ]
+    others = {
+        "Some sites left out a few patients whom their values single out.": record.facts[Fact.PATIENTS_LEFT_OUT],
+        "The model is from a simulation that assumed consent. Real sites may stay out.": record.facts[
+            Fact.CONSENT_ASSUMED
+        ],
+        "Rare classes and values may have been left out without a record, by a site that ran release 0.4.0 or missed the "
+        "last round.": "version" in model and not _is_complete(model),
+    }
+    return sentences + [sentence for sentence, applies in others.items() if applies]
+
+
+def _is_complete(model: Tensors) -> bool:
+    has_all_rows = np.log10(slots.count_rows(model["sums.slots"])) > model["log_rows"][0] - 1e-3
+    return bool(has_all_rows and model[RECORD_TENSOR].flat[Fact.RECORDED] > 1 - _THRESHOLD)
+
+
+def _read_names(metadata: Mapping[str, str], key: str, count: int) -> list[Any]:
+    names = parse_json_string_list(metadata.get(key, "")) or []
+    return [*names] if len(names) == count else [*range(count)]
+
+
+def _name_inputs(flags: NDArray[np.bool_], metadata: Mapping[str, str]) -> str:
+    """Name the flagged inputs. A column stands for all of its categories."""
+    names = np.array(_read_names(metadata, COLUMN_NAMES_METADATA_KEY, len(flags)), object)
+    with suppress(LookupError, TypeError, ValueError):
+        table = parse_untrusted_json(metadata[TABLE_METADATA_KEY])
+        start = len(table["numeric"])
+        for column, categories in table["categories"]:
+            positions = slice(start, start := start + len(categories))
+            if flags[positions].all():
+                names[positions] = str(column)
+    return quote_names([*dict.fromkeys(names[flags])])

@@ -1,0 +1,34 @@
+"""The members with whom a site has masked a table's sums, and without whom it masks no others.
+
+Such sums change little between rounds, so two totals over different members would reveal those who are in only one.
+"""
+
+from collections.abc import Set
+from pathlib import Path
+
+from swarmp2p.common.home import RECORD_FOLDER
+from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.types import Address
+
+
+def read_masking_partners(home: Path, contract: Address) -> set[Address]:
+    """Return the partners' owner accounts. There are none unless the swarm trains a table with masks."""
+    return {*map(bytes.fromhex, read_saved_command_state(_path(home, contract)).get("owners", ()))}
+
+
+def keep_masking_partners(home: Path, contract: Address, owners: Set[Address]) -> None:
+    """Store the partners of the next sum, or raise `SwarmError` if an earlier one is not among them."""
+    earlier = read_masking_partners(home, contract)
+    if absent := sorted(earlier - owners):
+        raise SwarmError(
+            f"Training waits for {', '.join(f'0x{owner.hex()}' for owner in absent)}, because a total without that "
+            "site would reveal its sums.",
+            "Ask its operator to start the node again.",
+        )
+    if owners != earlier:
+        save_command_state(_path(home, contract), {"owners": sorted(owner.hex() for owner in owners)})
+
+
+def _path(home: Path, contract: Address) -> Path:
+    return home / RECORD_FOLDER / f"{contract.hex()}.partners.json"

@@ -1,0 +1,196 @@
+"""`BoostingLearner` with `all_rows`: every row counts, the totals are judged, and a site decides where masks cannot help."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from swarmp2p import ConfigError, simulate
+from swarmp2p.adapters.boosted_model import BoostedModel
+from swarmp2p.adapters.boosting import BoostingLearner
+from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.ml.boosting.model import Stage, read_stage
+from swarmp2p.ml.boosting.schedule import MAX_ROUNDS
+from swarmp2p.ml.disclosure.exposure import Exposure
+from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.simulation.standard_models import predict_with_standard_models
+from tests.adapters.test_boosting import TASKS, describe, make_sites, patients, train
+
+
+def draw_tables(*counts, columns=4):
+    """Return a table for each list of class sizes."""
+    rng = np.random.default_rng(0)
+    labels = [np.repeat(np.arange(len(each)), each) for each in counts]
+    return [
+        (pd.DataFrame(rng.normal(size=(len(y), columns)) + 2 * np.eye(columns)[y]).add_prefix("x"), y) for y in labels
+    ]
+
+
+def make_learners(tables, classes=2, **options):
+    return [BoostingLearner(*table, classes=range(classes), all_rows=True, max_trees=0, **options) for table in tables]
+
+
+def merge_until(stage, sites, model=None):
+    """Merge with equal weights and without rounding, and return all merged models."""
+    models = [model or dict(sites[0].get_weights())]
+    while len(models) == 1 or read_stage(models[-1]) is not stage:
+        assert len(models) < MAX_ROUNDS
+        for place, site in enumerate(sites):
+            site.use_training_plan(TrainingPlan(place, 1, Exposure("masked_sums", secret=str(place))))
+            site.set_weights(models[-1])
+            site.train(1)
+        updates = [site.get_weights() for site in sites]
+        models.append(
+            {name: np.mean([each[name] for each in updates], 0).astype(x.dtype) for name, x in models[0].items()}
+        )
+    sites[0].set_weights(models[-1])
+    return models[1:]
+
+
+def fit(sites, model=None):
+    merge_until(Stage.FINISHED, sites, model)
+    return sites[0]
+
+
+def assert_is_pooled(model, tables):
+    x = pd.concat([x for x, _ in tables], ignore_index=True)
+    y = pd.Series(np.concatenate([y for _, y in tables]), dtype="category")
+    expected = next(iter(predict_with_standard_models(x, y, x).values()))
+    assert model.predict_proba(x) == pytest.approx(expected, abs=0.01)
+
+
+@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("rule", [MASKED_SUMS_RULE, "weighted_mean;codec=masked"])
+def test_the_fit_is_the_pooled_one_although_one_site_outweighs_the_others(task, rule, caplog):
+    sites = make_sites(task, all_rows=True, max_trees=0 if rule == MASKED_SUMS_RULE else 9)
+    train(sites, rule=rule)
+    x, y = patients(task)
+    expected = next(iter(predict_with_standard_models(x, y, x).values()))
+    assert sites[0].table_predictor()[0](x) == pytest.approx(expected, abs=0.5 if task == "numeric" else 0.005)
+    assert (sites[0].failures_, sites[0].n_trees_) == ([], 0)
+    assert ("only the linear model" in caplog.text) == (rule != MASKED_SUMS_RULE)
+
+
+def test_trees_pass_through_the_masks_and_survive_restarts(tmp_path, caplog):
+    parts = [slice(site, None, 10) for site in range(10)]  # Their number of trees changes by more than the range.
+
+    def make_learner(member):
+        return make_sites(parts=[parts[member]], all_rows=True, max_trees=30)[0]
+
+    history = simulate(make_learner, members=10, rounds=MAX_ROUNDS, rule=MASKED_SUMS_RULE, keep_learners=False)
+    history.save(tmp_path / "model.safetensors")
+    model = BoostedModel.load(tmp_path / "model.safetensors")
+    x, y = patients(seed=1)
+    assert (model.n_trees_, model.failures_) == (30, [])
+    assert (model.predict(x) == y).mean() > 0.9
+    assert "malformed" not in caplog.text
+
+
+def test_scales_are_the_pooled_ones_in_any_unit():
+    x = np.random.default_rng(0).uniform(-1, 1, (203, 5)) * [600, 5, 3e6, 1e-9, 1] + [3200, 2000, 1.7e9, 1e-7, 0]
+    x[200:, 4] *= 1e6
+    sites = make_learners([(part, np.arange(len(part)) % 2) for part in np.split(x, [100, 200])])
+    train(sites, rule=MASKED_SUMS_RULE, rounds=14)
+    assert [*sites[0].scaling_.deviation] == pytest.approx(x.std(axis=0), rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    "counts", [[(60, 40), (291, 9), (292, 3), (30, 0), (1, 0)], [(50, 40, 9)] * 4], ids=["few events", "rare class"]
+)
+def test_groups_that_are_small_at_each_site_count_without_consent(counts, caplog):
+    model = fit(make_learners(tables := draw_tables(*counts), len(counts[0])))
+    assert_is_pooled(model, tables)
+    assert model.failures_ + model.omissions_ + caplog.messages == []
+
+
+def test_the_model_and_its_report_name_what_is_too_small_in_total(tmp_path):
+    tables = draw_tables((50, 40, 30), (50, 40, 3), (50, 40, 0))
+    for index, (x, _) in enumerate(tables):
+        x["ward"] = pd.Categorical.from_codes(np.where(x.index < index, 2, x.index % 2), [*"abc"])
+        x["dose"] = (x.index < index) * 17.0
+        x["x3"] = x.x3.mask(x.index < index)
+    model = fit(make_learners(tables, 3))
+    outcome, values, gaps = describe(model, tmp_path).warnings()
+    assert "outcome '2'" in outcome
+    assert values.endswith(": 'dose', 'ward_c'.")
+    assert gaps.endswith(": 'x3'.")
+    assert not model.coefficients_.loc[["dose", "ward_c"]].any(axis=None)
+    assert not model.get_weights()["sums.groups"].any()
+    consenting = fit(make_learners(tables, 3, send_small_groups=True))
+    assert consenting.failures_ + consenting.omissions_ == []
+
+
+def test_a_group_counts_patients_and_not_rows():
+    tables = draw_tables((100, 100, 30), (100, 100, 30), (100, 100, 0))
+    sites = [make_learners([table], 3, patients=table[0].index // 5)[0] for table in tables]
+    assert "outcome '2'" in fit(sites).failures_[0]
+
+
+def test_a_site_with_the_only_other_cases_decides_before_any_sum():
+    tables = draw_tables((50, 40), (50, 0), (50, 0), (50, 3))
+    with pytest.raises(ConfigError, match=r"outcome '1'.*whole rows"):
+        merge_until(Stage.SCALING, make_learners(tables))
+    assert_is_pooled(fit(make_learners(tables[:3]) + make_learners(tables[3:], send_small_groups=True)), tables)
+    model = fit(sites := make_learners(tables, stay_out=True))
+    assert_is_pooled(model, tables[:3])
+    assert [site.only_evaluates for site in sites] == [False, False, False, True]
+    assert "only evaluated" in model.failures_[0]
+    with pytest.raises(ConfigError, match="need 3 sites"):
+        merge_until(Stage.SCALING, make_learners(tables[:2]) + make_learners(tables[3:], stay_out=True))
+
+
+def test_the_width_is_judged_without_the_largest_partner():
+    counts = (300, 300), (20, 20), (20, 20)
+    merge_until(Stage.SCALING, make_learners(draw_tables(*counts, columns=40)))
+    with pytest.raises(ConfigError, match=r"41 input columns.*only 80.*whole rows"):
+        merge_until(Stage.SCALING, make_learners(draw_tables(*counts, columns=41)))
+    assert "no site" in fit(make_learners(draw_tables(*counts, columns=400), stay_out=True)).failures_[0]
+
+
+def test_one_of_two_sites_decides_on_its_small_groups():
+    tables = draw_tables((50, 40), (50, 9))
+    with pytest.raises(ConfigError, match="outcome '1'"):
+        train(make_learners(tables), rounds=1)
+    train(sites := make_learners(tables[:1]) + make_learners(tables[1:], send_small_groups=True))
+    assert_is_pooled(sites[0], tables)
+    train(sites := make_learners(tables, stay_out=True))
+    assert_is_pooled(sites[0], tables[:1])
+    assert "only evaluated" in sites[0].failures_[0]
+
+
+@pytest.mark.parametrize("stage", [Stage.SCALING, Stage.LINEAR])
+def test_a_late_site_is_judged_as_if_it_had_no_masks(stage):
+    *tables, large, small = draw_tables((50, 40), (50, 9), (50, 3), (50, 30), (50, 3))
+    model = merge_until(stage, make_learners(tables))[-1]
+    assert_is_pooled(fit(make_learners([*tables, large]), model), [*tables, large])
+    with pytest.raises(ConfigError, match="began without this site"):
+        fit(make_learners([*tables, small]), model)
+    without = fit(make_learners([*tables, small], stay_out=True), model)
+    assert_is_pooled(without, tables)
+    assert "only evaluated" in without.failures_[0]
+
+
+def test_a_changed_table_needs_consent_but_another_order_does_not():
+    *tables, (x, y) = draw_tables((50, 40), (50, 20), (50, 30))
+    model = merge_until(Stage.LINEAR, make_learners([*tables, (x, y)]))[-1]
+    assert len(merge_until(Stage.LINEAR, make_learners([*tables, (x[::-1], y[::-1])]), model)) == 1
+    tables.append((x[1:], y[1:]))
+    with pytest.raises(ConfigError, match="table has changed"):
+        fit(make_learners(tables, stay_out=True), model)
+    assert_is_pooled(fit(make_learners(tables, send_small_groups=True), model), tables)
+
+
+def test_no_total_has_the_moments_of_only_some_sites():
+    tables = draw_tables((50, 40), (50, 40), (1, 0))
+    for x, _ in tables[:2]:
+        x["x0"] *= 1e6  # At first, only the third site's value fits the unit.
+    for model in merge_until(Stage.LINEAR, make_learners(tables)):
+        if present := model["scaler.present"][0]:
+            mean = np.ldexp(model["scaler.origin"][0] + model["scaler.mean"][0] / present, model["scaler.exponent"][0])
+            assert mean != pytest.approx(tables[2][0].x0[0], rel=0.5)
+
+
+def test_the_rule_and_the_learner_must_agree():
+    with pytest.raises(ConfigError, match="all_rows=True"):
+        train(make_sites(), rule=MASKED_SUMS_RULE)
+    with pytest.raises(ConfigError, match="top=1"):
+        train(make_sites(all_rows=True), rule="weighted_mean;codec=masked;hides=sums")
