@@ -18,6 +18,7 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.address_book import AddressBook
 from swarmp2p.dataplane.dialing.dialer import Dialer
+from swarmp2p.dataplane.dialing.relay_list import RelayList
 from swarmp2p.dataplane.network.addresses import host_and_port, tcp_multiaddr
 from swarmp2p.dataplane.network.host import Libp2pHost
 from swarmp2p.peer.transfers import TlsConnectionManager
@@ -40,8 +41,7 @@ class Reach:
         self._host: Libp2pHost | None = None
         self.dialer = Dialer(home.key.secret, AddressBook(home.path))
         self.dialer.puncher.is_enabled = settings.hole_punching
-        if not uses_relays:
-            self.dialer.book.relays = ()
+        self.dialer.book.relays = RelayList.load(home.path).in_use if uses_relays else ()
 
     def last_addresses(self) -> list[str]:
         """Return this member's own multiaddrs from its previous run, without the peer ID."""

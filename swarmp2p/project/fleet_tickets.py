@@ -12,7 +12,7 @@ from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.dataplane.dialing.address_book import read_relays
+from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day

@@ -36,7 +36,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, Training
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, Phase
-from swarmp2p.dataplane.dialing.address_book import read_relays
+from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.peer import Round, SwarmPeer
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.home_description import describe_home

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from swarmp2p.common.project_dir import write_file_readable_by_others
 from swarmp2p.common.terminal import escape_to_single_line
-from swarmp2p.dataplane.dialing.address_book import read_relays
+from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port
 from swarmp2p.ml.privacy.ledger import DEFAULT_XDG_DATA_HOME
 from swarmp2p.studies.documents import SiteAddress

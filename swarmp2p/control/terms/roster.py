@@ -20,6 +20,7 @@ from swarmp2p.control.terms.roster_facts import (
     Move,
     Origin,
     PrivateUpdates,
+    Relays,
     Renewal,
     Revocation,
     RoundLimit,
@@ -191,6 +192,10 @@ class Roster:
         while further := {move.contract for move in moves if move.previous in reached} - reached:
             reached |= further
         return reached - {contract}
+
+    @cached_property
+    def relays(self) -> Relays | None:
+        return max(self.facts(Relays), key=lambda fact: fact.id, default=None)
 
     # Orders
 

@@ -99,6 +99,18 @@ class PrivateUpdates(Fact):
 
 
 @dataclass(frozen=True, slots=True)
+class Relays(Fact):
+    """The founder's swarms use these standalone relays. The passes are hexadecimal, and separated by spaces."""
+
+    KIND = "relays"
+    id: int
+    """The time of the change, or a higher number. It supersedes the lists with lower ones."""
+    passes: str
+    retiring: str
+    """The earlier relays that stay in use, because some member may not have this list yet."""
+
+
+@dataclass(frozen=True, slots=True)
 class VoteOrder(Fact):
     """The members should vote for `action`. It holds for one ballot of one contract, so it cannot be replayed."""
 
@@ -190,6 +202,7 @@ _FACT_TYPES: dict[str, type[Fact]] = {
         Revocation,
         Withdrawal,
         PrivateUpdates,
+        Relays,
         VoteOrder,
         Completion,
         RoundLimit,

@@ -5,43 +5,23 @@ a wrong one costs a failed dial, and a damaged file is ignored.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
-from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.dialing.relay_access import HostAndPort, RelayPass, decode_endpoints, encode_endpoints
+from swarmp2p.dataplane.dialing.relay_access import HostAndPort, decode_endpoints, encode_endpoints
+from swarmp2p.dataplane.dialing.relay_list import read_relays
 
 _log = logging.getLogger(__name__)
 
 ADDRESS_BOOK_FILE = "addresses.json"
-RELAYS_FILE = "relays.json"
 MAX_ADDRESSES_PER_KEY = 8
 MAX_SUGGESTIONS_PER_KEY = 4
 MAX_KEYS = 1024
-
-
-def read_relays(home: Path) -> tuple[RelayPass, ...]:
-    """Return the passes that are stored in a home. Raise `ConfigError` if their file is damaged."""
-    try:
-        stored = read_saved_command_state(home / RELAYS_FILE).get("passes", [])
-        return tuple(RelayPass.from_bytes(bytes.fromhex(text)) for text in stored)
-    except (ValueError, TypeError, ConfigError):
-        raise ConfigError(
-            f"{home / RELAYS_FILE} is damaged or was written by a newer release.",
-            "Restore it from a backup, or start again with this member's ticket or with the relay's string.",
-        ) from None
-
-
-def save_relays(home: Path, relays: Sequence[RelayPass]) -> None:
-    """Replace the passes that are stored in a home."""
-    with suppress(ConfigError):
-        if read_relays(home) == (*relays,):
-            return
-    save_command_state(home / RELAYS_FILE, {"passes": [relay.to_bytes().hex() for relay in relays]})
 
 
 class AddressBook:

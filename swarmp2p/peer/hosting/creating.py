@@ -27,7 +27,6 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.dataplane.dialing.address_book import save_relays
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
 from swarmp2p.ml.auto_method.model_files import add_method_tensors
@@ -53,6 +52,7 @@ from swarmp2p.peer.hosting.node_settings import (
     NodeSettings,
     open_or_create_home,
 )
+from swarmp2p.peer.hosting.relay_changes import choose_relays
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.start_model import StartModel, catch_up_with_chain, find_start_model, parse_start_from
 from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
@@ -124,7 +124,7 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
             draft = replace(draft, rpc=draft.rpc or (f"http://{settings.local_chain_address}",))
         settings.save(home.path)
         if relays is not None:
-            save_relays(home.path, [relay.pass_for(home.key.address) for relay in relays])
+            await trio.to_thread.run_sync(choose_relays, home, relays)
         found = partial(_found_and_invite_founder, home, setup, None if stored else draft, departure, stays)
         async with start_member(home, setup, found) as member:
             stays.set()

@@ -46,6 +46,7 @@ from swarmp2p.peer.hosting.membership import (
     fetch_renewal,
     watch_slow_start,
 )
+from swarmp2p.peer.hosting.relay_changes import store_listed_relays
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
@@ -206,6 +207,7 @@ async def start_member(
     seats = None
     if settings.genesis and description.follows_orders:
         seats = Seats(home.path, Genesis.parse(settings.genesis), roster)
+    await trio.to_thread.run_sync(store_listed_relays, home.path, roster.current)
     reach = _open_reach(home, description, options)
     network = validator = follower = None
     has_started = trio.Event()

@@ -20,8 +20,9 @@ from swarmp2p.common.pasted_tokens import CHECKSUM_BYTES, MAX_LABEL_LENGTH, find
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.dialing.address_book import AddressBook, save_relays
+from swarmp2p.dataplane.dialing.address_book import AddressBook
 from swarmp2p.dataplane.dialing.relay_access import MAX_RELAYS, RelayPass, decode_endpoints, encode_endpoints
+from swarmp2p.dataplane.dialing.relay_list import RelayList
 from swarmp2p.dataplane.network.addresses import format_host_port, tcp_multiaddr
 
 TICKET_FORMAT_VERSION = 1
@@ -139,9 +140,9 @@ class InvitationTicket:
         )
 
     def store_routes(self, home: Path) -> None:
-        """Add the inviter's addresses to a home's address book, and make the ticket's relays, if any, the home's."""
+        """Add the inviter's addresses to a home's address book, and the ticket's relays unless they have been replaced."""
         if self.relays:
-            save_relays(home, self.relays)
+            RelayList.load_or_empty(home).with_ticket(self.relays, has_roster=self.for_device).save(home)
         AddressBook(home).add(self.address, self.endpoints)
 
     @property

@@ -18,7 +18,7 @@ from swarmp2p.common.project_dir import read_saved_command_state, update_command
 from swarmp2p.common.urls import is_loopback_url
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.dialing.address_book import read_relays
+from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import (
     addresses_to_announce,
     format_host_port,

@@ -1,4 +1,4 @@
-"""The notice in which a member tells its founder whether it spends a privacy budget, and what its clock shows."""
+"""The notice in which a member tells its founder about its privacy budget, its relays and its clock."""
 
 import json
 import logging
@@ -14,6 +14,7 @@ from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.earlier_spending import find_recorded_budget
 from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, deliver, keep_members_informed
+from swarmp2p.peer.hosting.relay_changes import confirmed_relays
 from swarmp2p.peer.status_text import format_duration, list_first_names
 
 _log = logging.getLogger(__name__)
@@ -26,10 +27,12 @@ _MAX_UNIX_TIME = 2**40
 
 
 async def keep_founder_informed(ctx: Context) -> None:
-    """Send this member's notice on each connection to the founder and whenever its budget changes, until cancelled."""
+    """Send this member's notice on each connection to the founder and whenever it changes, until cancelled."""
 
     def notice_for(member: Address) -> bytes:
-        return json.dumps({"has_budget": has_budget(ctx)}).encode() if member == ctx.roster.founder else b""
+        if member != ctx.roster.founder:
+            return b""
+        return json.dumps({"has_budget": has_budget(ctx), "relays": confirmed_relays(ctx)}).encode()
 
     async def send_with_time(member: Address, notice: bytes) -> bool:
         dated = json.loads(notice) | {"time": int(time.time())}
@@ -47,11 +50,13 @@ class MemberNotices:
 
     Attributes:
         with_budget: The members that have reported a privacy budget.
+        relays: The change of relays that each member has last confirmed.
     """
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self.with_budget: set[Address] = set()
+        self.relays: dict[Address, object] = {}
         self._clock_leads: dict[Address, float] = {}
         self._has_warned = False
         ctx.host.handle(NOTICE_PROTOCOL_ID, self._receive)
@@ -64,6 +69,7 @@ class MemberNotices:
         if notice.get("has_budget") is True:
             self.with_budget.add(sender)
             ctx.notify_change()
+        self.relays[sender] = notice.get("relays")
         self._clock_leads[sender] = time.time() - notice["time"]
         leads = {ctx.name_of(key, ctx.roster.current.names): lead for key, lead in self._clock_leads.items()}
         warning = describe_outvoted_clock(leads, len(ctx.view.members) - 1)

@@ -28,6 +28,7 @@ from swarmp2p.peer.hosting.membership_report import list_orders
 from swarmp2p.peer.hosting.more_rounds import MoreRounds, find_due_limit
 from swarmp2p.peer.hosting.orders import OrderService, find_order_to_continue
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
+from swarmp2p.peer.hosting.relay_changes import follow_relays, retire_relays
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.hosting.spending_records import keep_spending_recorded
 
@@ -70,7 +71,10 @@ class Membership:
         duties = FounderDuties(ctx, self.records, self.exchange, report, more_rounds)
         for service in (self.exchange, duties, self.orders):
             await nursery.start(service.run)
-        await nursery.start(keep_spending_recorded, ctx, MemberNotices(ctx))
+        notices = MemberNotices(ctx)
+        await nursery.start(keep_spending_recorded, ctx, notices)
+        nursery.start_soon(follow_relays, ctx)
+        nursery.start_soon(retire_relays, ctx, notices.relays, report)
         return self.records
 
     async def start_as_member(
@@ -85,6 +89,7 @@ class Membership:
         for service in (self.exchange, self.orders):
             await nursery.start(service.run)
         nursery.start_soon(keep_founder_informed, ctx)
+        nursery.start_soon(follow_relays, ctx)
         nursery.start_soon(watch_standing, self._find_doubt, partial(self._inquire, ask_founder), self._expects_move)
         if ctx.approved_rounds is not None:
             nursery.start_soon(review_further_rounds, ctx, approve)

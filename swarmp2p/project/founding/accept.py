@@ -53,7 +53,7 @@ from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.control.terms.summary import review as describe_terms
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, InvitationRefused, PeerUnreachable
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.dialing.address_book import read_relays
+from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBERS_ONLY_ERROR_TEXT
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient

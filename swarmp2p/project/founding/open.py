@@ -38,8 +38,8 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.dataplane.dialing.address_book import read_relays, save_relays
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
+from swarmp2p.dataplane.dialing.relay_list import read_relays, save_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay

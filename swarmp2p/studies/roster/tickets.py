@@ -25,7 +25,8 @@ from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.core.config import PeerSettings, with_swarm_facts
 from swarmp2p.core.errors import ConfigError, MessageRefused, PeerUnreachable
-from swarmp2p.dataplane.dialing.address_book import AddressBook, read_relays
+from swarmp2p.dataplane.dialing.address_book import AddressBook
+from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
 from swarmp2p.peer.hosting.invitation_ticket import (
     InvitationTicket,

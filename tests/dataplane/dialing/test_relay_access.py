@@ -8,14 +8,9 @@ import pytest
 
 from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.dataplane.dialing.address_book import (
-    ADDRESS_BOOK_FILE,
-    MAX_ADDRESSES_PER_KEY,
-    RELAYS_FILE,
-    AddressBook,
-    read_relays,
-)
+from swarmp2p.dataplane.dialing.address_book import ADDRESS_BOOK_FILE, MAX_ADDRESSES_PER_KEY, AddressBook
 from swarmp2p.dataplane.dialing.relay_access import RelayString, read_relay_strings
+from swarmp2p.dataplane.dialing.relay_list import RELAYS_FILE, read_relays
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 
 ARCHIVE = Path(__file__).parents[3] / "interop/released/relays/1"

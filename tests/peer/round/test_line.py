@@ -1,10 +1,13 @@
 """The end of a line of models, which takes with it whatever the members have derived from those models."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 import trio
 
 from swarmp2p import PeerSettings
+from swarmp2p.peer.round.line import LinePosition
 from swarmp2p.testing.memory_swarm import run_all
 from tests.peer.hosting.virtual_fleet import Stepper, open_fleet
 from tests.peer.round.test_speculation import roll_back
@@ -35,6 +38,11 @@ class Heavy(Stepper):
     def reset_training_state(self):
         self.velocity = 0.0
         self.resets += 1
+
+
+def test_the_archived_position_opens():
+    position = LinePosition.load(Path(__file__).parents[3] / "interop/released/lifetimes/1")
+    assert (position.head_round, position.merged_rounds) == (4, 4)
 
 
 async def until(condition):

@@ -1,6 +1,8 @@
 """Publishing to an IPFS node: only public merged models, never updates."""
 
+import json
 import logging
+import shutil
 import time
 from collections.abc import Callable, Collection
 from contextlib import closing
@@ -101,6 +103,16 @@ async def test_each_experiment_keeps_its_initial_and_final_model_pinned(tmp_path
             assert node.pins.keys() == expected
             if not has_owners:
                 (tmp_path / "alice/content" / OWNERS_FILE).unlink()
+
+
+def test_the_archived_owners_keep_their_files(tmp_path) -> None:
+    archived = Path(__file__).parents[3] / "interop/released/lifetimes/1" / OWNERS_FILE
+    shutil.copy(archived, tmp_path)
+    with fake_kubo() as node, closing(KuboStore(tmp_path, node.multiaddr)) as store:
+        store.publish_for("third", True)
+        store.publish([])
+    before, after = (json.loads(path.read_text())["swarms"] for path in (archived, tmp_path / OWNERS_FILE))
+    assert after == before | {"third": []}
 
 
 @pytest.mark.parametrize("has_stopped", [True, False])
