@@ -55,7 +55,7 @@ def count_groups(table: TrainingTable, minimum: int) -> GroupCounts:
     for positions in table.categorical.values():
         indicators = table.inputs[:, positions] > 0
         counts[VALUES, positions] = _count_patients(indicators, table.patients)
-        counts[MISSING, positions.start] = _count_patients(~indicators.any(axis=1), table.patients)
+        counts[MISSING, positions.start] = _count_patients(indicators.sum(axis=1) == 0, table.patients)
     counts[PRESENT, OUTCOME] = _count_patients(np.ones(len(numbers), np.bool_), table.patients)
     if not table.classes:
         counts[VALUES, OUTCOME] = _count_patients(_is_uncommon(table.targets)[:, 0], table.patients)
@@ -92,7 +92,8 @@ def judge_totals(totals: Matrix, is_small_somewhere: NDArray[np.bool_], needed: 
 
 def find_kept_rows(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
     """Return the rows whose class is not left out."""
-    return ~table.class_indicators[:, verdicts[FIRST_CLASS:, OUTCOME] == Verdict.LEFT_OUT].any(axis=1)
+    is_left_out = verdicts[FIRST_CLASS:, OUTCOME] == Verdict.LEFT_OUT
+    return np.asarray(~table.class_indicators[:, is_left_out].any(axis=1))
 
 
 def find_unused_gaps(verdicts: NDArray[Any]) -> NDArray[np.bool_]:

@@ -28,12 +28,12 @@ def describe_small_groups(table: TrainingTable, is_small: NDArray[np.bool_], min
     """Return the risk of sums over the groups that are marked in `is_small`, or an empty string if there are none."""
     if not is_small.any():
         return ""
-    classes = [table.classes[index] for index in np.flatnonzero(is_small[FIRST_CLASS:, OUTCOME])]
-    is_rare = is_small[: FIRST_CLASS if classes else None].any(axis=0)  # A small class is small in every column.
-    columns = [name for name, positions in table.positions.items() if is_rare[positions].any()]
+    classes = [table.classes[index] for index in np.flatnonzero(is_small[FIRST_CLASS:, OUTCOME]).tolist()]
+    is_rare = is_small[: FIRST_CLASS if classes else None]  # A small class is small in every column.
+    columns = [name for name, positions in table.positions.items() if is_rare[:, positions].any()]
     groups = [f"the outcome {quote_names(classes)}"] * bool(classes)
     groups += [f"certain values or gaps in {quote_names(columns)}, in all or within a class"] * bool(columns)
-    subject = "an outcome to learn from" if is_rare[OUTCOME] else ", or ".join(groups)
+    subject = "an outcome to learn from" if is_rare[:FIRST_CLASS, OUTCOME].any() else ", or ".join(groups)
     return (
         f"Fewer than {minimum} of this site's training patients have {subject}. Other members may recover the values of "
         "those patients, up to their whole rows."
