@@ -92,7 +92,7 @@ class MaskedSite:
             risk = f"Masks need {colluders + 2} sites that train, but there are {sites}, so others can read this site's sums."
             return f"{risk} {self._site.readable_risk}".strip()
         cover = roll.count_cover(slot, colluders)
-        if risk := describe_width(self._table.inputs.shape[1], cover, "masks hide this site's among only"):
+        if risk := describe_width(self._table.inputs.shape[1], cover, "the masked total covers only"):
             return risk
         if read_check(state) is Check.OUTCOME:
             return ""

@@ -90,7 +90,8 @@ class Site:
         """The rows without the site's small groups. Unless it `censors`, it uses them only if there are none."""
         checked = check_training_rows(self.data.table, self.minimum.count)
         if checked.omissions and not self.minimum.is_predicting:
-            _log.warning("%s %s", " ".join(checked.omissions), self.minimum.consent_hint)
+            advice = "With all_rows=True and secure aggregation, three sites can use such rows."
+            _log.warning("%s %s %s", " ".join(checked.omissions), advice, self.minimum.consent_hint)
         if checked.warning and not self.minimum.is_predicting:
             _log.warning("%s", checked.warning)
         return SiteRows(self.data, checked, self.minimum.count)

@@ -68,4 +68,4 @@ def foresee_risk(table: TrainingTable, minimum: int, exposure: Exposure, sites: 
         return describe_readable_risk(table, minimum)
     partners = max(0, sites - exposure.colluders - 1)
     expected = table.patient_count + partners * max(table.patient_count, ASSUMED_PARTNER_PATIENTS)
-    return describe_width(table.inputs.shape[1], expected, "masks will probably hide this site's among only about")
+    return describe_width(table.inputs.shape[1], expected, "a masked total will probably cover only about")

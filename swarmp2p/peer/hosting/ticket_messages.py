@@ -220,6 +220,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "can_validate": _of_type(bool),
     "revision": _of_type(int),
     "observer": _of_type(bool),
+    "table_answer": _TEXT,
     "seat": _of_type(bool),
     "seats": _matching("[0-9a-f]*"),
     "experiment": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
