@@ -21,5 +21,9 @@ def reset_optimizers(module: torch.nn.Module) -> None:
 
 def _find_optimizers() -> list[Optimizer]:
     """Search the whole process, because most programs never pass their optimizer, and parameters do not refer to it."""
-    gc.unfreeze()  # Frozen objects are not listed.
-    return [item for item in gc.get_objects() if issubclass(type(item), Optimizer)]
+    classes = [Optimizer]
+    for parent in classes:
+        classes.extend(parent.__subclasses__())
+    gc.unfreeze()  # Frozen objects are not searched.
+    # `gc.get_objects` would also hold on to tuples that other threads are still building, which makes those fail.
+    return [item for item in gc.get_referrers(*classes) if issubclass(type(item), Optimizer)]

@@ -29,7 +29,7 @@ from swarmp2p.adapters.numpy import SwarmCallback
 weights, state = {{"steps": np.zeros(8)}}, {{"step": 0}}
 register_checkpoint(state=state)
 print({FORGED_FRAME!r})
-with SwarmCallback(weights=weights, weight=1) as callback:
+with SwarmCallback(weights=weights, weight=1, on_reset=lambda: state.update(step=0)) as callback:
     while not callback.stopped:
         weights["steps"][state["step"]] += 1
         state["step"] += 1
@@ -93,6 +93,22 @@ def test_an_interrupted_job_is_resubmitted_and_trains_each_step_once(member):
     learner.close()
     assert read_job_status(member.runner.home) is None
     assert json.loads((member.runner.folder / "results/training_state/index.json").read_text())["checkpoints"]
+
+
+def test_a_rollback_resets_the_state_that_an_earlier_run_has_saved(member, tmp_path):
+    learner = member.start()
+    initial = shutil.copy(learner.get_weights(), tmp_path / "initial")
+    for _ in range(2):
+        learner.set_weights(learner.get_weights())
+        learner.train(2)
+    learner.get_weights()
+    learner.close()
+    learner = member.start()
+    learner.reset_training_state()
+    learner.get_weights()
+    learner.set_weights(initial)
+    learner.train(1)
+    assert load_file(learner.get_weights())["steps"].tolist() == [1, 0, 0, 0, 0, 0, 0, 0]
 
 
 @pytest.mark.long
