@@ -416,7 +416,8 @@ class TrainingLoop:
         after_end: Pass `"load"` to reload the model of a swarm in which this process has already trained to the end.
             Otherwise that is an error, because the second fold of a cross-validation would start from a model that has
             seen its test data.
-        **options: Arguments of `SwarmPeer.open`, such as `home`, `listen` and `invitation`.
+        **options: Arguments of `SwarmPeer.open`, such as `home`, `listen` and `invitation`, and with a `ticket`,
+            `allow_validator`.
 
     Raises:
         ConfigError: If an argument is missing, unknown or invalid.

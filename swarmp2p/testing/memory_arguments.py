@@ -16,7 +16,19 @@ from swarmp2p.peer.options import MemberKeywords, require_known_keywords
 from swarmp2p.peer.path_arguments import anchor_path_arguments
 
 IGNORED_ARGUMENTS = frozenset(
-    {"home", "manifest", "experiment", "listen", "announce", "mdns", "relay", "validators", "on_message"}
+    {
+        "home",
+        "manifest",
+        "experiment",
+        "listen",
+        "announce",
+        "mdns",
+        "relay",
+        "validators",
+        "on_message",
+        "start_from",
+        "recover",
+    }
 )
 """The arguments that say where a real swarm runs. They are accepted, so that a test can use an app's own settings."""
 FOUNDER_ARGUMENTS = frozenset(MemberKeywords.__annotations__) - IGNORED_ARGUMENTS

@@ -192,7 +192,7 @@ def find_manifest(home: str | Path) -> Path | None:
 
 def is_usual_manifest(home: Path, manifest: Path) -> bool:
     """Return whether a home keeps its current experiment's manifest at this path, even if a switch has moved it away."""
-    relative = read_saved_command_state(home / MANIFEST_LOCATION_FILE).get("relative", MANIFEST_FILE)
+    relative: str = read_saved_command_state(home / MANIFEST_LOCATION_FILE).get("relative", MANIFEST_FILE)
     return manifest.resolve() == (home.resolve() / relative).resolve()
 
 

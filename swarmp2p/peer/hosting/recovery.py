@@ -3,11 +3,12 @@
 import logging
 import shutil
 from dataclasses import replace
+from functools import partial
 
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.files import open_atomic_write
+from swarmp2p.common.files import link_or_copy, open_atomic_write
 from swarmp2p.control.audit.record import Record, record_path
 from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.core.config import UNLIMITED_ROUNDS
@@ -181,7 +182,7 @@ class Recovery:
     def _keep_final_model(self, swarm: ReportedSwarm, merge: Merge) -> None:
         model = self._histories.model_path(merge)
         path = self._ctx.home.path / FINAL_MODEL_FILE
-        write_exported_model(model, path, rule_from_id(swarm.terms.rule), lambda: shutil.copyfile(model, path))
+        write_exported_model(model, path, rule_from_id(swarm.terms.rule), partial(link_or_copy, model, path))
         _log.warning("%s", mark_finished(self._ctx.home.path))
 
 
