@@ -5,6 +5,7 @@ STEPS records earlier kills, so each run gets one step further.
 """
 
 import hashlib
+import json
 import os
 import re
 import signal
@@ -22,6 +23,8 @@ PASSING = re.compile(
 """Ignored files: those that record no progress, and the peer's own, which the chaos runs cover."""
 BY_CONTENT = re.compile(r"/tickets/|/papers/|accepted\.json|experiment\.json")
 """Files for which each new content counts as a new step."""
+BY_EXPERIMENT = re.compile(r"(?<!default)/(swarm\.toml|invitation\.json)")
+"""Files whose writing counts once for each experiment of a fleet's founder."""
 TRANSACTIONS = 4
 """The maximum number of transactions after which one command is killed."""
 
@@ -43,6 +46,8 @@ def watched(rename: Any) -> Any:
             kept = re.sub(rb'"secret".*|"(expires|deadline)".*|0x\w{130}', b"", Path(source).read_bytes())
             name = f"{re.sub(r'invite-.*', '', name)} {hashlib.sha256(kept).hexdigest()[:8]}"
         name = re.sub("/validator/[0-9a-f]{32}", "/validator/ID", name)  # An interrupted attempt may begin a new chain.
+        if BY_EXPERIMENT.search(name) and (state := Path("home/experiment.json")).exists():
+            name = f"{name} in {json.loads(state.read_bytes())['current']}"
         step(f"before {name}")
         rename(source, target, **more)
         step(f"after {name}")
