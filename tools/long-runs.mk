@@ -274,6 +274,9 @@ accept-migration: $(VENV) $(MIGRATION) ## Compare Flower apps and NVIDIA FLARE j
 accept-embedding: $(VENV) $(VALIDATOR) ## Test apps that create and join swarms, the FastAPI example, and fleets
 	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 $(or $(ARGS),interop/acceptance/embedding/accept_*.py)
 
+accept-lifecycle: $(VENV) $(VALIDATOR) ## Move a fleet of 0.4.0 to validators, recover from old backups, and kill the founder at each step
+	$(BIN)/python -m pytest -rP -o faulthandler_timeout=3600 interop/acceptance/accept_lifecycle.py $(ARGS)
+
 accept-peers: $(VENV) $(JAVASCRIPT) ## Run the scenarios of --peer-command with correct and broken members, and from the light set-up
 	$(BIN)/python -m pytest -v interop/acceptance/accept_peers.py $(ARGS)
 

@@ -144,7 +144,7 @@ def test_only_a_new_experiment_gets_the_callbacks_defaults(tmp_path, inside_crea
     stored = SwarmDraft({"members": 2}).build(bytes(20))
     assert stated.build(bytes(20)).metric.name == "loss"
     assert stated.build(bytes(20), stored) == stored
-    assert stated.raised_rounds(stored) is None
+    assert stated.rounds is None
 
 
 @pytest.mark.parametrize(
