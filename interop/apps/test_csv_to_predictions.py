@@ -126,7 +126,7 @@ def test_a_partner_with_few_events_decides_before_it_signs(consents: bool, tmp_p
         key = "send_small_groups" if consents else "stay_out"
         (partner.folder / "data/own.toml").write_text(re.findall(rf"{key} = \[.*\]", said)[0])
         said += partner(*accept, given="y\n")
-        opened.until(f"(?s)south will {'train on all' if consents else 'only evaluate'}.*Created the swarm")
+        opened.until(f"(?s)south will {'train, and has consented' if consents else 'only evaluate'}.*Created the swarm")
         output = partner("run")
         opened.until(BEST)
         assert bool(re.search("south: .*only evaluates", founder("status"))) != consents

@@ -12,7 +12,12 @@ import pytest
 from safetensors.numpy import load_file
 
 from interop.released import make_boosted_project
-from interop.released.make_table_project import ARCHIVES, UNFINISHED_ARCHIVES, simulate_nonlinear_patients
+from interop.released.make_table_project import (
+    ARCHIVES,
+    MASKED_ARCHIVES,
+    UNFINISHED_ARCHIVES,
+    simulate_nonlinear_patients,
+)
 from interop.support.cli_runner import Site, run_in_process
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p import load_model, load_weights, table
@@ -119,3 +124,22 @@ def test_an_unfinished_project_adds_to_its_trees_and_predicts(commit: str, tmp_p
     risk = load_model(partner.folder).predict(tmp_path / "new.csv").probability_yes
     only_trees_know = ((new.weight - 80).abs() > 15) & (new.grade <= 2)
     assert risk[only_trees_know].mean() > 0.7
+
+
+@pytest.mark.needs("sandbox")
+@pytest.mark.parametrize("file", sorted(MASKED_ARCHIVES.glob("*.tar.xz")), ids=lambda file: file.name)
+def test_a_masked_project_resumes_with_its_small_site_and_grows_trees(file: Path, tmp_path: Path) -> None:
+    require_tools()
+    unpack(file, tmp_path)
+    with Namespace() as host, ExitStack() as stack:
+        founder, *partners = (
+            Site(stack, tmp_path / name / "heart", within=host.within) for name in ("founder", "partner", "small")
+        )
+        node = founder.start("run")
+        for run in [site.start("run") for site in partners]:
+            run.ends()
+        node.until("Saved the best model to")
+        assert founder("sites").count(", alone") == 3
+    model = BoostedModel.load(partners[1].folder / "me")
+    assert model.n_trees_
+    assert model.failures_ == []

@@ -1,9 +1,10 @@
-"""Archive two sites' folders after or during a swarm on tables, as the code of a commit writes them.
+"""Archive the sites' folders after or during a swarm on tables, as the code of a commit writes them.
 
-python -m interop.released.make_table_project [--unfinished] COMMIT
+python -m interop.released.make_table_project [--unfinished | --masked] COMMIT
 """
 
 import argparse
+import copy
 import json
 import signal
 from pathlib import Path
@@ -17,6 +18,7 @@ from interop.support.cli_runner import Site, complete_draft, edit, tickets_of
 
 ARCHIVES = Path(__file__).parent / "table_projects"
 UNFINISHED_ARCHIVES = Path(__file__).parent / "unfinished_table_projects"
+MASKED_ARCHIVES = Path(__file__).parent / "masked_table_projects"
 MAX_ROUNDS = 122
 ARCHIVED_ROUNDS = 13
 PARTNER_SETTINGS = """\
@@ -101,12 +103,41 @@ def train_halfway(founder: Site, partner: Site, mail: Path) -> None:
     (mail / "status.json").write_text(status)
 
 
+def train_masked(founder: Site, partner: Site, mail: Path) -> None:
+    """Train the default script at three sites, one of which has three cases, and stop during the linear fit."""
+    small = copy.copy(partner)
+    small.folder = partner.folder.with_name("small")
+    small.folder.mkdir()
+    for seed, site in enumerate((founder, partner, small)):
+        rows = simulate_nonlinear_patients(seed, 100 if site is small else 400)
+        is_kept = (rows.sick == "no") | (rows.groupby("sick").cumcount() < 3) | (site is not small)
+        rows[is_kept].to_csv(site.folder / "patients.csv", index=False)
+    founder("new", "heart", "--data", "patients.csv")
+    complete_draft(founder.cd("heart"), rounds=MAX_ROUNDS)
+    edit(founder.folder / "draft.toml", "timing.interval", f"{ABANDON_AFTER}\ntiming.interval")
+    edit(founder.folder / "program/train.py", "max_trees=1000", "max_trees=12")
+    node = founder.start("open", "south", "east", "--listen", "127.0.0.1:4001", "--days", DAYS)
+    tickets = dict(zip((partner, small), tickets_of(node, "south", "east"), strict=True))
+    for accepting in [site.start("accept", tickets[site], "--data", "patients.csv", "--yes") for site in tickets]:
+        accepting.ends()
+    for site in tickets:
+        site.cd("heart")
+    runs = [site.start("run") for site in tickets]
+    runs[0].until("round number 20 ")
+    for run in runs:
+        run.kill()
+    node.interrupt()
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--unfinished", action="store_true", help="stop the swarm during training")
+    parser.add_argument("--masked", action="store_true", help="stop a swarm of three sites during training")
     parser.add_argument("commit")
     options = parser.parse_args()
-    if options.unfinished:
+    if options.masked:
+        write_archive(options.commit, MASKED_ARCHIVES, train_masked, ("*/heart", "*/*.csv"))
+    elif options.unfinished:
         write_archive(options.commit, UNFINISHED_ARCHIVES, train_halfway, ("*/heart", "*/*.csv", "mail"))
     else:
         write_archive(options.commit, ARCHIVES, train, ("*/heart", "*/*.csv", "*/own.toml"))

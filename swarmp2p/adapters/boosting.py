@@ -247,7 +247,7 @@ class BoostingLearner(BoostedModel):
             self._require_mean(self._loaded[ROLL_TENSOR], 0)
             self._update = self._masked_site.train(self._model, exposure, self._place)
             self._weigh(0 if self._masked_site.is_out else len(site.data.table.inputs))
-            self._only_evaluates |= site.minimum.stays_out and not self._masked_site.has_summed
+            self._only_evaluates = self._masked_site.only_evaluates
         elif exposure.kind == "masked_sums" or is_masked_fit(self._model):
             raise ConfigError(
                 "This swarm or its model masks the sums over all rows, which needs secure aggregation and `all_rows=True`.",

@@ -36,12 +36,12 @@ from swarmp2p.common.project_dir import (
 )
 from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.study_run import StudyRunSettings
-from swarmp2p.common.table_program import uses_default_model
+from swarmp2p.common.table_program import MASKED_SITE_COUNTS, uses_default_model
 from swarmp2p.common.terminal import print_lines
 from swarmp2p.control.terms.draft import Draft, Layer, warn_of_unused
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, uses_secure_aggregation
+from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, hides_only_sums, uses_secure_aggregation
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Phase
@@ -614,7 +614,6 @@ def simulate_swarm_with_script(
     )  # The members wait for each other, so they cannot be separate jobs in a queue.
     draft = SimulationSettings(settings).draft
     terms = replace(terms, max_rounds=draft.value("rounds"), sync_interval=draft.value("sync_interval"))
-    merge = {"rule": terms.rule, "apply": terms.apply} | draft.document().get("merge", {})
     results, learners = runner.clear_trial_output(alone=False), dict[int, TrainingScriptProxyLearner]()
     devices = visible_gpus() if gpus is None else select_gpus(gpus)
     on_round, baselines = settings.pop("on_round"), threading.local()
@@ -628,6 +627,9 @@ def simulate_swarm_with_script(
     program = TrainingScriptBundle.read(runner.folder / TRAINING_SCRIPT_DIR)
     with runner.trial(program, terms, approved=runner.has_approved) as make_learner:
         members = members or _count_data_partitions(make_learner, partition, seed)
+        merge = {"rule": terms.rule, "apply": terms.apply} | draft.document().get("merge", {})
+        if hides_only_sums(merge["rule"]) and (members not in MASKED_SITE_COUNTS or settings.get("leave_one_out")):
+            merge["rule"] = settings["rule"] = "weighted_mean"  # Real sites could not mask their sums either.
 
         def learner_for_member(_: Any, member: int | None) -> TrainingScriptProxyLearner:
             part = {"member": member, "members": members, "partition": partition, "seed": seed}

@@ -146,6 +146,33 @@ def test_the_width_is_judged_without_the_largest_partner():
     assert "no site" in fit(make_learners(draw_tables(*counts, columns=400), stay_out=True)).failures_[0]
 
 
+def test_columns_that_few_patients_have_are_judged_by_those_patients():
+    tables = draw_tables(*[(200, 200)] * 4, columns=50)
+    for index, (x, _) in enumerate(tables):
+        x.iloc[(x.index % 16 > 0) | (index < 3), 4:] = np.nan
+    with pytest.raises(ConfigError, match=r"46 input columns.*about 25\b"):
+        merge_until(Stage.SCALING, make_learners(tables))
+    assert "only evaluated" in fit(make_learners(tables, stay_out=True)).failures_[0]
+
+
+def test_a_site_whose_only_class_is_left_out_hides_nobody(caplog):
+    tables = draw_tables((50, 40, 0), (50, 40, 0), (0, 0, 8), (50, 40, 0))
+    with pytest.raises(ConfigError, match="need 3 sites"):
+        merge_until(Stage.SCALING, make_learners(tables[:3], 3))
+    assert "only evaluated" in fit(make_learners(tables, 3)).failures_[0]
+    assert caplog.text.count("only if this site consents") == 1
+
+
+def test_trees_use_a_column_that_the_linear_model_leaves_out():
+    tables = draw_tables((200, 200), (50, 40), (50, 40))
+    for (x, y), measured in zip(tables, (400, 3, 0), strict=True):
+        x["platelets"] = (200 + 100 * y + x.x3).where(x.index < measured)
+    sites = [BoostingLearner(x[["x2", "platelets"]], y, classes=[0, 1], all_rows=True, max_trees=9) for x, y in tables]
+    model = fit(sites)
+    assert "'platelets'" in model.omissions_[0]
+    assert (model.predict(tables[0][0]) == tables[0][1]).mean() > 0.9
+
+
 def test_one_of_two_sites_decides_on_its_small_groups():
     tables = draw_tables((50, 40), (50, 9))
     with pytest.raises(ConfigError, match="outcome '1'"):
@@ -161,9 +188,9 @@ def test_one_of_two_sites_decides_on_its_small_groups():
 def test_a_late_site_is_judged_as_if_it_had_no_masks(stage):
     *tables, large, small = draw_tables((50, 40), (50, 9), (50, 3), (50, 30), (50, 3))
     model = merge_until(stage, make_learners(tables))[-1]
-    assert_is_pooled(fit(make_learners([*tables, large]), model), [*tables, large])
     with pytest.raises(ConfigError, match="began without this site"):
-        fit(make_learners([*tables, small]), model)
+        merge_until(stage, make_learners([*tables, small]), model)
+    assert_is_pooled(fit(make_learners([*tables, large]), model), [*tables, large])
     without = fit(make_learners([*tables, small], stay_out=True), model)
     assert_is_pooled(without, tables)
     assert "only evaluated" in without.failures_[0]

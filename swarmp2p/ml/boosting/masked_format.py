@@ -35,8 +35,9 @@ def initial_tensors(model: Tensors, classes: int) -> Tensors:
     groups = (FIRST_CLASS + classes, len(model["sums.importance"]) + 1)
     return {
         **{f"{name}.high": np.zeros_like(model[name]) for name in (*_INTEGERS, "sums.trees")},
-        **{name: np.zeros(1) for name in ("fit.check", "fit.min_sites", "sums.scale")},
+        **{name: np.zeros(1) for name in ("fit.check", "fit.min_sites", "sums.scale", "sums.has_rows")},
         **{name: np.zeros(slots.SLOTS) for name in ("fit.slots", "fit.summed")},
+        "sums.measured": np.zeros_like(model["scaler.present"]),
         "fit.groups": np.zeros(groups, np.float32),
         "sums.groups": np.zeros((2, *groups), np.float32),
         ROLL_TENSOR: np.zeros((slots.SLOTS, ENTRY_LENGTH)),

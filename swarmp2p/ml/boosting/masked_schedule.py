@@ -51,11 +51,14 @@ def next_state(schedule: Schedule, merged: Tensors, colluders: int, *, may_grow_
     has_other_sites = check > Check.SITES and (roll.is_training != (merged["fit.slots"] > 0.5)).any()
     if check is Check.NONE or Status.CHANGED in roll.statuses or has_other_sites:
         return cleared(state, *FITTED, "stage", "log_rows") | scalars({"fit.check": Check.SITES})
+    sites = roll.is_training * 1.0
+    if check is Check.DONE:  # The first round of the scaling has no sums, so a site could still leave in it.
+        summed = {"fit.summed": sites} | scalars({"fit.min_sites": sites.sum()})
+        return (
+            state if Status.NEW in roll.statuses else schedule.next_state(merged, may_grow_trees=may_grow_trees)
+        ) | summed
     if Status.NEW in roll.statuses:
         return state
-    if check is Check.DONE:
-        return schedule.next_state(merged, may_grow_trees=may_grow_trees)
-    sites = roll.is_training * 1.0
     state |= scalars({"fit.check": check + 1})
     if check is Check.SITES:
         if sites.sum() < read_count(merged, "fit.min_sites"):
@@ -68,10 +71,10 @@ def next_state(schedule: Schedule, merged: Tensors, colluders: int, *, may_grow_
     judged = judge_totals(np.rint(capped * roll.minimum), small_sites > 0.5, (colluders + 1) * roll.minimum)
     verdicts = read_verdicts(merged)
     if has_summed.any():  # The totals with and without a group would reveal the earlier sites' part of it.
-        judged[verdicts == Verdict.LEFT_OUT] = Verdict.LEFT_OUT
+        judged[(verdicts == Verdict.LEFT_OUT) & (small_sites > 0.5)] = Verdict.LEFT_OUT
     verdicts[:, check.columns] = judged[:, check.columns]
     state["fit.groups"] = verdicts.astype(np.float32)
     if check is Check.OUTCOME:
         return state
-    checked = {name: state[name] for name in ("fit.check", "fit.groups")} | scalars({"fit.min_sites": sites.sum()})
-    return schedule.next_state(merged | checked | {"fit.summed": sites}, may_grow_trees=may_grow_trees)
+    checked = {name: state[name] for name in ("fit.check", "fit.groups", "fit.summed")}
+    return schedule.next_state(merged | checked, may_grow_trees=may_grow_trees)

@@ -74,6 +74,11 @@ class RollCall:
         return int(self.minimums[self.is_training].max(initial=1))
 
     @property
+    def total_patients(self) -> int:
+        """The number of patients at the training sites."""
+        return int(self.patients[self.is_training].sum())
+
+    @property
     def smallest_share(self) -> float:
         """The weight that every site gives its counts in the mean."""
         return float(self.shares[self.is_training].min(initial=1))

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 from swarmp2p.ml.boosting import linear, masked_format, missing, scaling, slots
 from swarmp2p.ml.boosting.bins import choose_grid
@@ -33,6 +34,8 @@ MAX_ROUNDS = LAST_RESTART_ROUND + _MAX_ROUNDS_BEFORE_TREES + 2
 """The number of merges within which training ends."""
 _START_SCALE = 32
 """The divisor of the round in `fit.start`, which keeps its changes within the range of secure aggregation."""
+_UNSCALED_DEVIATION = 128
+"""The stand-in for a column that a masked fit has left out. Its bins then reach from 0.004 to 3,840."""
 PATIENCE = 6
 MIN_RELATIVE_GAIN = 1e-3
 """The part of the validation loss that further trees must remove to be kept."""
@@ -130,7 +133,7 @@ class Schedule:
                     state["fit.failures"] = np.array([not linear.has_converged(state), not is_complete], np.float64)
             state = cleared(state, "search.", f"{missing.PREFIX}search.")
             if may_grow_trees:
-                return state | {"trees.grid": choose_grid(*read_scaling(merged))} | scalars({"stage": Stage.TREES})
+                return state | {"trees.grid": _choose_grid(merged)} | scalars({"stage": Stage.TREES})
         elif stage is Stage.TREES and may_grow_trees:
             return state | self._add_trees(merged, is_complete=is_complete)
         return state | scalars({"stage": Stage.FINISHED})
@@ -167,6 +170,17 @@ def count_stage_rounds(model: Tensors) -> int:
     """Return the number of rounds that the sites have spent on scaling or on the linear fit, including this model's."""
     start = {"start": model["fit.start"] * _START_SCALE} if read_version(model) > 1 else scalars({"start": 1})
     return read_count(model, "round") - read_count(start, "start")
+
+
+def _choose_grid(merged: Tensors) -> NDArray[np.int64]:
+    means, deviations = read_scaling(merged)
+    is_unscaled = (
+        (np.abs(means) < slots.MIN_SHARE)
+        & (merged["scaler.exponent"] == 0)
+        & (merged["scaler.square"] < slots.MIN_SHARE)
+        & is_masked_fit(merged)
+    )
+    return choose_grid(means, np.where(is_unscaled, _UNSCALED_DEVIATION, deviations))
 
 
 def _begin(stage: Stage, merged: Tensors) -> Tensors:

@@ -3,11 +3,13 @@
 The sentences name the site's small groups, so they must stay at the site.
 """
 
+from typing import Any
+
 import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.ml.disclosure.exposure import Exposure
-from swarmp2p.ml.disclosure.group_counts import FIRST_CLASS, OUTCOME, count_groups
+from swarmp2p.ml.disclosure.group_counts import FIRST_CLASS, OUTCOME, PRESENT, count_groups
 from swarmp2p.ml.disclosure.training_rows import PATIENTS_PER_INPUT, TrainingTable, check_training_rows, quote_names
 
 ASSUMED_PARTNER_PATIENTS = 100
@@ -22,6 +24,15 @@ def describe_width(inputs: int, patients: int, whose: str) -> str:
         f"The table has {inputs:,} input columns, which need {PATIENTS_PER_INPUT * inputs:,} patients, but {whose} "
         f"{patients:,}. Other members may recover whole rows: all values of a patient, and the outcome."
     )
+
+
+def describe_wide_block(measured: NDArray[Any]) -> str:
+    """Return the risk of columns that only some patients have, such as genes, given the patients behind each one's sums."""
+    patients = np.rint(np.sort(measured[measured > 0])).astype(int)
+    widths = np.arange(1, len(patients) + 1)
+    if not len(wide := widths[PATIENTS_PER_INPUT * widths > patients]):
+        return ""
+    return describe_width(wide[-1], patients[wide[-1] - 1], "the sums of those columns cover only about")
 
 
 def describe_small_groups(table: TrainingTable, is_small: NDArray[np.bool_], minimum: int) -> str:
@@ -45,7 +56,9 @@ def describe_readable_risk(table: TrainingTable, minimum: int) -> str:
     varying = int((np.fmax.reduce(table.inputs) > np.fmin.reduce(table.inputs)).sum())
     if risk := describe_width(varying, table.patient_count, "this site has"):
         return risk
-    if risk := describe_small_groups(table, count_groups(table, minimum).is_small, minimum):
+    counts = count_groups(table, minimum)
+    risk = describe_small_groups(table, counts.is_small, minimum)
+    if risk := risk or describe_wide_block(counts.patients[PRESENT, :OUTCOME]):
         return risk
     checked = check_training_rows(table, minimum)
     if not checked.omissions:

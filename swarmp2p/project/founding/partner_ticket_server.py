@@ -129,6 +129,11 @@ class PartnerTicketServer(TicketServer):
         if (answer := ANSWER_DESCRIPTIONS.get(request.table_answer)) and self._answers.get(issued.name) != answer:
             self._answers[issued.name] = answer
             self._report(f"{issued.name} {answer}")
+            certain = self._terms.initial_members - [*self._answers.values()].count(ANSWER_DESCRIPTIONS["stays_out"])
+            if self._terms.masked and not self._terms.founded and certain < self._terms.f + 2:
+                self._report(
+                    "Too few sites may train for masks to hide them. The others will then be asked for consent."
+                )
         if change := self._programs.read_state().active_change:
             offer = replace(offer, change=change.to_json())
         if self._terms.founded:

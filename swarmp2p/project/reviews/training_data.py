@@ -14,7 +14,8 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.disclosure.exposure import Exposure
-from swarmp2p.ml.disclosure.risks import describe_censored_risk, foresee_risk
+from swarmp2p.ml.disclosure.group_counts import count_groups
+from swarmp2p.ml.disclosure.risks import describe_censored_risk, describe_small_groups, foresee_risk
 from swarmp2p.ml.disclosure.training_rows import check_training_rows
 from swarmp2p.ml.tabular.data_dictionary import SiteSettings, parse_data_dictionary_text, read_site_settings
 from swarmp2p.peer.update_exposure import find_exposure
@@ -24,14 +25,18 @@ from swarmp2p.sandbox.script_data import find_project_table
 from swarmp2p.sandbox.site_minimum import SiteMinimum, read_site_minimum
 
 ANSWER_DESCRIPTIONS = {
-    "trains": "will train on all its rows, and needs no consent for that.",
-    "consents": "will train on all its rows, and has consented to what they may reveal.",
+    "trains": "will train, and has had nothing to decide so far.",
+    "consents": "will train, and has consented to what its sums may reveal.",
     "stays_out": "will only evaluate, unless masks protect its patients. The model may lack its data.",
 }
 """What the inviter is told about a site, by the result of `read_answer`."""
 _CONSENTED = (
     "This site has consented for this script, so it sends sums from which other members may recover its patients' whole "
     "rows. To withdraw that, remove the code from `send_small_groups` in own.toml."
+)
+_POOLED = (
+    "This site's small groups are used if all sites together have enough such patients, and are otherwise left out. You need "
+    "not do anything. Only if you consent are they always used, at this risk:"
 )
 _STAYS_OUT = (
     "Wherever this site would have to consent, it stays out and only evaluates. To change that, remove the code from "
@@ -164,6 +169,11 @@ def _check_files(
     x = rows.iloc[split_patients(rows.index).train]
     _, table = encode_training_table(x.drop(columns=dictionary.label), x[dictionary.label], None, x.index)
     if not question.censors:
-        return _Findings(foresee_risk(table, question.minimum, question.exposure, question.sites))
+        if (
+            risk := foresee_risk(table, question.minimum, question.exposure, question.sites)
+        ) or not question.exposure.is_masked:
+            return _Findings(risk)
+        small = describe_small_groups(table, count_groups(table, question.minimum).is_small, question.minimum)
+        return _Findings("", (f"{_POOLED} {small}",) if small else ())
     checked = check_training_rows(table, question.minimum)
     return _Findings(describe_censored_risk(table, checked.group.size), tuple(checked.omissions), checked.warning)
