@@ -41,7 +41,7 @@ def test_proofs() -> None:
 def test_relay_strings_and_passes() -> None:
     for case in VECTORS["relays"]:
         relay = RelayString(bytes.fromhex(case["address"]), _endpoints(case), bytes.fromhex(case["secret"]))
-        assert RelayString.find_all(case["text"]) == [relay]
+        assert RelayString.find_all(case["text"]) == [RelayString.parse(case["text"])] == [relay]
         assert str(relay) == case["text"]
         assert relay.pass_for(bytes.fromhex(case["founder"])).to_bytes().hex() == case["pass"]
 

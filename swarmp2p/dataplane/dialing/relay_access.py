@@ -93,6 +93,11 @@ class RelayString:
         return format_token(_LABEL, body, _checksum)
 
     @classmethod
+    def parse(cls, text: str) -> Self:
+        """Return the first result of `find_all`."""
+        return cls.find_all(text)[0]
+
+    @classmethod
     def find_all(cls, text: str) -> list[Self]:
         """Read every relay string in a pasted text. Raise `ConfigError` if there is none, or if one is damaged."""
         tokens, damaged_labels = find_tokens(text, _checksum)

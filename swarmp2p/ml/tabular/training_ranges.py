@@ -5,6 +5,7 @@ that makes all values nearly 0. The other sites' ranges are unknown, so the pool
 model stand in for them.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 import numpy as np
@@ -18,6 +19,9 @@ UNCHECKED, PLAUSIBLE, TOO_LOW, TOO_HIGH = VERDICTS = range(4)
 MIN_TRAINING_VALUES = 20
 _MIN_SHIFTED_ROWS = 5
 _ORDINARY_DEVIATIONS = 3
+_MIN_WIDE_COLUMNS = 500
+_CHANCE_FRACTION = 0.01
+"""The part of a wide table's columns in which an ordinary row may lie far from the few training rows."""
 
 
 def compare_with_training(
@@ -26,11 +30,19 @@ def compare_with_training(
     """Return one of `VERDICTS` for each cell of `rows`. Missing values and categories are `PLAUSIBLE`."""
     verdicts = np.full(rows.shape, PLAUSIBLE, np.int8)
     numeric = [(position, name) for position, name in enumerate(rows) if rows[name].dtype.kind == "f"]
+    by_key = defaultdict[object, list[ScaledColumn]](list)
+    for column in scaled:
+        by_key[column.key].append(column)
     for index, (position, name) in enumerate(numeric):
         if rows[name].notna().any():
             seen = [table[name] for table in tables if name in table and table[name].dtype.kind == "f"]
-            pooled = [column for column in scaled if column.key in (name, index)]
+            pooled = by_key[name] + by_key[index]
             verdicts[:, position] = _compare_column(rows[name].to_numpy(), np.concatenate([[], *seen]), pooled)
+    if len(numeric) >= _MIN_WIDE_COLUMNS:
+        is_far = verdicts > PLAUSIBLE
+        is_ordinary_row = is_far.sum(axis=1, keepdims=True) <= _CHANCE_FRACTION * len(numeric)
+        is_shifted_column = is_far.sum(axis=0) >= max(_MIN_SHIFTED_ROWS, len(rows) / 2)
+        verdicts[is_far & is_ordinary_row & ~is_shifted_column] = PLAUSIBLE
     return verdicts
 
 

@@ -156,3 +156,13 @@ def test_a_row_with_an_unexpected_value_does_not_stop_the_others(tmp_path):
     path.write_text("age,ward,drug\n480,a,x\n600,a,x\n720,a,x")
     with pytest.raises(ConfigError, match=r"age\.factor"):
         read_prediction_table(path, DataDictionary(fields), None, (), fields)
+
+
+def test_a_wide_table_marks_shifted_rows_and_columns_but_not_chance():
+    training, rows = (pd.DataFrame(part) for part in np.split(np.random.default_rng(0).standard_t(5, (60, 500)), 2))
+    rows.iloc[0] += 100
+    rows[7] += 100
+    is_marked = compare_with_training(rows, [training]) != PLAUSIBLE
+    assert is_marked[0].all()
+    assert is_marked[:, 7].all()
+    assert not np.delete(is_marked[1:], 7, axis=1).any()
