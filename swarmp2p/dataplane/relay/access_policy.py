@@ -1,6 +1,7 @@
 """A standalone relay's secret and its dropped swarms, which the operator can change while the relay runs."""
 
 import hmac
+import os
 import secrets
 import time
 from collections.abc import Callable, Sequence
@@ -109,5 +110,10 @@ def _read_relay_key(home: Path) -> Key:
         raise ConfigError(
             f"No standalone relay of this release has run in {home}.",
             "Pass the relay's directory as --home. After an upgrade, restart the relay first.",
+        )
+    if (home / KEY_FILE).stat().st_uid != os.geteuid():
+        raise ConfigError(
+            f"The relay in {home} belongs to another user, who could not read the files that this command writes.",
+            "Run the command as that user, with `sudo -u USER`.",
         )
     return key_of(home)

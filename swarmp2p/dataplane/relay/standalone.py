@@ -46,7 +46,7 @@ from swarmp2p.dataplane.network.tcp import enable_keepalive
 from swarmp2p.dataplane.relay.access_policy import AccessPolicy, members_file
 from swarmp2p.dataplane.relay.refusals import UNKNOWN_SWARM, Refusals
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
-from swarmp2p.dataplane.relay.stream_splicing import RelayLimits, SocketPairForwarder, Throttle
+from swarmp2p.dataplane.relay.stream_splicing import GUESTS, RelayLimits, SocketPairForwarder, Throttle
 
 _log = logging.getLogger(__name__)
 
@@ -61,8 +61,6 @@ GUEST_CALLS_PER_SECOND = 50.0
 """The rate at which those keys can make a member answer calls."""
 GUEST_CALL_BURST = 128
 POLICY_POLL_INTERVAL = 1.0
-_GUESTS: Address = b""
-"""The account for the traffic of those keys, which together get one member's bandwidth."""
 
 
 @dataclass(eq=False, slots=True)
@@ -106,7 +104,7 @@ class _Swarm:
         self.relay.may_connect_directly = lambda caller, callee: {caller, callee} <= self.members
         self.relay.only_forwards = True
         self.relay.on_refusal = lambda reason, key: refusals.record(self.name, reason, f"0x{key.hex()}")
-        self.relay.splicer.account_of = lambda key: key if key in self.members else _GUESTS
+        self.relay.splicer.account_of = lambda key: key if key in self.members else GUESTS
         self._file = file
         self._save_lock = trio.Lock()
         self.members = {founder}
@@ -237,7 +235,7 @@ class StandaloneRelayServer:
         while True:
             await trio.sleep(POLICY_POLL_INTERVAL)
             try:
-                self.policy = await trio.to_thread.run_sync(AccessPolicy.load, self._home, self._key)
+                self.policy = AccessPolicy.load(self._home, self._key)  # During a flood, no thread may be available.
                 is_readable = True
             except (SwarmError, OSError) as error:
                 if is_readable:

@@ -5,6 +5,7 @@ On Linux the kernel moves the data with splice(2), so it never enters this proce
 
 import contextlib
 import fcntl
+import itertools
 import logging
 import math
 import os
@@ -36,6 +37,11 @@ MAX_PING_BYTES = 128
 """A bound on the size of an encrypted ping together with a reply. Anything larger restores the probes."""
 _BANDWIDTH_BURST_SECONDS = 0.125
 """Seconds' worth of a member's bandwidth that may be sent at once. Tiny transfers would occupy a whole CPU core."""
+GUESTS: Address = b""
+"""The account for the traffic of all keys that are not members, which together get one member's bandwidth."""
+MAX_FAST_GUEST_PAIRS = 4
+"""The number of their connections whose buffers may grow. Each can hold about 20 MB in the kernel if nobody reads."""
+GUEST_BUFFER_BYTES = 32 << 10
 
 
 class UserspaceBuffer:
@@ -120,6 +126,7 @@ class _RelayedConnectionState:
     traffic: MemberRelayUsage
     idle_timeout: float
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    max_bytes: int = _MAX_BYTES_PER_SPLICE
 
     def restart_timeout(self) -> None:
         self.scope.deadline = trio.current_time() + timeouts.scale_for_latency(self.idle_timeout)
@@ -192,6 +199,10 @@ class SocketPairForwarder:
         pair.traffic.pairs += 1
         try:
             with first, second, pair.scope:
+                if self.account_of(member) == GUESTS and pair.traffic.pairs > MAX_FAST_GUEST_PAIRS:
+                    pair.max_bytes = GUEST_BUFFER_BYTES
+                    for end, option in itertools.product((first, second), (socket.SO_RCVBUF, socket.SO_SNDBUF)):
+                        end.setsockopt(socket.SOL_SOCKET, option, GUEST_BUFFER_BYTES)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._copy_one_way, pair, first, second)
                     nursery.start_soon(self._copy_one_way, pair, second, first)
@@ -237,7 +248,7 @@ class SocketPairForwarder:
         at EOF.
         """
         traffic = pair.traffic
-        count = pipe.fill(source, min(traffic.throttle.max_bytes, self.total.max_bytes))
+        count = pipe.fill(source, min(pair.max_bytes, traffic.throttle.max_bytes, self.total.max_bytes))
         traffic.throttle.charge(count)
         self.total.charge(count)
         traffic.bytes_copied += count

@@ -9,6 +9,7 @@ from functools import partial
 import httpx
 import pytest
 import trio
+import trio.testing
 from click.testing import CliRunner
 
 from swarmp2p.cli.relay import _prints_to_journal, relay_command
@@ -16,7 +17,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.dialer import NoRouteError
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
-from swarmp2p.dataplane.relay import access_policy, standalone
+from swarmp2p.dataplane.relay import access_policy, standalone, stream_splicing
 from swarmp2p.dataplane.relay.stream_splicing import HALF_CLOSED_TIMEOUT, RelayLimits, SocketPairForwarder, Throttle
 from tests.dataplane.relay.test_standalone import (
     ARCHIVE,
@@ -171,3 +172,23 @@ async def test_swarms_share_the_total_rate_and_a_half_closed_call_expires(autoju
         for _ in range(3):
             nursery.start_soon(forward)
     assert trio.current_time() - HALF_CLOSED_TIMEOUT == pytest.approx(12, abs=0.5)
+
+
+def test_another_user_cannot_write_a_policy_that_the_relay_could_not_read(tmp_path, monkeypatch):
+    for name in (access_policy.KEY_FILE, access_policy.STRING_FILE):
+        (tmp_path / name).touch()
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    with pytest.raises(ConfigError, match="another user"):
+        access_policy.change_secret(tmp_path)
+
+
+async def test_only_a_few_calls_of_guests_get_large_kernel_buffers(nursery):
+    forwarder = stream_splicing.SocketPairForwarder(stream_splicing.RelayLimits(), lambda _: True)
+    small = []
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        for account in [stream_splicing.GUESTS] * 6 + [b"member"] * 6:
+            end = socket.create_connection(server.getsockname())
+            nursery.start_soon(forwarder.copy, account, end, server.accept()[0])
+            await trio.testing.wait_all_tasks_blocked()
+            small.append(end.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) <= 2 * stream_splicing.GUEST_BUFFER_BYTES)
+    assert small == [False] * 4 + [True] * 2 + [False] * 6
