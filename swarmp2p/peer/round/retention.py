@@ -158,7 +158,7 @@ class ContentGarbageCollector:
         view, count = self._ctx.view, self._history_length
         if not count:
             return []
-        before_head = await self._ctx.models.ancestors(view.head_round, count)
+        before_head = await self._ctx.models.ancestors(view.head_round, count, self._ctx.models_before_genesis)
         return [*before_head, *await self._ctx.models.ancestors(view.best_round, count - 1)]
 
     def _retained_files(self, wanted: frozenset[Digest], unwanted: set[Digest]) -> set[Digest]:
