@@ -30,6 +30,7 @@ class Internet:
         self._stack = stack
         self._folder = folder
         self._hosts = 0
+        self.routers: dict[str, Namespace] = {}
         self._switch = stack.enter_context(Namespace())
         self._switch("ip link add bridge type bridge")
         self._switch("ip link set bridge up")
@@ -48,6 +49,7 @@ class Internet:
 
     def add_host_behind_nat(self, name: str, kind: str = "ordinary") -> Hospital:
         router, _ = self._connect()
+        self.routers[name] = router
         host = self._stack.enter_context(Namespace())
         router.cable("lan", host, "eth0")
         router("ip address add 192.168.1.1/24 dev lan")

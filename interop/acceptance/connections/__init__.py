@@ -1,0 +1,1 @@
+"""Swarms behind NAT on networks that change."""

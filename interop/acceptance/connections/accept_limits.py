@@ -1,0 +1,75 @@
+"""What liveness must not cost: traffic while idle, false losses under load, or the members of release 0.4.0."""
+
+import signal
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from interop.support.cli_runner import use_code
+from interop.support.roaming_swarm import RoamingSwarm
+from tools.revisions import checkout
+
+RELEASE_0_4_0 = "632d3d0e"
+NATS = {"founder": "ordinary", "north": "ordinary", "south": "random ports"}
+IDLE_SECONDS = 330
+"""A whole number of ping intervals and of long polls."""
+MAX_IDLE_MB_PER_HOUR = 0.3
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+def test_idle_traffic(stack, tmp_path):
+    swarm = RoamingSwarm(stack, tmp_path, NATS | {"east": "ordinary", "west": "ordinary"}, relays=2)
+    swarm.start(every=3600, min_updates=5)
+    swarm.wait(lambda: all(swarm.events(name, "merged") for name in swarm.members))
+    time.sleep(60)
+    before = {name: swarm.traffic(name) for name in swarm.members if name != swarm.founder}
+    time.sleep(IDLE_SECONDS)
+    rates = {name: (swarm.traffic(name) - count) / 1e6 * 3600 / IDLE_SECONDS for name, count in before.items()}
+    print("Idle MB per hour:", {name: round(rate, 3) for name, rate in rates.items()})
+    assert max(rates.values()) < MAX_IDLE_MB_PER_HOUR
+
+
+def test_no_false_loss_on_a_full_link_or_at_a_starved_member(stack, tmp_path):
+    swarm = RoamingSwarm(stack, tmp_path, NATS)
+    swarm.start(100_000, every=3, grace=300)
+    swarm.wait_for_full_merge()
+    swarm.next_merge()
+    started_at = time.time()
+    for name in ("north", "south"):
+        swarm.limit_uplink(name, "256kbit", queue="4s")
+    time.sleep(90)
+    for name in ("north", "south"):
+        swarm.limit_uplink(name, "100mbit")
+    for name in ("north", "south"):
+        process = swarm.members[name].service.process
+        for frozen_seconds in [*[1] * 20, *[4] * 4, 30]:
+            process.send_signal(signal.SIGSTOP)
+            time.sleep(frozen_seconds)
+            process.send_signal(signal.SIGCONT)
+            time.sleep(0.05)
+        swarm.wait_for_full_merge()
+    ended = [event for name in NATS for event in swarm.events(name, "disconnected", since=started_at)]
+    assert not [event for event in ended if event["is_lost"]]
+
+
+@pytest.mark.parametrize("old", [("founder", "relay0"), ("north", "south")], ids="-".join)
+def test_members_and_relays_of_0_4_0_train_with_new_ones(stack, tmp_path, old):
+    code = stack.enter_context(checkout(RELEASE_0_4_0))
+    swarm = RoamingSwarm(stack, tmp_path, NATS)
+    for site in (*swarm.members.values(), *swarm.relays):
+        if site.name in old:
+            use_code(site, code)
+    swarm.start(100_000, every=5)
+    swarm.wait_for_full_merge()
+    swarm.wait_for_full_merge()
+    moved_at = time.time()
+    swarm.change_address(next(name for name in NATS if name not in old))
+    swarm.wait_for_full_merge()
+    print(f"All members were in a merge again {time.time() - moved_at:.0f} s after a new member's address had changed.")
+    swarm.finish()
