@@ -8,8 +8,8 @@ import logging
 import math
 import socket
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, Protocol, TypeAlias, TypeVar
@@ -304,7 +304,22 @@ class Dialer:
         """Return the session that should carry HTTP requests to a key, because a new connection would need a relay."""
         state = self._state(key)
         sessions = (session for session in state.sessions if not session.ended.is_set())
-        return None if state.has_open_port else next(sessions, None)
+        return None if state.has_open_port else min(sessions, key=lambda session: session.is_silent, default=None)
+
+    @contextmanager
+    def until_found(self, key: Address) -> Iterator[None]:
+        """Cancel a `with` block when a session with `key` begins."""
+
+        def cancel(found: Address) -> None:
+            if found == key:
+                scope.cancel()
+
+        with trio.CancelScope() as scope:
+            self.on_found.append(cancel)
+            try:
+                yield
+            finally:
+                self.on_found.remove(cancel)
 
     # Connecting
 
@@ -417,6 +432,16 @@ class Dialer:
         """Ping a key now, because a request to it has gone unanswered."""
         self._state(key).check_sessions()
 
+    def check_all(self) -> None:
+        """Ping every key now, because a relay has fallen silent."""
+        for state in self._states.values():
+            state.check_sessions()
+
+    def doubt_all(self) -> None:
+        """Spare the silent sessions their probes, because a relay's probe has shown that the network has changed."""
+        for state in self._states.values():
+            state.doubt_sessions()
+
     def record_present(self, key: Address) -> None:
         """Forget the relays' reports that a key is offline."""
         self._state(key).absences.clear()
@@ -512,8 +537,7 @@ class Dialer:
         was_usable = self.relay_problems.get(relay) == ""
         self.relay_problems[relay] = problem
         if problem and was_usable:  # The cause may be this member's own network.
-            for state in self._states.values():
-                state.check_sessions()
+            self.check_all()
         elif not (problem or was_usable):
             self._forget_absences_at(relay)
             for listener in self.on_relay_found:
@@ -690,11 +714,12 @@ async def _race(
 ) -> tuple[Route, _ResultT]:
     """Return the first route on which `prove` succeeds, with its result. Raise `NoRouteError` if there is none."""
     failures: dict[str, Exception] = {}
+    call_time = timeouts.scale_for_latency(CALL_WAIT_BEFORE_NEXT_DIAL)
     calls: list[trio.Event] = []
     handshakes: list[trio.Event] = []
 
     async def try_route(route: Route) -> tuple[Route, _ResultT] | None:
-        for running, seconds in (calls, timeouts.adapt(CALL_WAIT_BEFORE_NEXT_DIAL)), (handshakes, handshake_time):
+        for running, seconds in (calls, call_time), (handshakes, handshake_time):
             with trio.move_on_after(seconds):
                 for attempt in [*running]:
                     await attempt.wait()

@@ -79,17 +79,26 @@ class _DialerBackend(httpcore.AsyncNetworkBackend):
         socket_options: Iterable[Any] | None = None,
     ) -> httpcore.AsyncNetworkStream:
         with _translate_errors(timeout, httpcore.ConnectTimeout, httpcore.ConnectError):
-            if (session := self._usable_session()) and self._dialer.open_http_stream is not None:
-                try:
-                    return _SecuredStream(await self._dialer.open_http_stream(self._key), session.ended.is_set)
-                except PeerUnreachable as error:
-                    if not isinstance(error.__cause__, trio.TooSlowError):  # Release 0.4.0 lacks the protocol.
-                        self._refusing_session = session
+            while True:
+                with self._dialer.until_found(self._key):  # The attempt may be waiting on a dead path.
+                    return await self._open_in_session() or await self._open_connection()
+
+    async def _open_in_session(self) -> "_SecuredStream | None":
+        while (session := self._usable_session()) and self._dialer.open_http_stream is not None:
             try:
-                secure = await self._dialer.connect(self._key, ALPN_HTTP, self._hints, "only")
-            except BaseException:
-                self._refusing_session = None  # The stream may have failed for another reason.
-                raise
+                return _SecuredStream(await self._dialer.open_http_stream(self._key), session.ended.is_set)
+            except PeerUnreachable as error:
+                if isinstance(error.__cause__, trio.TooSlowError):
+                    break
+                self._refusing_session = session  # It has ended, or its member runs 0.4.0 and lacks the protocol.
+        return None
+
+    async def _open_connection(self) -> "_SecuredStream":
+        try:
+            secure = await self._dialer.connect(self._key, ALPN_HTTP, self._hints, "only")
+        except BaseException:
+            self._refusing_session = None  # The stream may have failed for another reason.
+            raise
         return _SecuredStream(SecureStream(secure), partial(self._should_replace, secure))
 
     def _should_replace(self, secure: SecureSocket) -> bool:

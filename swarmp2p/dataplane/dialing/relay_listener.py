@@ -138,6 +138,7 @@ class RelayListener:
                         raise ConnectionError("the connection is being renewed")
 
         def give_up(_: float) -> None:
+            self._dialer.doubt_all()
             raise ConnectionError("the relay did not answer a ping")
 
         connected_at = trio.current_time()
@@ -165,6 +166,8 @@ class RelayListener:
         return IDLE_PING_INTERVAL if self._dialer.activity.is_idle else timeouts.scale_for_latency(PING_INTERVAL)
 
     async def _probe(self, relay: RelayPass) -> bool:
+        if not self._dialer.relay_problems.get(relay):
+            self._dialer.check_all()
         try:
             async with await self._dialer.open_relay_stream(relay, CALL):
                 return True

@@ -63,7 +63,7 @@ class Heartbeat:
         self._check_due.set()
 
     def doubt(self) -> None:
-        """Ping, and need no probe to give up on a ping that is already waiting, because the other side has moved."""
+        """Ping, and need no probe to give up on a ping that is already waiting, because either side has moved."""
         self._doubted.set()
         self.check()
 
@@ -136,8 +136,8 @@ class Heartbeat:
             await _wait_while_running(timeouts.scale_for_latency(GRACE_AFTER_PROBE))
             nursery.cancel_scope.cancel()
 
-        # An answer takes far less CPU time than the handshakes and requests for which the load factor is meant.
-        shortest = max(timeouts.scale_for_latency(MIN_ANSWER_TIMEOUT), timeouts.scale_for_load(MIN_ANSWER_TIMEOUT / 2))
+        # The load factor is not applied, because the recent answers and the probe already measure the load at both ends.
+        shortest = timeouts.scale_for_latency(MIN_ANSWER_TIMEOUT)
         await _wait_while_running(max(shortest, min(2 * self._slowest_answer, MAX_ANSWER_TIMEOUT)))
         self.is_overdue = not self._awaiting_answer.cancel_called
         async with trio.open_nursery() as nursery:

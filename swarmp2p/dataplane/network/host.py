@@ -67,6 +67,7 @@ from swarmp2p.dataplane.network.libp2p_patches import (
     end_inbound_tasks_on_close,
     make_yamux_cancel_and_deadlock_safe,
     patch_yamux_to_batch_window_updates,
+    prefer_live_connections,
     reset_streams_on_handler_errors,
     run_service_isolating_task_errors,
     scale_libp2p_timeouts,
@@ -573,6 +574,7 @@ async def open_host(
     reset_streams_on_handler_errors(host)
     end_inbound_tasks_on_close(network)
     use_private_random_numbers()
+    prefer_live_connections(network)
     disable_auto_connect(network)
     disable_auto_identify(host)
     scale_libp2p_timeouts(host)

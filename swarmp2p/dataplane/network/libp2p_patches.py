@@ -350,6 +350,15 @@ def disable_yamux_pings() -> None:
     Yamux._measure_rtt_loop = staticmethod(trio.lowlevel.checkpoint)  # type: ignore[method-assign, assignment]
 
 
+def prefer_live_connections(network: Any) -> None:
+    """Open new streams on a peer's oldest connection that still answers.
+
+    py-libp2p chooses the one with the most streams, which after a change of network is the dead one. Remove this patch
+    when it lets a caller choose.
+    """
+    network._best_connection = partial(min, key=lambda connection: connection.muxed_conn.secured_conn.session.is_silent)
+
+
 def use_private_random_numbers() -> None:
     """Keep py-libp2p from drawing on the global generator, on which the user's seeded training may depend."""
     for name in ("libp2p.network.swarm", "libp2p.pubsub.gossipsub", "libp2p.pubsub.pubsub"):

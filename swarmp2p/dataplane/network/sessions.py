@@ -62,6 +62,10 @@ class Session:
         connection.write = self._write_and_record
         connection.close = self._close_and_record
 
+    @property
+    def is_silent(self) -> bool:
+        return self.ended.is_set() or self.heartbeat.is_overdue
+
     async def _read_and_record(self, n: int | None = None) -> bytes:
         try:
             data: bytes = await self._read(n)
