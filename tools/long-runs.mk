@@ -284,5 +284,9 @@ accept-nat: $(VENV) $(VALIDATOR) ## Run apps, projects, studies, validators and 
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/nat/accept_*.py)
 
+accept-connections: $(VENV) ## Change the network under five members behind NATs, e.g. ARGS="4 7 --jobs 2" for two seeds; needs root
+	$(BIN)/python -m interop.acceptance.connections.seeds $(ARGS)
+	$(if $(ARGS),,$(BIN)/python -m pytest -rP interop/acceptance/connections/accept_limits.py)
+
 accept-tracking: $(VENV) $(TRACKING) ## Run the manual's recipes for MLflow and Weights & Biases without a network
 	$(BIN)/python -m pytest interop/acceptance/tracking.py $(ARGS)

@@ -116,6 +116,7 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     status["lack_of_mergers"] = peer_status.get("lack_of_mergers") if peer_status.get("running") else None
     status["pace_setter"] = pace_setter = peer_status.get("pace_setter")
     work = peer_status.get("work", {}) if peer_status.get("running") else {}
+    status["relays"] = peer_status.get("relays", []) if peer_status.get("running") else []
     paths = read_connection_paths(peer_status)
     for member in status["members"]:
         member["path"] = paths.get(member["address"])
@@ -148,6 +149,9 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
         mark = ", ".join(filter(None, [mark, member["path"] and f"{member['path']} connection"]))
         index = "-" if member["index"] is None else member["index"]
         lines.append(f"  {index:>3} {member['address']} {member['status']:7} weight {member['weight']:8} {mark}{owner}")
+    for relay in status["relays"]:
+        state = f"unavailable ({relay['problem']})" if relay["problem"] else "connected"
+        lines.append(f"relay {relay['address']}: {state}")
     if tally is None:
         lines.append("The contributions are unknown. To see them, pass --home with a home whose record is up to date.")
     elif tally.merges:
