@@ -198,6 +198,7 @@ class Dialer:
         self._states: dict[Address, KeyState] = {}
         self._cannot_relay_until: dict[Address, float] = {}
         self._punched: WeakSet[socket.socket] = WeakSet()
+        self._relay_of: WeakKeyDictionary[socket.socket, Relay] = WeakKeyDictionary()
         self._relayed: WeakKeyDictionary[socket.socket, bool] = WeakKeyDictionary()
         """The sockets whose bytes pass through a relay, and whether hole punching could replace them."""
 
@@ -437,10 +438,19 @@ class Dialer:
         for state in self._states.values():
             state.check_sessions()
 
-    def doubt_all(self) -> None:
-        """Spare the silent sessions their probes, because a relay's probe has shown that the network has changed."""
+    def record_relay_loss(self, relay: Relay, lost_at: float) -> None:
+        """Drop the sockets through a relay whose path has died, also of keys whose sessions take another route.
+
+        The network has changed, so the sessions that are silent need no probes of their own.
+        """
         for state in self._states.values():
+            state.abort_sockets(lost_at, lambda sock: self._relay_of.get(sock) == relay)
             state.doubt_sessions()
+
+    def is_doubtful(self, sock: socket.socket) -> bool:
+        """Return whether a connection passes through a relay that does not answer, while another relay does."""
+        relay = self._relay_of.get(sock)
+        return bool(relay and self.relay_problems.get(relay)) and "" in self.relay_problems.values()
 
     def record_present(self, key: Address) -> None:
         """Forget the relays' reports that a key is offline."""
@@ -473,6 +483,8 @@ class Dialer:
         if session.lost_at is not None:
             lifetime = session.heartbeat.received_at - started_at
             self._record_loss(key, session.lost_at, lifetime if session.socket in self._punched else None)
+            if self.is_doubtful(session.socket):
+                self.record_relay_loss(self._relay_of[session.socket], session.lost_at)
         if session.lost_at is not None or not state.sessions:
             for listener in self.on_lost:
                 listener(key)
@@ -607,6 +619,7 @@ class Dialer:
         with suppress(ValueError, ConfigError):
             caller = parse_address(headers.get(CALLER_HEADER, ""))
         remote = parse_public_endpoint(headers.get(DIRECT_HEADER, "")) if offers_direct else None
+        self._relay_of[sock] = relay
         return _Call(sock, local, offers_direct, remote, caller, trio.current_time() - started_at)
 
     async def _call(self, relay: Relay, key: Address, purpose: _Purpose) -> _Call:

@@ -2,6 +2,7 @@
 
 import math
 import socket
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 from weakref import WeakKeyDictionary
@@ -79,9 +80,9 @@ class KeyState:
         for session in self.sessions:
             session.heartbeat.doubt()
 
-    def abort_sockets(self, lost_at: float) -> None:
+    def abort_sockets(self, lost_at: float, is_affected: Callable[[socket.socket], bool] = lambda sock: True) -> None:
         """Reset the connections from before a loss, so that their users fail now and not after a timeout."""
         for sock, proved_at in [*self.sockets.items()]:
-            if proved_at <= lost_at:
+            if proved_at <= lost_at and is_affected(sock):
                 abort_socket(sock)
                 del self.sockets[sock]

@@ -137,8 +137,8 @@ class RelayListener:
                     if not answers_pings:
                         raise ConnectionError("the connection is being renewed")
 
-        def give_up(_: float) -> None:
-            self._dialer.doubt_all()
+        def give_up(lost_at: float) -> None:
+            self._dialer.record_relay_loss(relay, lost_at)
             raise ConnectionError("the relay did not answer a ping")
 
         connected_at = trio.current_time()
@@ -152,7 +152,12 @@ class RelayListener:
             if relay.founder == self._me:
                 nursery.start_soon(self._send_members, send)
             while True:
-                token = await receive_exactly(stream, CALL_TOKEN_LENGTH)
+                try:
+                    token = await receive_exactly(stream, CALL_TOKEN_LENGTH)
+                except trio.BrokenResourceError:
+                    if heartbeat.is_overdue:  # The kernel has given up first.
+                        give_up(trio.current_time())
+                    raise
                 heartbeat.record_received()
                 self._dialer.record_relay_state(relay, "")
                 if token == PONG and not answers_pings:

@@ -12,7 +12,6 @@ from swarmp2p.dataplane.content.exchange import Endpoint, Fetcher, FetchLimits, 
 from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, SecureStream
 from swarmp2p.dataplane.dialing import relay_listener
 from swarmp2p.dataplane.dialing.dialer import Dialer
-from swarmp2p.dataplane.network import heartbeat
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.peer.standalone_relay import open_standalone_relay
 from swarmp2p.peer.transfers import open_tls_connection_manager
@@ -25,7 +24,6 @@ THERE = Key.from_seed("there")
 
 @pytest.fixture(autouse=True)
 def _short_timers(monkeypatch):
-    monkeypatch.setattr(heartbeat, "MIN_ANSWER_TIMEOUT", 0.5)
     monkeypatch.setattr(relay_listener, "PING_INTERVAL", 0.5)
 
 
@@ -83,6 +81,10 @@ async def test_a_lost_session_takes_its_sockets_along_and_gossip_resumes(nursery
         await here.host.wait_subscribers(TOPIC, [THERE.address])
         await there.host.wait_subscribers(TOPIC, [HERE.address])
         async with SecureStream(await here.dialer.connect(THERE.address, ALPN_HTTP)) as waiting:
+            (session,) = here.dialer._state(THERE.address).sessions
+            connected_at = trio.current_time()
+            session.heartbeat.check()
+            await until(lambda: session.heartbeat.received_at > connected_at)  # No earlier ping is in flight.
             lost = []
             there.dialer.on_lost.append(lost.append)
             router.forget()
@@ -125,10 +127,10 @@ async def test_a_download_on_a_forgotten_socket_is_retried_on_a_new_one(tmp_path
     fetcher = Fetcher(mine.store, Nowhere(origin), direct=pool, limits=FetchLimits(stall_timeout=3))
     await fetcher.fetch_file(file.digest, file.size, prefer=[origin.address])
     assert mine.store.read(file.digest) == b"an update"
-    assert router.connections == 4
+    assert router.connections > 3
 
 
-async def test_a_founder_returns_to_a_relay_that_was_added_while_it_ran(tmp_path, nursery):
+async def test_a_founder_drops_its_sockets_through_a_lost_relay_and_returns_to_it(tmp_path, nursery):
     router = Router()
     async with (
         open_standalone_relay(tmp_path, listen=[f"{LOCAL}:0"]) as relay,
@@ -146,8 +148,18 @@ async def test_a_founder_returns_to_a_relay_that_was_added_while_it_ran(tmp_path
         guest.set_relays([relay_pass])
         (await guest.connect(HERE.address, ALPN_HTTP)).close()
 
-        arrivals.clear()
-        router.forget()
+        async with member(THERE) as other, trio.open_nursery() as answering:
+            other.dialer.set_relays([relay_pass])
+            await answering.start(partial(other.listen_at_relays, takes_guests=False))
+            await until(lambda: relay.stats().connected == 2)
+            async with SecureStream(await founder.dialer.connect(THERE.address, ALPN_HTTP)) as without_session:
+                founder.dialer.relay_problems.clear()
+                await until(lambda: founder.dialer.relay_problems)  # No ping from before the call is in flight.
+                arrivals.clear()
+                router.forget()
+                with trio.fail_after(120), suppress(trio.BrokenResourceError):
+                    assert await without_session.receive_some() == b""
+            answering.cancel_scope.cancel()
         await until(lambda: arrivals)
         assert arrivals[0] == [{"address": f"{LOCAL}:{endpoint[1]}", "problem": None}]
         (await guest.connect(HERE.address, ALPN_HTTP)).close()

@@ -2,6 +2,7 @@
 
 import logging
 import math
+import socket
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
@@ -72,6 +73,8 @@ class MemberDialer(Protocol):
     async def connect(self, key: Address, protocol: bytes, hints: Sequence[tuple[str, int]]) -> SecureSocket: ...
 
     def can_improve(self, key: Address, secure: SecureSocket) -> bool: ...
+
+    def is_doubtful(self, sock: socket.socket) -> bool: ...
 
     def check(self, key: Address) -> None: ...
 
@@ -243,7 +246,9 @@ class TlsConnectionPool:
         while idle:
             connection = idle.pop()
             # Only a conversation reveals whether the member accepts this peer, and if not, why.
-            if connection.fresh_until > self._clock() or connection.sock.is_idle():
+            if connection.fresh_until > self._clock():
+                return connection
+            if connection.sock.is_idle() and not self._dialer.is_doubtful(connection.sock.raw):
                 return connection
             connection.sock.close()
         return None
