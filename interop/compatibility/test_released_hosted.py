@@ -30,8 +30,12 @@ from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
 from swarmp2p import load_weights
 from swarmp2p.common.home import key_of
+from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.peer.hosting.experiments import read_followed_experiments
+from swarmp2p.peer.hosting.home_description import describe_home
+from swarmp2p.peer.hosting.outdated_founder import is_recovery_ordered, read_missing_merge
 from swarmp2p.peer.roster_file import RosterFile
-from swarmp2p.peer.saved_models import ModelKind
+from swarmp2p.peer.saved_models import ModelKind, read_latest_merge
 from tests.long_runs import long_cases
 from tools.revisions import ROOT, checkout
 
@@ -153,6 +157,36 @@ def test_a_fleet_resumes_and_admits_the_holder_of_its_unused_ticket(tmp_path, pa
 def test_a_fleet_without_an_open_port_resumes_through_its_stored_relay(tmp_path, path):
     extract_archive(path, tmp_path)
     finish_fleet(tmp_path, relayed=True)
+
+
+@pytest.mark.long
+@pytest.mark.needs("validator")
+@each_archive("moved_fleets")
+def test_a_moved_fleet_resumes_on_its_validators(tmp_path, path):
+    extract_archive(path, tmp_path)
+    finish_fleet(tmp_path, relayed=True)
+
+
+@each_archive("moved_fleets")
+def test_a_moved_fleet_opens_with_both_chains_and_its_roster(tmp_path, path):
+    extract_archive(path, tmp_path)
+    home = tmp_path / "founder/.swarmp2p"
+    manifests = home / "experiments/default/swarm.toml", tmp_path / "founder/swarm.toml"
+    assert [describe_home(home, manifest).hosts_chain for manifest in manifests] == [True, False]
+    old, new = (load_manifest(manifest).contract for manifest in manifests)
+    press = tmp_path / "press/home"
+    roster = RosterFile(press, key_of(home).address).current
+    assert (roster.successors(old), roster.round_limits[old].rounds) == ({new}, 2)
+    assert roster.origin_of(new).start_from == "default:latest"
+    assert roster.seated == {key_of(press).address}
+    assert read_followed_experiments(press) == ["default"]
+    assert read_latest_merge(press / "experiments/default", old).merges == 2
+
+
+def test_a_restored_founder_keeps_its_order_to_recover():
+    home = Path(__file__).parents[1] / "released/outdated_founders/1"
+    assert read_missing_merge(home, b"\3" * 20) == (7, 0, b"\5" * 32)
+    assert is_recovery_ordered(home)
 
 
 @pytest.mark.long

@@ -57,7 +57,7 @@ def start_relay(consortium: Consortium) -> str:
     return relay.start("relay", "--home", "home", "--listen", relay.address).until(r"(?m)^(\S{40,})\n")[1]
 
 
-def start_device(device: Hospital, pause_in_interval: int = 0) -> Command:
+def start_device(device: Hospital, pause_in_interval: int = 0, *options: str) -> Command:
     """Start a device that, in the given training interval, waits for the file `continue` next to its folder."""
     device.variables |= {
         "DATUM": str(10 + FLEET.index(device.name)),
@@ -65,8 +65,9 @@ def start_device(device: Hospital, pause_in_interval: int = 0) -> Command:
         "WAIT_FOR": "../continue",
     }
     return device.start(
-        "run", "mean_learner:MeanLearner", "--ticket", "device.ticket", "--home", "home", "--export", "best.safetensors"
-    )
+        "run", "mean_learner:MeanLearner", "--ticket", "device.ticket", "--home", "home", "--export", "best.safetensors",
+        *options,
+    )  # fmt: skip
 
 
 def start_site(site: Hospital) -> Command:
@@ -155,6 +156,30 @@ def train_fleet(stack: ExitStack, disks: Path, code: Path, *, paced: bool = Fals
     return [*FLEET, "relay"] if relayed else [*FLEET]
 
 
+def train_moved_fleet(stack: ExitStack, disks: Path, code: Path) -> list[str]:
+    """Stop a relayed fleet that has raised its rounds, finished them, and moved to validators."""
+    short_draft = FLEET_DRAFT.replace(f"max_rounds = {ROUNDS}", "max_rounds = 1")
+    node, (founder, *devices) = found_fleet(stack, disks, code, short_draft, relayed=True)
+    node.interrupt()
+    edit(founder.folder / "draft.toml", "max_rounds = 1", "max_rounds = 2")
+    node = start_fleet(founder)
+    for run in [*map(start_device, devices[:2])]:
+        run.ends()
+    node.until("Saved the best model")
+    node.interrupt()
+    (founder.folder / "draft.toml").write_text(FLEET_DRAFT)
+    node = start_fleet(founder, "--experiment", "production", "--validators", "--start-from", "default")
+    press = start_device(devices[0], 0, "--allow-validator")
+    lathe = start_device(devices[1], pause_in_interval=3)
+    for command in (node, press, lathe):
+        command.until("round number 2 ")
+    save_status(founder, disks)
+    lathe.kill()
+    press.interrupt()
+    node.interrupt()
+    return [*FLEET, "relay"]
+
+
 def train_fleet_with_orders(stack: ExitStack, disks: Path, code: Path) -> list[str]:
     """Stop a fleet without an end, and then give one order of each kind, which therefore reaches no device."""
     draft = FLEET_DRAFT.replace(f"max_rounds = {ROUNDS}", 'max_rounds = "unlimited"') + PACE + "members.initial = 3\n"
@@ -199,6 +224,7 @@ def main(kind: str, commit: str) -> None:
         "relayed_fleets": partial(train_fleet, relayed=True),
         "paced_fleets": partial(train_fleet, paced=True),
         "fleets_with_orders": train_fleet_with_orders,
+        "moved_fleets": train_moved_fleet,
         "consortia": train_consortium,
     }
     signal.signal(signal.SIGINT, signal.default_int_handler)  # The nodes of a background job would ignore Ctrl-C.
