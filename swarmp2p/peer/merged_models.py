@@ -44,7 +44,7 @@ class MergedModels:
         self.use(context)
 
     def use(self, context: Context) -> None:
-        """Go on with the models of another swarm. Iterators continue once they are woken."""
+        """Continue with the models of another swarm. Iterators continue once they are woken."""
         self._ctx = context
         self._manifest = context.manifest
         self._rule = context.rule

@@ -141,7 +141,7 @@ class Completion(Fact):
 
 @dataclass(frozen=True, slots=True)
 class RoundLimit(Fact):
-    """A swarm should go on from its latest model until it has merged `rounds` times. The highest `id` counts."""
+    """A swarm should continue from its latest model until it has merged `rounds` times. The highest `id` counts."""
 
     KIND = "round-limit"
     id: int
