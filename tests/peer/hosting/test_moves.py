@@ -54,7 +54,9 @@ def test_an_experiment_starts_from_the_best_model_with_another_rule_and_the_foun
         homes.join("south", CountingLearner(2, limit=9), founder.ticket("south"))
         founder.run()
         founder.close()
-        founder = homes.create(CountingLearner(1, limit=0), experiment="plain", start_from="default:best", rule="mean")
+        founder = homes.create(
+            CountingLearner(1, limit=0), experiment="plain", start_from="default:best", rule="weighted_mean"
+        )
         first = next(founder.models()).weights
         best = load_weights(tmp_path / "founder", "best", experiment="default")
         assert first.keys() == best.keys()
