@@ -10,8 +10,9 @@ def reset_optimizers(module: torch.nn.Module) -> None:
     """Give the module's parameters the state that they have in a new optimizer. Learning rates stay as they are."""
     parameters = {*module.parameters()}
     for optimizer in _find_optimizers():
-        states = vars(optimizer).get("state", {})  # A wrapper, such as Accelerate's, has none of its own.
-        for parameter in parameters.intersection(states):
+        states = vars(optimizer).get("state") or {}  # A wrapper, such as Accelerate's, has none of its own.
+        # Another thread may be changing an unrelated optimizer's state, so that is never iterated.
+        for parameter in (each for each in parameters if each in states):
             if isinstance(optimizer, Adagrad):  # It creates its state in its constructor, and not in its first step.
                 states[parameter]["step"].zero_()
                 states[parameter]["sum"].fill_(optimizer.defaults["initial_accumulator_value"])

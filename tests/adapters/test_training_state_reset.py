@@ -124,3 +124,15 @@ async def test_a_reused_learner_brings_nothing_of_auto_into_the_swarm_that_it_fo
         async with open_quick_swarm(learner, ["ann"], rounds=2) as swarm:
             await run_all(swarm, {"ann": learner})
         assert learner.get_weights()[MERGES_TENSOR] == 2
+
+
+def test_a_reset_neither_changes_nor_iterates_the_state_of_another_optimizer():
+    class Changing(dict):
+        def __iter__(self):
+            raise RuntimeError("dictionary changed size during iteration")
+
+    parameter = torch.nn.Parameter(torch.ones(1))
+    other = torch.optim.Adam([parameter])
+    other.state = Changing({parameter: {"step": 3}})
+    torch_learner().reset_training_state()
+    assert other.state[parameter] == {"step": 3}
