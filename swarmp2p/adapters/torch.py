@@ -208,6 +208,8 @@ class SwarmCallback(MultiRankTrainingLoop):
 
     def _set_ledger_owner(self, swarm: str, member: str, updates: int) -> None:
         self._ledger_owner = swarm, member, updates
+        if self._private_training is not None:  # The peer has followed its founder to another swarm.
+            self._private_training.account.bind_to_swarm(swarm, member, updates)
 
     def privacy_spent(self) -> Mapping[str, Any] | None:
         """Return how much of the differential privacy budget has been spent, or `None` if training does not use

@@ -255,6 +255,11 @@ class PrivacyAccountant:
         Raises:
             ConfigError: The member has submitted more model updates to the swarm than the ledgers record.
         """
+        if self._addresses != (
+            swarm,
+            member,
+        ):  # An entry for the last swarm does not count for this one's first update.
+            self._has_entry = False
         self._addresses = swarm, member
         recorded = submitted_updates if self._ledger is None else self._ledger.count_updates(*self._addresses)
         if self._ledger is not None and recorded < submitted_updates:

@@ -5,12 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from interop.support.counting_learner import CountingLearner
 from swarmp2p import ConfigError, PrivacyBudget, SwarmPeer
 from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.peer.earlier_spending import require_earlier_spending_recorded
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.roster_file import ROSTER_FILE
+from tests.peer.hosting.homes import Homes, wait_until
+from tests.peer.hosting.test_recovery import has_recorded_latest, restore
 from tests.peer.hosting.virtual_fleet import Stepper, open_fleet
 
 
@@ -84,3 +87,34 @@ async def test_the_record_exposes_an_outdated_ledger_in_the_next_experiment(tmp_
         await train("second")
     ledger.write_text(complete)
     await train("second")
+
+
+class CountingSpender(CountingLearner, Spender):
+    def __init__(self, folder, limit):
+        CountingLearner.__init__(self, 2, limit)
+        self.privacy_budget = PrivacyBudget("ward", epsilon=3, folder=folder)
+        self.ledger = Ledger("ward", folder)
+
+
+@pytest.mark.long
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("step", ["move", "recovery"])
+def test_only_a_member_with_its_ledger_trains_after_the_chain_is_gone(tmp_path, chain_url, step):
+    with Homes(tmp_path) as homes:
+        homes.create(CountingLearner(1, limit=2), members=2, rounds=None, epsilon=3).close()
+        shutil.copytree(tmp_path / "founder", tmp_path / "backup")
+        founder = homes.create(CountingLearner(1, limit=2))
+        south = homes.join("south", CountingSpender(tmp_path / "ledgers", 2), founder.ticket("south"))
+        homes.wait_for(2, "founder", "south")
+        wait_until(lambda: has_recorded_latest(tmp_path / "south") and has_recorded_latest(tmp_path / "founder"))
+        south.close()
+        founder.close()
+        if step == "recovery":
+            restore(tmp_path)
+        move = {"experiment": "production", "rpc": chain_url, "start_from": "default"}
+        homes.create(CountingLearner(1, limit=3), **move if step == "move" else {"recover": True})
+        with pytest.raises(ConfigError, match="at least 2 of the updates"):
+            homes.join("south", CountingSpender(tmp_path / "empty", 3), timeout=180)
+        homes.join("south", CountingSpender(tmp_path / "ledgers", 3))
+        homes.wait_for(3, "founder", "south")

@@ -7,8 +7,12 @@ import numpy as np
 import pytest
 
 from interop.support.counting_learner import CountingLearner
-from swarmp2p import load_weights
+from swarmp2p import PrivacyBudget, load_weights
 from swarmp2p.adapters.training_loop import TrainingLoop
+from swarmp2p.common.home import key_of
+from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.ml.privacy.ledger import Ledger
 from tests.cli.in_process import swarmp2p
 from tests.long_runs import long_cases
 from tests.peer.hosting.homes import MARKS, Homes
@@ -155,3 +159,49 @@ def test_callbacks_that_ran_out_of_epochs_continue(tmp_path):
             create = {"invite": ["south"], "rounds": rounds, "on_ticket": start_member}
             assert train(1, 3, create=create, home=tmp_path / "founder", listen=homes.address) == expected
             assert runs[0].result() == expected
+
+
+@pytest.mark.long
+def test_a_private_callback_records_its_updates_for_the_swarm_to_which_it_has_followed(tmp_path):
+    import torch
+
+    from swarmp2p import TorchLearner
+    from swarmp2p.adapters.torch import SwarmCallback
+
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    homes = Homes(tmp_path)
+    home = tmp_path / "founder"
+    budget = PrivacyBudget("ward", 8, noise_multiplier=5.0, folder=tmp_path)
+    options = {"home": home, "listen": homes.address, "privacy": budget, "weight": 8, "evaluate": lambda: 0.5}
+    with homes:
+        learner = TorchLearner(model, [torch.ones(1, 2)], lambda _: None, weight=1)
+        homes.create(learner, members=1, rounds=2, sync_interval=1, weight=lambda: 0)
+    with SwarmCallback(None, model, create={"invite": [], "rounds": 4}, **options) as callback:
+        data = callback.make_private(optimizer, torch.utils.data.DataLoader(torch.ones(8, 2), batch_size=8))
+        while not callback.stopped:
+            optimizer.zero_grad()
+            model(next(iter(data))).mean().backward()
+            optimizer.step()
+            callback.on_batch_end()
+    for folder in (home / "experiments/default.1", home):
+        contract = load_manifest(folder / "swarm.toml").contract
+        assert Ledger("ward", tmp_path).count_updates(f"0x{contract.hex()}", f"0x{key_of(home).address.hex()}") >= 2
+
+
+@pytest.mark.long
+def test_a_masked_fit_continues_in_another_contract(tmp_path):
+    from tests.adapters.test_boosting_masked import assert_is_pooled, draw_tables, make_learners
+
+    tables = draw_tables((60, 40), (90, 19), (30, 13), columns=2)
+    homes = Homes(tmp_path)
+    for settings in ({"rounds": 6}, {"rounds": 200, "experiment": "rest", "start_from": "default"}):
+        with homes:
+            sites = make_learners(tables)
+            founder = homes.create(sites[0], members=3, rule=MASKED_SUMS_RULE, **settings)
+            names = ("north", "south")
+            peers = [homes.join(name, site, founder.ticket(name)) for name, site in zip(names, sites[1:], strict=True)]
+            for peer in (*peers, founder):
+                peer.run()
+    assert (tmp_path / "south/experiments/default").exists()
+    assert_is_pooled(sites[2], tables)
