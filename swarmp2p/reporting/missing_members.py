@@ -44,8 +44,11 @@ def find_required_sites(home: Path, contract: Address, view: View, config: Confi
     """Return the owners whose updates are missing from a masked round that cannot end without them."""
     if not config.mask_group or view.phase is not Phase.COLLECTING:
         return []
+
+    from swarmp2p.peer.roster_file import RosterFile  # Slow to import.
+
     trainers = {member.owner for member in view.members if not member.is_observer}
     required = trainers if len(trainers) <= config.min_updates else set()
     with suppress(SwarmError, OSError):
-        required |= read_masking_partners(home, contract)
+        required |= read_masking_partners(home, contract, RosterFile(home, config.founders[0]).current)
     return sorted(required - {member.owner for member in view.members if view.submitted >> member.index & 1})

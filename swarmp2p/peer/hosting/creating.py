@@ -110,7 +110,7 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
             if start is not None:
                 source = await trio.to_thread.run_sync(_adapt_start_model, home, start, draft)
                 if stated.draft.layer_of("members") is not Layer.ARGUMENTS:
-                    draft = waiting_for(draft, min(draft.initial_members, start.trainers))
+                    draft = waiting_for(draft, start.trainers)
             await prepare_initial_model(home, setup, draft, source)
             stated.draft.warn_of_private_settings()
             if departure is None or departure.changes_chain:

@@ -170,7 +170,8 @@ class MemberHistories:
                 except (SwarmError, OSError, ValueError) as error:
                     _log.warning("Ignoring a file from %s: %s", self._ctx.name_of(member), error.args[0])
             upload.unlink(missing_ok=True)
-            await self._judge(swarm)
+            for each in [*self._swarms.values()]:  # This member's roster may refute what another one has reported.
+                await self._judge(each)
             sender.wanted, sender.max_bytes = self._choose_file(swarm, request, sender)
             if not sender.wanted:
                 self.heard.add(member)
@@ -220,6 +221,7 @@ class MemberHistories:
         if swarm.record is not None and (rounds := swarm.record.audit.rounds):  # A vote may have discarded this merge.
             models.append(Merge(rounds[-1].round, len(rounds), rounds[-1].merged))
         if not models:
+            swarm.is_ahead = False
             return
         last = max(models)
         # Anybody can deploy signed terms again, but nobody merges there without the founder's invitations.
@@ -235,7 +237,7 @@ class MemberHistories:
     def _choose_file(self, swarm: ReportedSwarm, request: HistoryRequest, sender: _Sender) -> tuple[str, int]:
         if ROSTER_UPLOAD not in sender.tried and request.roster_digest != self._ctx.roster.current.digest:
             return ROSTER_UPLOAD, MAX_ROSTER_MESSAGE_BYTES
-        if RECORD_UPLOAD not in sender.tried and request.recorded and not _covers(swarm.record, request.recorded):
+        if RECORD_UPLOAD not in sender.tried and request.recorded and not _covers(swarm.record, request):
             return RECORD_UPLOAD, MAX_RECORD_BYTES
         for merge in self.accepted_models(swarm) if swarm.is_ahead else ():
             if self.model_path(merge).exists():
@@ -245,9 +247,10 @@ class MemberHistories:
         return "", 0
 
 
-def _covers(record: Record | None, end: list[str]) -> bool:
-    """Return whether a record has everything that one with this last merged model and head can have."""
+def _covers(record: Record | None, request: HistoryRequest) -> bool:
+    """Return whether a record has everything that the one which a request describes can have."""
     if record is None:
         return False
     *earlier, last = (digest.hex() for digest in (record.audit.genesis, *(item.merged for item in record.audit.rounds)))
-    return end[0] in earlier or end == [last, record.history.view.head.hex()]
+    has_same_end = request.recorded == [last, record.history.view.head.hex()] and not request.has_late_verdict
+    return request.recorded[0] in earlier or has_same_end

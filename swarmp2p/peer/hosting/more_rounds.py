@@ -85,7 +85,7 @@ class MoreRounds:
         return can_deploy and can_all_follow and ctx.manifest.rewards is None
 
     async def _found_next_part(self, name: str, limit: int) -> None:
-        from swarmp2p.peer.hosting.succession import hand_over, waiting_for  # Small devices do without it.
+        from swarmp2p.peer.hosting import succession  # Small devices do without it.
 
         ctx = self._ctx
         view = ctx.view
@@ -100,5 +100,5 @@ class MoreRounds:
         )
         terms = replace(ctx.manifest, max_rounds=remaining_rounds(limit, view.merged_rounds))
         model = await trio.to_thread.run_sync(ctx.content.path, view.head)
-        terms = waiting_for(terms, (view.included & view.active).bit_count())
-        await hand_over(ctx, self._records, name, terms, model, origin)
+        terms = succession.waiting_for(terms, succession.count_last_trainers(view, ctx.revoked))
+        await succession.hand_over(ctx, self._records, name, terms, model, origin)

@@ -64,6 +64,7 @@ class OwnHistory:
         self._saved = read_latest_merge(home, manifest.contract)
         self._recorded = NO_MERGE
         self._recorded_head: Digest | None = None
+        self._has_late_verdict = False
         with suppress(SwarmError, OSError):
             self._read_end_of_record()
         self.newest = max(self._saved, self._recorded._replace(merges=self._saved.merges))
@@ -73,7 +74,9 @@ class OwnHistory:
         for tail_bytes in (TAIL_BYTES, 16 * TAIL_BYTES):
             file = scan_record_file(path, self._manifest, lambda entry: entry.logs, tail_bytes)
             for log in reversed([log for logs in file.entries for log in logs]):
-                if (name := event_name_of(log)) not in ("Opened", "Stopped", "Merged"):
+                name = event_name_of(log)
+                self._has_late_verdict |= name in ("Expelled", "Acquitted")
+                if name not in ("Opened", "Stopped", "Merged"):
                     continue
                 event = decode_event_arguments(load_compiled_contract(), name, log)
                 if name == "Merged":
@@ -104,6 +107,7 @@ class OwnHistory:
                 round=self._saved.round,
                 model=self._saved.digest.hex(),
                 merges=self._saved.merges,
+                has_late_verdict=self._has_late_verdict,
             )
             while True:
                 response = parse_ticket_message(HistoryResponse, await founder.ask(HISTORY_ROUTE, **asdict(request)))

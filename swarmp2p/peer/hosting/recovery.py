@@ -145,7 +145,15 @@ class Recovery:
                 "again, pass a new --experiment with `--start-from %s`, and --validators or --rpc",
                 swarm.name,
             )
-        trainers = min(terms.initial_members, len(self._histories.heard - ctx.revoked) + ctx.trains)
+        if swarm.record is not None and swarm.record.best not in (merge.digest, swarm.terms.genesis):
+            _log.warning(
+                "The best model is chosen anew among the further rounds. The members keep the earlier one, of round %d, "
+                "in the experiments/ folder of their homes",
+                earlier.earlier_rounds + swarm.record.history.view.best_round,
+            )
+        view = ctx.view if swarm.record is None else swarm.record.history.view
+        observers = {member.address for member in view.members if member.is_observer}
+        trainers = len(self._histories.heard - ctx.revoked - observers) + ctx.trains
         model = self._histories.model_path(merge)
         await hand_over(ctx, self._records, swarm.name, waiting_for(terms, trainers), model, origin)
 

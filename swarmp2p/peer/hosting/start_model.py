@@ -27,7 +27,7 @@ from swarmp2p.core.errors import (
     PeerUnreachable,
     WrongChain,
 )
-from swarmp2p.core.types import Digest, Status
+from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.peer.chain_watcher import dial_registered_multiaddrs
 from swarmp2p.peer.context import Context
@@ -37,7 +37,7 @@ from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.outdated_founder import outdated_error, read_missing_merge
-from swarmp2p.peer.hosting.succession import find_expelled
+from swarmp2p.peer.hosting.succession import count_last_trainers, keep_expulsions
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
 from swarmp2p.peer.saved_models import (
@@ -118,7 +118,7 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
     merges = read_latest_merge(folder, terms.contract).merges if view is None else view.merged_rounds
     trainers = len(roster.current_admissions) + (setup.options.learner is not None)
     if view is not None and view.included:
-        trainers = sum(view.included >> item.index & 1 for item in view.members if item.owner not in roster.revoked)
+        trainers = count_last_trainers(view, roster.revoked)
     progress = f" after {earlier + merges} rounds" if merges else ""
     return StartModel(
         name,
@@ -199,7 +199,5 @@ async def _fetch_and_save(ctx: Context, kind: ModelKind) -> None:
 async def _read_chain(home: Home, terms: Manifest, contract: SwarmContract) -> View:
     records = FounderRecords(home.path, home.key)
     records.migrate(terms.contract)
-    keys = [admission.key for admission in records.roster.current.current_admissions]
-    expelled = {key for key in keys if (await contract.member(key)).status is Status.BARRED}
-    records.revoke_expelled(expelled | await find_expelled(contract, terms, home.path, keys))
+    await keep_expulsions(records, contract, terms, home.path)
     return await contract.state()

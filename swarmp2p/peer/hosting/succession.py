@@ -23,7 +23,9 @@ from swarmp2p.control.chain.transactions import NonceManager, TransactionSender
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
+from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.control.terms.roster_facts import AutomaticRenewal, Origin
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import WrongChain
 from swarmp2p.core.types import Address, Status
@@ -80,8 +82,24 @@ async def invite_founder(records: FounderRecords, terms: Manifest, folder: Path,
 
 
 def waiting_for(terms: Manifest, trainers: int) -> Manifest:
-    """Return terms whose first round waits for this many members, or for the fewest that can merge."""
-    return replace(terms, initial_members=max(trainers, terms.min_updates, terms.q))
+    """Return the terms of a swarm to which this many training members are expected to follow.
+
+    The first round has no timeout, so it waits for no more members than before. Without a limit on the rounds, it waits
+    only for a majority, because the others cannot come too late. The masked sums of a table need every site.
+    """
+    if hides_only_sums(terms.rule):
+        return replace(terms, initial_members=max(trainers, terms.initial_members))
+    expected = trainers // 2 + 1 if terms.max_rounds == UNLIMITED_ROUNDS else trainers
+    return replace(terms, initial_members=max(min(expected, terms.initial_members), terms.min_updates, terms.q))
+
+
+def count_last_trainers(view: View, revoked: Collection[Address]) -> int:
+    """Count the members whose updates the last merge has included, and who may go on training."""
+    return sum(
+        view.included >> member.index & 1
+        for member in view.members
+        if member.status.enrolled and member.owner not in revoked
+    )
 
 
 async def hand_over(
@@ -100,6 +118,8 @@ async def hand_over(
         origin: The source of that model. Its `contract` is replaced.
     """
     home = ctx.home
+    assert isinstance(ctx.contract, SwarmContract)
+    await keep_expulsions(records, ctx.contract, ctx.manifest, home.path)
     folder = prepare_staging(home.path, name)
     initial = folder / INITIAL_MODEL_FILE
     initial.unlink(missing_ok=True)
@@ -118,6 +138,13 @@ async def hand_over(
     write_file_readable_by_others(folder / MANIFEST_FILE, render(founded))
     await ctx.prepare_to_restart()
     raise Restart(name)
+
+
+async def keep_expulsions(records: FounderRecords, contract: SwarmContract, terms: Manifest, home: Path) -> None:
+    """Copy the expulsions on the chain of the swarm `terms` into the roster, which outlives that chain."""
+    keys = [admission.key for admission in records.roster.current.current_admissions]
+    expelled = {key for key in keys if (await contract.member(key)).status is Status.BARRED}
+    records.revoke_expelled(expelled | await find_expelled(contract, terms, home, keys))
 
 
 async def find_expelled(

@@ -82,6 +82,8 @@ class HistoryRequest:
     model: str = ""
     """The latest model that it has received, which `round` has produced."""
     merges: int = 0
+    has_late_verdict: bool = False
+    """Whether its record has an expulsion or an acquittal after the last merge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,6 +234,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "models": _list_of(_matching("[0-9a-f]{64}")),
     "recorded": _list_of(_matching("[0-9a-f]{64}")),
     "roster_digest": _matching("[0-9a-f]{64}"),
+    "has_late_verdict": _of_type(bool),
     "wants_history": _of_type(bool),
     "is_outdated": _of_type(bool),
     "data": _of_type(str),

@@ -107,7 +107,7 @@ class SecureAggregationMasker:
             or sum(not each.is_observer for each in ctx.view.members) <= ctx.config.min_updates
         ):
             return
-        partners = read_masking_partners(ctx.home.path, ctx.manifest.contract)
+        partners = read_masking_partners(ctx.home.path, ctx.manifest.contract, ctx.roster.current)
         reminders = LogReminderSchedule()
         while absent := partners - self._find_expected_owners():
             me = ctx.view.member(ctx.store.me)
@@ -147,6 +147,7 @@ class SecureAggregationMasker:
                 keep_masking_partners,
                 ctx.home.path,
                 ctx.manifest.contract,
+                ctx.roster.current,
                 {owners[address] for address in roster.keys() & owners.keys() - {ctx.store.me}},
             )
         if held is None or held is not self._held_draft or ctx.view.round != action.round:

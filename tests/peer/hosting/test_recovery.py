@@ -3,16 +3,25 @@
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
+import trio
 from safetensors.numpy import save_file
 
 from interop.support.counting_learner import CountingLearner, genesis
+from swarmp2p import NotAMember
 from swarmp2p.common.experiment_names import current_experiment
+from swarmp2p.common.home import key_of
 from swarmp2p.control.audit.record import load_record, record_path
-from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.control.terms.manifest_file import load_manifest, render
+from swarmp2p.control.terms.roster_facts import Move
+from swarmp2p.core.types import VoteKind
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.peer.hosting.accepted_models import list_accepted_models
+from swarmp2p.peer.hosting.member_histories import MemberHistories
+from swarmp2p.peer.hosting.ticket_messages import MOVE_REVISION, HistoryRequest, StandingRequest
+from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.saved_models import Merge, read_latest_merge
 from tests.cli.in_process import swarmp2p
 from tests.peer.hosting.homes import MARKS, Homes, wait_until
@@ -133,3 +142,61 @@ def test_a_running_member_supplies_what_the_backup_lacks(tmp_path, lost):
         own.limit = learner.limit = 4
         homes.wait_for(4, "founder", "south")
         assert current_experiment(tmp_path / "founder") == ("default" if lost == "end" else "second")
+
+
+def test_a_later_roster_refutes_a_report_with_the_terms_of_another_swarm(tmp_path):
+    with Homes(tmp_path) as homes:
+        homes.create(CountingLearner(1, limit=0), members=2)
+    home = tmp_path / "founder"
+    terms = load_manifest(home / "swarm.toml")
+    ctx = SimpleNamespace(home=SimpleNamespace(path=home), manifest=terms, roster=RosterFile(), revoked=set())
+    histories = MemberHistories(ctx, None)
+    lost = b"l" * 20
+
+    async def report(member, contract):
+        assert await histories.asks(member, StandingRequest(contract.hex(), False, MOVE_REVISION))
+        text = render(replace(terms, contract=contract))
+        await histories.answer(member, HistoryRequest(text, "lost", ctx.roster.current.digest, [], [], 9, "6" * 64, 9))
+
+    trio.run(report, b"a" * 20, lost)
+    trio.run(report, b"b" * 20, lost)
+    assert histories.newest.terms.contract == lost
+    ctx.roster.sign([Move(1, terms.contract, lost, "lost", "7" * 64, is_ordered=True)], key_of(home))
+    trio.run(report, b"c" * 20, b"n" * 20)
+    assert histories.newest is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_next_part", [False, True])
+def test_a_member_that_a_vote_has_expelled_since_the_backup_stays_out(tmp_path, caplog, has_next_part):
+    with Homes(tmp_path) as homes, ThreadPoolExecutor() as pool:
+        homes.create(CountingLearner(1, limit=2), members=2, rounds=3).close()
+        shutil.copytree(tmp_path / "founder", tmp_path / "backup")
+        learners = CountingLearner(1, limit=2), CountingLearner(2, limit=2)
+        founder = homes.create(learners[0], rounds=9)
+        screen = homes.join("screen", None, founder.ticket("screen"))
+        south = homes.join("south", learners[1], founder.ticket("south"))
+        homes.wait_for(2, "south", "screen")
+        wait_until(lambda: has_recorded_latest(tmp_path / "screen"))
+        screen.close()
+        terms = load_manifest(tmp_path / "south/swarm.toml")
+        for peer in (founder, south):
+            peer.propose(VoteKind.EXPEL, target=key_of(tmp_path / "screen").address)
+        wait_until(lambda: load_record(record_path(tmp_path / "south", terms), terms).history.view.ballot)
+        if has_next_part:
+            learners[0].limit = learners[1].limit = 4
+            homes.wait_for(4, "south")
+            wait_until(lambda: has_recorded_latest(tmp_path / "south"))
+        south.close()
+        founder.close()
+        restore(tmp_path)
+
+        homes.create(CountingLearner(1, limit=0))
+        expelled = pool.submit(homes.join, "screen", None, timeout=180)
+        wait_until(lambda: "This founder is out of date" in caplog.text)
+        started = pool.submit(homes.join, "south", learners[1], timeout=180)
+        assert swarmp2p(tmp_path, "fleet", "--recover", "--home", "founder") == 0
+        started.result()
+        with pytest.raises(NotAMember):
+            expelled.result()
+        assert has_next_part or "The members keep the earlier one, of round 1" in caplog.text
