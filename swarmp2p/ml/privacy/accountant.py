@@ -255,10 +255,7 @@ class PrivacyAccountant:
         Raises:
             ConfigError: The member has submitted more model updates to the swarm than the ledgers record.
         """
-        if self._addresses != (
-            swarm,
-            member,
-        ):  # An entry for the last swarm does not count for this one's first update.
+        if self._addresses != (swarm, member):  # The first update there needs an entry of its own.
             self._has_entry = False
         self._addresses = swarm, member
         recorded = submitted_updates if self._ledger is None else self._ledger.count_updates(*self._addresses)

@@ -68,7 +68,7 @@ class MoreRounds:
         elif self._can_restart and await ctx.models.has_model(view.head):
             name = current_experiment(ctx.home.path)
             _log.warning(
-                "%s The best model is chosen anew among the further rounds. The present one, of round %d, stays available "
+                "%s The best model is chosen again among the further rounds. The present one, of round %d, stays available "
                 "as that of the experiment %r",
                 news,
                 ctx.origin.earlier_rounds + view.best_round,

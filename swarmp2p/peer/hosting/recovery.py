@@ -147,7 +147,7 @@ class Recovery:
             )
         if swarm.record is not None and swarm.record.best not in (merge.digest, swarm.terms.genesis):
             _log.warning(
-                "The best model is chosen anew among the further rounds. The members keep the earlier one, of round %d, "
+                "The best model is chosen again among the further rounds. The members keep the earlier one, of round %d, "
                 "in the experiments/ folder of their homes",
                 earlier.earlier_rounds + swarm.record.history.view.best_round,
             )

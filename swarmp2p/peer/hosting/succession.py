@@ -94,7 +94,7 @@ def waiting_for(terms: Manifest, trainers: int) -> Manifest:
 
 
 def count_last_trainers(view: View, revoked: Collection[Address]) -> int:
-    """Count the members whose updates the last merge has included, and who may go on training."""
+    """Count the members whose updates the last merge has included, and who may still train."""
     return sum(
         view.included >> member.index & 1
         for member in view.members
