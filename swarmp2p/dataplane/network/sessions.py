@@ -48,7 +48,7 @@ class Session:
 
     def __init__(self, connection: Any, activity: Activity) -> None:
         self._stream = connection.stream.stream
-        self.socket = self._stream.socket if isinstance(self._stream, trio.SocketStream) else self._stream.raw
+        self.socket: Any = self._stream.socket if isinstance(self._stream, trio.SocketStream) else self._stream.raw
         self.heartbeat = Heartbeat(activity)
         self.muxer: Any = None
         self.ping_interval: Callable[[], float] = lambda: math.inf
