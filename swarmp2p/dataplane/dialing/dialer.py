@@ -114,7 +114,7 @@ class _Call:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One way to get a connection to a key.
+    """A method of connecting to a key.
 
     Attributes:
         endpoint: The key's own host and port, if the route leads there.
@@ -128,7 +128,7 @@ class Route:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the route is an ordinary TCP connection, without a proxy or a relay."""
+        """Return whether the route is an ordinary TCP connection, without a proxy or a relay."""
         return self.endpoint is not None and self.description == format_host_port(*self.endpoint)
 
 

@@ -114,7 +114,7 @@ class PunchHistory:
 
 
 class HolePuncher:
-    """One member's attempts, within its rate limits.
+    """A member's hole punching attempts, within its rate limits.
 
     Attributes:
         is_enabled: Whether this member takes part in any attempt.

@@ -62,7 +62,7 @@ HANDSHAKE_TIMEOUT_TO_SLOT_TIME_RATIO = 5
 
 
 class Bootstrap:
-    """One task per known node, which keeps it connected for as long as the callback `admits` allows that node."""
+    """A scheduler that keeps each known node connected for as long as the callback `admits` allows that node."""
 
     def __init__(self, host: IHost, admits: Callable[[ID], bool], activity: Activity) -> None:
         self.connector: Connector | None = None
