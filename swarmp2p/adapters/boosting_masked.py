@@ -122,6 +122,7 @@ class MaskedSite:
             # Nobody knows at which sites the others are, so they are assumed to be spread like all patients.
             fraction = (cover - roll.patients[slot]) / max(1, roll.total_patients - roll.patients[slot])
             is_sent = (own > 0) & ~group_counts.find_unused_inputs(self._table, verdicts)[: len(own)]
+            is_sent &= ~group_counts.find_blank_inputs(self._table, verdicts, self._count(verdicts))[: len(own)]
             if risk := describe_wide_block((own + fraction * others)[is_sent]):
                 return risk
         is_exposed = self._count(verdicts).is_small & ~np.isin(verdicts, (Verdict.PROTECTED, Verdict.LEFT_OUT))
@@ -167,7 +168,7 @@ class MaskedSite:
             verdicts[:, :OUTCOME] = Verdict.PROTECTED
         if self._rows is None or not np.array_equal(self._rows[0], verdicts):
             kept = group_counts.find_kept_rows(self._table, verdicts)
-            inputs = group_counts.leave_out_inputs(self._table.select(kept), verdicts)
+            inputs = group_counts.leave_out_inputs(self._table.select(kept), verdicts, self._count(verdicts))
             checked = CheckedRows(self._site.all_rows.group.where(kept), inputs)
             self._rows = (verdicts, SiteRows(self._site.data, checked, is_pooled=True))
         return self._rows[1]
@@ -199,6 +200,7 @@ class MaskedSite:
         record.facts[Fact.CONSENT_ASSUMED] = self._site.has_assumed_consent
         record.classes[:] = verdicts[FIRST_CLASS:, OUTCOME] >= Verdict.EMPTY
         record.values[:] = group_counts.find_unused_inputs(self._table, verdicts)
+        record.values[group_counts.find_partial_inputs(self._table, verdicts)] = True
         gaps = group_counts.find_unused_gaps(verdicts)
         for positions in self._table.positions.values():
             record.gaps[positions] = gaps[positions.start] and not record.values[positions].all()

@@ -163,10 +163,23 @@ def test_a_site_whose_only_class_is_left_out_hides_nobody(caplog):
     assert caplog.text.count("only if this site consents") == 1
 
 
+def test_a_test_that_one_site_does_often_is_learned_without_the_few_results_of_another():
+    def fit_with(value):
+        tables = draw_tables((100, 100), (50, 40), (50, 40))
+        tables[1][0]["x1"] = np.where(tables[1][0].index < 3, value, np.nan)
+        tables[2][0]["x1"] = np.nan
+        return fit(make_learners(tables))
+
+    model = fit_with(1.5)
+    assert model.coefficients_[1].x1 > 1
+    assert model.omissions_[0].endswith(": 'x1'.")
+    pd.testing.assert_frame_equal(model.coefficients_, fit_with(-2).coefficients_, check_exact=True)
+
+
 def test_trees_use_a_column_that_the_linear_model_leaves_out():
     tables = draw_tables((200, 200), (50, 40), (50, 40))
     for (x, y), measured in zip(tables, (400, 3, 0), strict=True):
-        x["platelets"] = (200 + 100 * y + x.x3).where(x.index < measured)
+        x["platelets"] = (200 + 100 * y + x.x3).where(x.index < measured, 0)
     sites = [BoostingLearner(x[["x2", "platelets"]], y, classes=[0, 1], all_rows=True, max_trees=9) for x, y in tables]
     model = fit(sites)
     assert "'platelets'" in model.omissions_[0]

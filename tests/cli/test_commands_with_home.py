@@ -113,7 +113,7 @@ def test_an_audit_uses_the_chain_at_the_founder_and_the_record_at_a_member(homes
 
 
 def test_an_audit_uses_the_record_if_the_chain_cannot_start(homes, run, monkeypatch):
-    def fail(_):
+    def fail(_, port):
         raise local_chain.PortInUse("The port is in use.")
 
     monkeypatch.setattr(local_chain, "run_embedded_chain", fail)

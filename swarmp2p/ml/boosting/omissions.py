@@ -103,7 +103,7 @@ def describe_omissions(model: Tensors, metadata: Mapping[str, str]) -> list[str]
         return []
     record = Omissions.read(model)
     subject = (
-        "The linear model did not learn from"
+        "At some or all sites, the linear model did not learn from"
         if is_masked_fit(model)
         else "At some sites, the model did not fully learn from"
     )

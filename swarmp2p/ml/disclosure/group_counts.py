@@ -98,7 +98,25 @@ def find_kept_rows(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[np.b
 
 def find_unused_gaps(verdicts: NDArray[Any]) -> NDArray[np.bool_]:
     """Return for each input whether the model must not learn from its being missing."""
-    return np.asarray((verdicts[[PRESENT, MISSING], :OUTCOME] == Verdict.LEFT_OUT).any(axis=0))
+    is_left_out = (verdicts[[PRESENT, MISSING]] == Verdict.LEFT_OUT).any(axis=0)
+    return np.asarray(is_left_out & (verdicts[MISSING] != Verdict.PROTECTED))[:OUTCOME]
+
+
+def find_partial_inputs(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return the numeric inputs that only the sites without small groups in them use.
+
+    Such a column has many gaps anyway, among which the other sites' patients are hidden.
+    """
+    is_partial = (verdicts == Verdict.LEFT_OUT).any(axis=0) & (verdicts[MISSING] == Verdict.PROTECTED)
+    is_partial[len(table.numeric) :] = False
+    return np.asarray(is_partial[:OUTCOME])
+
+
+def find_blank_inputs(table: TrainingTable, verdicts: NDArray[Any], own: GroupCounts) -> NDArray[np.bool_]:
+    """Return the partial inputs that count as missing at this site."""
+    return np.asarray(
+        find_partial_inputs(table, verdicts) & np.delete(own.is_small, MISSING, 0)[:, :OUTCOME].any(axis=0)
+    )
 
 
 def find_unused_inputs(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
@@ -108,16 +126,17 @@ def find_unused_inputs(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[
         categories = verdicts[VALUES, positions]
         needs_cover = (verdicts[:, positions] == Verdict.LEFT_OUT).any()
         is_unused[positions] = (categories >= Verdict.EMPTY) | (needs_cover and Verdict.PROTECTED not in categories)
-    return np.asarray(is_unused)
+    return np.asarray(is_unused & ~find_partial_inputs(table, verdicts))
 
 
-def leave_out_inputs(table: TrainingTable, verdicts: NDArray[Any]) -> Matrix:
+def leave_out_inputs(table: TrainingTable, verdicts: NDArray[Any], own: GroupCounts) -> Matrix:
     """Return the inputs without the values that are left out.
 
     The other categories and the intercept would give a rare category's sums by subtraction. So its patients join the
     protected category that is most common at their site.
     """
     inputs = np.where(find_unused_inputs(table, verdicts), 0 * table.inputs, table.inputs)
+    inputs[:, find_blank_inputs(table, verdicts, own)] = np.nan
     for positions in table.categorical.values():
         is_protected = verdicts[VALUES, positions] == Verdict.PROTECTED
         indicators = inputs[:, positions]
