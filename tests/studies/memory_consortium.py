@@ -129,6 +129,7 @@ class MemoryConsortium:
             pins=SimpleNamespace(wrap_socket=lambda stream, **_: stream),
             puncher=SimpleNamespace(),
             book=SimpleNamespace(relays=()),
+            relays_changed=trio.Event(),
         )
         for owner, name, value in (
             (trio.to_thread, "run_sync", in_this_thread),
