@@ -62,6 +62,7 @@ def test_the_model_has_its_round_and_cid_and_is_not_final_before_the_end(
         "missing": None,
         "is_best_judged": True,
         "contributions": ANY,
+        "warnings": [],
     }
     assert max(each["possible_merges"] for each in done.json["contributions"]) == round_
     assert cid_of(out) == expected

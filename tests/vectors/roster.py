@@ -37,6 +37,11 @@ def _admission(name: str, holder: str, time: int) -> dict[str, Any]:
     }
 
 
+def _relay_pass(token: bytes) -> str:
+    host = b"relay.example"
+    return _key("relay") + (FOUNDER.address + token + bytes([len(host)]) + host + (443).to_bytes(2)).hex()
+
+
 def _order(ballot: int) -> dict[str, Any]:
     return {
         "kind": "order",
@@ -62,6 +67,7 @@ FACTS: dict[str, dict[str, Any]] = {
     "order": _order(ballot=0),
     "order for a later ballot": _order(ballot=1),
     "completion": {"kind": "completion", "subject": "1", "took_effect": True},
+    "relays": {"kind": "relays", "id": START, "passes": _relay_pass(b"\2" * 16), "retiring": _relay_pass(b"\1" * 16)},
     "private updates": {"kind": "private-updates", "contract": CONTRACT, "key": _key("south"), "count": 12},
     "round limit": {"kind": "round-limit", "id": 2, "contract": CONTRACT, "rounds": 12, "round": 6},
     "move": {

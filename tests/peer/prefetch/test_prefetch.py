@@ -72,6 +72,7 @@ class Peer:
             record=RecordProgress(),
             is_large_swarm=False,
             trains=False,
+            publishes_models=False,
             expected_roster=lambda: context.view.wait_for | context.view.submitted,
             known_updates=lambda: Context.known_updates(context),
             forwarded_members=lambda: 0,
