@@ -53,6 +53,8 @@ def test_a_member_upgrades_in_any_round(recorded, task):
         different = {"sums.trees"}  # Each site chooses its own splits.
         if read_stage(model) is Stage.INITIAL:  # A new tag no longer follows from the rows.
             different |= {"sums.slots", "sums.sites"}
+        elif np.count_nonzero(model["sums.slots"][:, 0]) < 3:
+            different.add("sums.slots")  # Two sites had picked the same slot, and pick again at random.
         if read_stage(update) is Stage.FINISHED:
             different.add(RECORD_TENSOR)
         for name in update.keys() - different:

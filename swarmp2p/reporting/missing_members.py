@@ -1,4 +1,4 @@
-"""The members without which a swarm cannot go on, as `status`, `check` and the dashboard show them."""
+"""The members without which a swarm cannot continue, as `status`, `check` and the dashboard show them."""
 
 from contextlib import suppress
 from dataclasses import dataclass

@@ -41,7 +41,9 @@ def is_known(model: Tensors, tag: FloatArray) -> bool:
     """Return whether a site has trained the model with this tag."""
     if len(_find_slots(model["sums.slots"], tag)):
         return True
-    is_marked = model.get("fit.sites", np.zeros(SITE_FILTER_LENGTH)) > 0.5
+    if "fit.sites" not in model:
+        return False
+    is_marked = (model["fit.sites"] > 0.5) | (model["sums.sites"] > MIN_SHARE)
     # A member could fill the filter, so that every tag seems known.
     return bool(is_marked[mark_site(tag) > 0].all() and is_marked.sum() <= SLOTS * TAG_LENGTH)
 
