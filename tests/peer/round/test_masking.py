@@ -188,7 +188,9 @@ async def test_wrong_masks_exclude_only_the_affected_group(tmp_path: Path, monke
 @pytest.mark.integration
 async def test_members_with_separate_node_keys_can_mask(tmp_path: Path) -> None:
     owners = {name: Key.from_seed(f"owner of {name}") for name in NAMES[1:]}
-    async with open_quick_swarm(start(), NAMES, rounds=1, folder=tmp_path, rule=MASKED, min_updates=5) as swarm:
+    async with open_quick_swarm(
+        start(), NAMES, rounds=1, folder=tmp_path, rule=MASKED, min_updates=5, grace=30
+    ) as swarm:
         model, domain, founder = swarm.chain.model, swarm.chain.domain, swarm.keys[NAMES[0]]
         for name, owner in owners.items():
             node = swarm.keys[name].address
