@@ -26,7 +26,11 @@ def drafts(tmp_path_factory):
     folder = tmp_path_factory.mktemp("drafts")
     for path in ARCHIVES.rglob("*.tar.xz"):
         with tarfile.open(path) as archive:
-            wanted = (each for each in archive if each.name.endswith(("draft.toml", "swarm.toml", "analysis.toml")))
+            wanted = (
+                each
+                for each in archive
+                if each.name.endswith(("draft.toml", "swarm.toml", "analysis.toml", "program/train.py"))
+            )
             archive.extractall(folder / path.relative_to(ARCHIVES), wanted, filter="data")
     return sorted(folder.rglob("draft.toml"))
 
