@@ -10,11 +10,12 @@ UNLIMITED_ROUNDS = 2**32 - 1
 LATEST_CONTRACT_VERSION = 3
 """The contract version with which new swarms are founded (docs/reference/protocol.md, section 12)."""
 
+MAX_FULLY_CONNECTED_MEMBERS = 7
+"""The largest swarm in which each member stays connected to every other. A larger one is sparse."""
 MAX_PEERS_FOR_FULL_MESH = 16
-"""The largest number of other members for which every member communicates with all the others.
+"""The number of other members above which a swarm is large: it sends fewer notices, and waits longer before it repeats work.
 
-That traffic grows quadratically, so in a larger swarm a member communicates only with the members that merge
-(docs/guides/operations/scale-and-latency.md).
+The deployed grace period and the vote on a model depend on it, so all releases must use the same number.
 """
 
 

@@ -21,7 +21,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, UNLIMITED_ROUNDS, Config, PeerSettings
+from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS, MAX_PEERS_FOR_FULL_MESH, UNLIMITED_ROUNDS, Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round
 from swarmp2p.core.messages import Hint
@@ -335,9 +335,18 @@ class Context:
         agreed = parse_model_adoption_rule(self.manifest.apply)
         return effective_apply_rule(agreed, self.rule, await self.models.schema(), is_nested=self.is_nested)
 
+    def online_members(self) -> frozenset[Address]:
+        """Return the other members that are running. In a sparse swarm, this peer has no session with most of them."""
+        return self.host.connected()
+
+    @property
+    def is_sparse_swarm(self) -> bool:
+        """Whether a member keeps only a few connections, and opens others only for work."""
+        return len(self.view.members) > MAX_FULLY_CONNECTED_MEMBERS
+
     @property
     def is_large_swarm(self) -> bool:
-        """Whether the swarm has too many members for all of them to communicate directly."""
+        """Whether the swarm has so many members that each sends only the notices that a round needs."""
         return len(self.view.members) > MAX_PEERS_FOR_FULL_MESH + 1
 
     @property
