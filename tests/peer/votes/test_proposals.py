@@ -1,11 +1,13 @@
 """Admission, quotas and expiry in `ProposalPool`."""
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, Ballot
-from swarmp2p.control.terms.document_store import ballot_or_invitation_id
+from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.eip712 import signing_digest
@@ -17,6 +19,7 @@ from swarmp2p.peer.proposals import (
     MAX_PROPOSALS_PER_MEMBER,
     OBSOLETE_PROPOSAL_RETENTION,
     ProposalPool,
+    ProposalService,
 )
 from tests.core.builders import CONFIG, collecting
 from tests.peer.votes.proposals_support import another_signature
@@ -56,16 +59,19 @@ def invitation(*signers: Key, **changes: Any) -> Invitation:
     return paper
 
 
-def offer(known: ProposalPool, author: Key, paper: Ballot) -> bool:
-    """Add a proposal as peer/proposals.py does, and return whether it was admitted."""
-    id_ = ballot_or_invitation_id(paper)
-    going = known.evictions_for(id_, author.address)
-    if going is None:
-        return False
-    for old in going:
-        known.evict(old)
-    known.put(id_, paper)
-    return True
+def new_service(directory: Path) -> ProposalService:
+    """Return a service without a network, which stores its proposals in `directory`."""
+    context = Mock(view=ALL, config=CONFIG, domain=DOMAIN, clock=lambda: NOW)
+    context.manifest = Mock(chain_id=31415, contract=CONTRACT)
+    context.home.papers = directory
+    context.store.me = ME.address
+    return ProposalService(context)
+
+
+async def offer(service: ProposalService, author: Key, proposal: Ballot) -> bool:
+    """Let the service receive a proposal, and return whether it was admitted."""
+    await service._store_received(author.address, proposal)
+    return ballot_or_invitation_id(proposal) in service.pending
 
 
 def test_pool_accepts_one_signature_per_signer(monkeypatch: Any) -> None:
@@ -88,30 +94,34 @@ def test_pool_accepts_one_signature_per_signer(monkeypatch: Any) -> None:
     assert known.signers(paper) == [MALLORY.address]
 
 
-def test_flooding_member_evicts_only_its_own_proposals() -> None:
-    known = new_pool()
-    good, own = ballot(0, ALICE), ballot(100, MALLORY, ME)
-    assert offer(known, ALICE, good)
-    assert offer(known, MALLORY, own)
+async def test_flooding_member_evicts_only_its_own_proposals(tmp_path: Path) -> None:
+    service = new_service(tmp_path)
+    store = BallotAndInvitationStore(tmp_path)
+    good = ballot(0, ALICE)
+    assert await offer(service, ALICE, good)
+    own = await service.add(ballot(100, MALLORY, ME))
     flood = [ballot(number, MALLORY) for number in range(1, 20)]
-    assert all(offer(known, MALLORY, each) for each in flood)
-    left = known.open_proposals(ALL, NOW)
-    assert set(left) == {ballot_or_invitation_id(each) for each in (good, own, *flood[-MAX_PROPOSALS_PER_MEMBER:])}
-    assert not offer(known, MALLORY, flood[0]), "it went already, and would come and go for ever"
-    assert offer(known, BOB, replace(flood[0], signatures=ballot(1, BOB).signatures))
-    known.remove(ballot_or_invitation_id(flood[-1]))
-    assert offer(known, MALLORY, flood[1]), "there is room again"
+    for proposal in flood:
+        assert await offer(service, MALLORY, proposal)
+    expected = {ballot_or_invitation_id(each) for each in (good, own, *flood[-MAX_PROPOSALS_PER_MEMBER:])}
+    assert set(service.pending) == set(store.documents()) == expected
+    assert not await offer(service, MALLORY, flood[0]), "evicted proposals would replace each other forever"
+    assert await offer(service, BOB, ballot(1, BOB))
+    store.remove(ballot_or_invitation_id(flood[-1]))
+    await service._refresh()
+    assert await offer(service, MALLORY, flood[1]), "the member is below its limit again"
 
 
-def test_full_pool_evicts_from_members_with_the_most_proposals() -> None:
-    known = new_pool()
+async def test_full_pool_evicts_from_members_with_the_most_proposals(tmp_path: Path) -> None:
+    service = new_service(tmp_path)
     crowd = [Key.from_seed(f"crowd {number}") for number in range(MAX_PENDING_PROPOSALS // MAX_PROPOSALS_PER_MEMBER)]
     for number in range(MAX_PENDING_PROPOSALS):
-        assert offer(known, crowd[number % len(crowd)], ballot(number, crowd[number % len(crowd)]))
+        author = crowd[number % len(crowd)]
+        assert await offer(service, author, ballot(number, author))
     for number in range(MAX_PROPOSALS_PER_MEMBER - 1):
-        assert offer(known, ALICE, ballot(1000 + number, ALICE))
-    assert len(known.open_proposals(ALL, NOW)) == MAX_PENDING_PROPOSALS
-    assert not offer(known, ALICE, ballot(2000, ALICE)), "nobody has more than one more"
+        assert await offer(service, ALICE, ballot(1000 + number, ALICE))
+    assert len(service.pending) == MAX_PENDING_PROPOSALS
+    assert not await offer(service, ALICE, ballot(2000, ALICE)), "nobody has more than one more"
 
 
 def test_proposal_needs_an_eligible_author_and_valid_fields() -> None:
