@@ -190,7 +190,9 @@ class ValidatorNode:
         return NodeStatus.model_validate(await self._rpc.call("swarm_status"))
 
     async def _supervise(self, process: trio.Process, nursery: trio.Nursery) -> None:
-        greeted, is_copy, is_marked = {self.account}, was_restored(self.directory), False
+        greeted = {self.account}
+        is_copy = was_restored(self.directory)
+        is_marked = False
         assert process.stdin is not None
         while True:
             await trio.sleep(POLL_INTERVAL if self.status and not self.status.syncing else _STARTUP_POLL_INTERVAL)

@@ -1,6 +1,7 @@
 """The client for the delegate contract (contracts/delegate/SwarmDelegateV2.sol).
 
-The outer swarm invites this contract, and the contract determines which member speaks for the inner swarm.
+The outer swarm invites this contract, and the contract determines the speaker: the member that represents the inner
+swarm in the outer one.
 """
 
 import json
@@ -146,33 +147,23 @@ class OuterMembershipContractClient(ContractClient):
         )
 
     async def enrol(self, invite: Invite, signatures: Sequence[bytes]) -> None:
-        """Enroll this contract, which stands for an inner swarm, as a member of the outer swarm, or renew its
-        membership with a new invitation. Only the inner swarm's representative (the speaker) may call this.
-        """
+        """Enroll the delegate in the outer swarm, or renew its membership. Only the speaker may call this."""
         await self._send(self._intent("enrol", invite.term), "enrol", astuple(invite), list(signatures))
 
     async def set_outer_key(self, key: Address, consent: bytes) -> None:
-        """Make `key` the key that signs for the whole inner swarm in the outer swarm of which it is a member. Only the
-        inner swarm's representative (the speaker) may call this.
-        """
+        """Make `key` sign for the whole inner swarm in the outer one. Only the speaker may call this."""
         await self._send(self._intent("speak", key.hex()), "speak", key, consent)
 
     async def begin_from_outer_head(self, model: Digest) -> None:
-        """Make the inner swarm train from the latest merged model of the outer swarm that it belongs to, last seen to
-        be `model`. Only the inner swarm's representative (the speaker) may call this.
-        """
+        """Make the inner swarm train from the outer head, last seen to be `model`. Only the speaker may call this."""
         await self._send(self._intent("begin", model.hex()), "begin")
 
     async def doubt(self, term: int) -> None:
-        """Vote to replace the member that represents the inner swarm in the outer swarm (the speaker). `term` is the
-        number of its term of office.
-        """
+        """Vote to replace the speaker whose term of office has the number `term`."""
         await self._send(self._intent("doubt", term), "doubt", term)
 
     async def has_doubted(self, owner: Address, term: int) -> bool:
-        """Return whether the account `owner` has already voted, for example before a restart, to replace the inner
-        swarm's representative (the speaker) in the term of office `term`.
-        """
+        """Return whether `owner` has already voted to replace the speaker of `term`, for example before a restart."""
         (has_voted,) = await self._read("hasDoubted", owner, term)
         return bool(has_voted)
 

@@ -1,4 +1,23 @@
-"""The gate's searches for a few patients whom several sums isolate together. They use only one site's rows."""
+"""The disclosure gate's searches for a few patients whom several sums reveal together.
+
+Each sum that a site sends has the form `x @ y`. Here `y` is a column, such as the outcome, and `x` is either a group's
+indicator or a numeric term, such as a dose. All `x` for one `y` form the design. A recipient can add and scale the sums,
+and so learns `c @ y` for every linear combination `c` of the design. If such a `c` is zero outside a small set of
+patients, the design isolates that set, however many patients each single sum covers.
+
+For example, a trial fits `outcome ~ treated + dose`, and one treated patient got half the dose:
+
+    patients   treated   dose   treated - dose / 100
+          50         0      0                      0
+          49         1    100                      0
+           1         1     50                    0.5
+
+Both `treated @ outcome` and `dose @ outcome` cover 50 patients. Yet the first, less a hundredth of the second, is half
+of that one patient's outcome.
+
+This module assembles the designs from one site's rows, and `ml/disclosure/leverage.py` searches them. The gate refuses
+an analysis if `find_exposed_patients` finds a set. The sets of the two other searches need the site's consent.
+"""
 
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import product
@@ -36,9 +55,11 @@ class Isolation(NamedTuple):
 
 
 def find_exposed_patients(counter: PatientCounter, releases: Sequence[Release], small_terms: Terms) -> list[Isolation]:
-    """Return the small sets of alike patients that groups and terms isolate although they are large and far apart.
+    """Return the small sets that a design isolates although no group, and no difference of two groups, is small.
 
-    Any other grouping is left out whole, and so are the `small_terms`, because the sites count those together.
+    The search finds single patients, as in the module's example, and patients who agree in every two-valued column.
+    It omits the `small_terms`, and each grouping with a small group or difference, because the sites count the
+    patients of those together.
     """
     design: WholeDesign = {}
     kept: set[RowSet] = set()
