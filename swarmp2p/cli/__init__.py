@@ -53,24 +53,24 @@ class _LazyCommandGroup(click.Group):
     }
     """The space-separated command names that each module defines. The command `fund` is the attribute `fund_command`."""
     HELP_SECTIONS: Mapping[str, str] = {
-        "Getting started": "new simulate open accept run pretrained",
+        "Getting started": "demo new simulate open accept run pretrained",
         "Operating a swarm": "check status health dashboard rounds invite vote leave end relay",
         "Many studies": "serve study",
         "Edge devices": "fleet",
         "Results": "predict export sites report cases observe",
         "Private inference": "answer ask",
-        "Local testing": "demo chain",
-        "Manual setup": "key found terms agree join delegate",
+        "Manual setup": "chain key found terms agree join delegate",
         "Rewards and stakes": "balance stake claim withdraw refund fund rewards token transfer",
         "Auditing": "audit meter prove",
         "Developer tools": "abi cid bench",
     }
     """The space-separated command names under each heading of `--help-all`, with the most commonly needed first."""
     EVERYDAY_HELP_SECTIONS: Mapping[str, str] = {
-        "Getting started": "new simulate open accept run",
+        "Getting started": "demo new simulate open accept run",
         "Results": "predict export report dashboard",
-        "Operating a swarm": "check status invite leave",
+        "Operating a swarm": "check status invite leave relay",
         "Many studies": "serve study",
+        "Edge devices": "fleet",
     }
     """The same for `--help`."""
 

@@ -200,7 +200,7 @@ def found_command(
          swarmp2p found draft.toml --initial-model model.safetensors --home alice \\
            --agreement agreement-0xBOB.json --agreement agreement-0xCAROL.json
 
-    A single founder needs no agreements, but then controls the swarm alone. Use that only for testing.
+    A single founder needs no agreements, but then controls the swarm alone, so all members must trust it.
     """
     from swarmp2p.control.admin.founding import Founded, found
     from swarmp2p.control.terms.founder_agreement import Agreement

@@ -58,7 +58,7 @@ def serve_command(
     dashboard: bool,
     metrics: tuple[str, int] | None,
 ) -> None:
-    """Run this site's service, which takes part in all approved studies.
+    """Run this site's service, which takes part in approved studies.
 
     FOLDER is the project folder of the consortium's first swarm. Use this command instead of `swarmp2p run` in that
     folder. The service trains in the first swarm and receives study proposals. A study is a set of training runs, which
