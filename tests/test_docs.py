@@ -221,6 +221,13 @@ def test_documented_gas_matches_the_contract_snapshots() -> None:
         assert gas == [measured[f"{what}_{members}"] for what in ("submit", "submitSealing", "finalize")]
 
 
+def test_picture_of_biased_sites_shows_the_documented_means() -> None:
+    (means,) = (row for row in rows("reference/benchmarks.md", "## Biased sites") if row[0] == "Mean")
+    pooled, alone, fedavg, _, _, auto = means[1:7]
+    picture = (ROOT / "docs/biased-sites.svg").read_text(encoding="utf-8")
+    assert re.findall(r">(\d+\.\d)%<", picture) == [pooled, auto, fedavg, alone]
+
+
 def test_the_audit_page_has_every_key_of_the_report() -> None:
     code = (
         (ROOT / "swarmp2p" / "control" / "audit" / "report.py")

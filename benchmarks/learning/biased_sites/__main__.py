@@ -19,8 +19,10 @@ from statistics import mean, median
 import numpy as np
 
 from benchmarks.learning.biased_sites.costs import print_costs
+from benchmarks.learning.biased_sites.plot import plot_accuracy
 from benchmarks.learning.biased_sites.runs import SWARMS, Experiment, Outcome, Run
 from benchmarks.learning.biased_sites.scenarios import SCENARIOS, Scenario
+from swarmp2p.ml.plots import render_inline_svg
 
 TRAINERS = ("Pooled", "Alone", *SWARMS)
 STRESSES = {"3 times the rate": (3, 20), "Interval of 5": (1, 5), "Interval of 200": (1, 200)}
@@ -46,9 +48,13 @@ def perform_all(runs: Sequence[Run], banking77: Path, processes: int, kept: Path
     return {run: Outcome(**known[str(run)]) for run in runs}
 
 
+def mean_accuracy(results: Mapping[Run, Outcome], seeds: range, trainer: str, rows: Sequence[Scenario]) -> float:
+    """Return the mean test accuracy of the exported models, in percent."""
+    return 100 * mean(results[Run(row, trainer, seed)].best for row in rows for seed in seeds)
+
+
 def print_accuracy(results: Mapping[Run, Outcome], scenarios: Sequence[Scenario], seeds: range) -> None:
-    def points(trainer: str, rows: Sequence[Scenario]) -> float:
-        return 100 * mean(results[Run(row, trainer, seed)].best for row in rows for seed in seeds)
+    points = partial(mean_accuracy, results, seeds)
 
     def share_of_rounds(row: Scenario) -> float:
         """Return the share of the rounds after which `auto` has the accuracy of FedAvg's last model."""
@@ -98,8 +104,10 @@ def main() -> int:
         "--banking77", type=Path, metavar="DIR", help=f"a copy of {BANKING77_SOURCE}, for the LoRA rows"
     )
     parser.add_argument("--only", default="", metavar="TEXT", help="run only the rows whose name contains this")
-    parser.add_argument("--stress", action="store_true", help="try three times the learning rate, and other intervals")
-    parser.add_argument("--costs", action="store_true", help="compare the traffic and the CPU time with FedAvg")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--stress", action="store_true", help="try three times the learning rate, and other intervals")
+    mode.add_argument("--costs", action="store_true", help="compare the traffic and the CPU time with FedAvg")
+    mode.add_argument("--svg", type=Path, metavar="FILE", help="also draw the accuracies into this file")
     parser.add_argument("--seeds", type=int, metavar="N", help="default: 3, or 1 with --stress")
     parser.add_argument("--processes", type=int, default=2, metavar="N")
     parser.add_argument("--keep", type=Path, metavar="FILE", help="append each result to this file, and resume from it")
@@ -129,6 +137,9 @@ def main() -> int:
         print_stress(results)
     else:
         print_accuracy(results, scenarios, seeds)
+    if options.svg:
+        accuracies = {name: [mean_accuracy(results, seeds, name, [row]) for row in scenarios] for name in TRAINERS}
+        options.svg.write_text(render_inline_svg(plot_accuracy(accuracies)), encoding="utf-8")
     diverged = {run for run, outcome in results.items() if outcome.has_diverged}
     failures = [run for run in diverged if run.trainer == "auto" and run._replace(trainer="FedAvg") not in diverged]
     print("Runs in which only auto diverges:", *sorted(map(str, failures)) or ["none"], sep="\n")
