@@ -193,7 +193,7 @@ class SwarmPeer:
             invitation: The file of a signed invitation, used if this key is not a member yet.
             sync_interval: The number of local batches between two merges. Defaults to the manifest's value. It can also
                 be a function of the round number, called in a worker thread, or "adaptive" to follow the metric of
-                the merged models (docs/guides/training/embedding.md).
+                the merged models (docs/reference/embedded-peers.md).
             settings: This peer's local settings. Defaults to the `[local]` section of the manifest, whose
                 `round_trip` and `confirmations` also apply if you leave them at 0.
             on_step: A callback that is called just before each protocol step of a round (not each training batch), for

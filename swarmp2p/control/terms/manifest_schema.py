@@ -451,7 +451,7 @@ See docs/guides/training/training-script.md.""",
         "founders": TomlKeySpec(make_list_value_format(ADDRESS_FORMAT, 64, min_items=1), "founders", comment="""\
 The addresses of the founders, who sign the first invitations. `swarmp2p key` prints yours. An invitation needs
 invite_signatures founders, which must be more than `colluders` if there are several founders. A single founder can
-admit anyone and therefore controls the swarm, which is suitable only for trials.""", signed=True),
+admit anyone and therefore controls the swarm, so all members must trust it.""", signed=True),
         "invite_signatures": TomlKeySpec(make_integer_value_format(1, 64), "k_invite",
             lambda m: default_invite_signature_threshold(len(m.founders), m.f, m.contracts), signed=True),
         "initial": TomlKeySpec(make_integer_value_format(1, 256), "initial_members", lambda m: len(m.founders),
