@@ -156,7 +156,7 @@ class ChainWatcher:
         if (before.round, before.phase) != (view.round, view.phase):
             data: dict[str, Any] = {"phase": view.phase.name.lower(), "head": ctx.cid(view.head)}
             if view.phase is Phase.MERGING:
-                if ctx.is_large_swarm and ctx.tls is not None and ctx.store.me not in ctx.workers(view.roster):
+                if ctx.is_sparse_swarm and ctx.tls is not None and ctx.store.me not in ctx.workers(view.roster):
                     # A member that merges keeps a connection to every other member until the next seal.
                     ctx.tls.links.close_idle(MAX_PEERS_FOR_FULL_MESH // 2)
                 ctx.leaders_by_round = dict([*ctx.leaders_by_round.items(), (view.round, ctx.leaders())][-2:])
@@ -176,14 +176,18 @@ class ChainWatcher:
             update_network_allowlist(ctx)
 
     async def _find_members(self) -> None:
-        """Dial the members' addresses in the contract. Read each once, and again while its member is not connected."""
+        """Dial the members' addresses in the contract. Read each once, and again while it may be outdated."""
         ctx, read_at = self._ctx, dict[Address, float]()
         read_in_block = -1
+        moved: set[Address] = set()
+        if ctx.tls is not None:
+            ctx.tls.host.notices.on_changed.append(moved.add)
         while True:
             members, interval = ctx.view.members, timeouts.scale_for_load(MEMBER_MULTIADDR_REFRESH_INTERVAL)
             read_at = {m.address: read_at.get(m.address, -math.inf) for m in members if m.address != ctx.store.me}
             missing, now = read_at.keys() - ctx.host.connected(), trio.current_time()
-            due = [m for m, at in read_at.items() if at == -math.inf or (m in missing and now >= at + interval / 2)]
+            outdated = {m for m in missing if ctx.tls is None or ctx.tls.host.neighborhood.wants(m) or m in moved}
+            due = [m for m, at in read_at.items() if at == -math.inf or (m in outdated and now >= at + interval / 2)]
             block = ctx.view.block_number
             if missing and due and not (ctx.activity.is_idle and block == read_in_block):
                 try:
@@ -191,6 +195,7 @@ class ChainWatcher:
                         dial_registered_multiaddrs(ctx, multiaddrs)
                     read_at |= dict.fromkeys(due, trio.current_time())
                     read_in_block = block
+                    moved.difference_update(due)
                 except SwarmError as error:
                     _log.info("Could not read the members' network addresses from the swarm contract: %s", error)
             with trio.move_on_after(interval):
@@ -221,6 +226,8 @@ def update_network_allowlist(context: Context) -> None:
     context.host.set_members(members | context.unserved)
     if context.tls is not None:
         context.tls.set_members(members, context.unserved)
+        order = sorted(context.view.members, key=lambda m: (m.owner not in context.config.founders, m.index))
+        context.tls.host.set_order([m.address for m in order if m.address in members and context.is_sparse_swarm])
 
 
 def dial_registered_multiaddrs(context: Context, multiaddrs: Iterable[str]) -> None:

@@ -117,7 +117,7 @@ class TrainingCompletionTracker:
         announced = {address for address, round_ in self._finished_rounds.items() if round_ == view.round + 1}
         holders = announced if now >= may_exit_at else announced - {ctx.store.me}
         hold_state = view.head, bitmap_of(member.index for member in view.members if member.address in holders)
-        connected = ctx.host.connected()
+        connected = ctx.online_members()
         if (ctx.store.final_head_holders, ctx.store.connected) != (hold_state, connected):
             ctx.store.final_head_holders, ctx.store.connected = hold_state, connected
             ctx.notify_change()
@@ -214,7 +214,7 @@ class TrainingCompletionTracker:
             return waited < timeouts.scale_for_latency(VOTE_TO_STOP_TRAINING_TIMEOUT) and self._can_vote()
         since_opened = ctx.clock() - training_start_time(ctx.view, ctx.store)
         if since_opened >= ctx.manifest.interval_seconds:
-            connected = ctx.host.connected()
+            connected = ctx.online_members()
             disconnected = [
                 i for i in iter_bits(training) if (m := ctx.view.member_at(i)) is None or m.address not in connected
             ]

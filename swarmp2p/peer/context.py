@@ -21,7 +21,13 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS, MAX_PEERS_FOR_FULL_MESH, UNLIMITED_ROUNDS, Config, PeerSettings
+from swarmp2p.core.config import (
+    MAX_FULLY_CONNECTED_MEMBERS,
+    MAX_PEERS_FOR_FULL_MESH,
+    UNLIMITED_ROUNDS,
+    Config,
+    PeerSettings,
+)
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round
 from swarmp2p.core.messages import Hint
@@ -337,7 +343,15 @@ class Context:
 
     def online_members(self) -> frozenset[Address]:
         """Return the other members that are running. In a sparse swarm, this peer has no session with most of them."""
-        return self.host.connected()
+        connected = self.host.connected()
+        return connected if self.tls is None else connected | self.tls.host.neighborhood.listed
+
+    def has_session_or_request(self, member: Address) -> bool:
+        """Return whether a stream to `member` can be opened now. If not, ask for a session."""
+        has_session = member in self.host.connected()
+        if not has_session and self.tls is not None:
+            self.tls.host.request_session(member)
+        return has_session
 
     @property
     def is_sparse_swarm(self) -> bool:

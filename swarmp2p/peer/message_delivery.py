@@ -1,9 +1,9 @@
 """Message delivery to other members: directly where possible, and by gossip if that misses a member.
 
 Gossip takes tens of milliseconds per hop, costs each peer several milliseconds of CPU time, and occasionally loses a
-message. A message over a content exchange connection either arrives at once or is known to have failed. Gossip is still
-used when many members each send a message to all others, because it needs no additional connections. With the local
-setting `gossip`, it carries every message that is meant for all members.
+message. A message over a content exchange connection either arrives at once or is known to have failed. In a sparse
+swarm, gossip carries every message with more than one recipient, because it needs no connection for each pair. With the
+local setting `gossip`, it carries every message that is meant for all members.
 
 When CPU time is scarce, delivery slows down, and duplicate work makes that worse. A slow dial or send is therefore not
 abandoned. Instead, the message is also gossiped once.
@@ -19,7 +19,6 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.caches import evict_oldest
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange import MemberMessageHandler
 from swarmp2p.dataplane.network.interface import Validator, topic_name
@@ -60,8 +59,6 @@ class _OutgoingMessage:
     """The members that get the message first. If they all accept it, it goes to no one else."""
     recipients: frozenset[Address] | None = None
     """The members for which the message is intended, or None for all members."""
-    few_senders: bool = False
-    """Whether only a few members send this kind of message per round, regardless of the swarm's size."""
 
 
 class MessageDelivery:
@@ -77,9 +74,7 @@ class MessageDelivery:
         """The delivery progress by topic and message hash. The hash is used because a message has up to 31 KiB."""
         self._handlers: dict[str, Validator] = {}
 
-    def send(
-        self, topic: str, data: bytes, priority_recipients: Iterable[Address] = (), *, few_senders: bool = False
-    ) -> None:
+    def send(self, topic: str, data: bytes, priority_recipients: Iterable[Address] = ()) -> None:
         """Queue a message for all members that do not have it yet, and return immediately.
 
         Args:
@@ -87,25 +82,20 @@ class MessageDelivery:
             data: The encoded message.
             priority_recipients: The members that need the message first. If all of them are reached directly, the
                 others get it only with the next `send` of the same message.
-            few_senders: Whether only a few members send this kind of message per round, regardless of the swarm's size.
         """
         progress = self._progress_by_message.setdefault((topic, sha256(data).digest()), _DeliveryProgress())
         evict_oldest(self._progress_by_message, MAX_MESSAGES_TRACKED_FOR_DELIVERY)
         self._send.send_nowait(
-            _OutgoingMessage(
-                topic, data, progress, priority_recipients=frozenset(priority_recipients), few_senders=few_senders
-            )
+            _OutgoingMessage(topic, data, progress, priority_recipients=frozenset(priority_recipients))
         )
 
-    def send_transient(self, topic: str, data: bytes, *, few_senders: bool = True) -> None:
+    def send_transient(self, topic: str, data: bytes) -> None:
         """Queue a message that is useful only now for all members, even those that already have it."""
-        self._send.send_nowait(
-            _OutgoingMessage(topic, data, _DeliveryProgress(), stays_valid=False, few_senders=few_senders)
-        )
+        self._send.send_nowait(_OutgoingMessage(topic, data, _DeliveryProgress(), stays_valid=False))
 
     def send_direct(self, topic: str, data: bytes, recipients: Iterable[Address] | None = None) -> None:
         """Queue a transient message for those `recipients` (by default all members) that can be dialed, without
-        gossip as a fallback.
+        gossip as a fallback. In a sparse swarm, other members may receive it too.
         """
         recipient_set = None if recipients is None else frozenset(recipients)
         self._send.send_nowait(
@@ -116,7 +106,6 @@ class MessageDelivery:
                 gossip=False,
                 stays_valid=False,
                 recipients=recipient_set,
-                few_senders=True,
             )
         )
 
@@ -170,20 +159,17 @@ class MessageDelivery:
     async def _deliver(self, message: _OutgoingMessage, nursery: trio.Nursery) -> None:
         """Send a message directly to all members that lack it, and gossip it if some are not reached in time.
 
-        The time limit is based on `timeouts.MESSAGE`, and slower sends continue in the background. In a large swarm,
-        some member is always missed and then asks the others, so the message is gossiped only if most members cannot be
-        reached.
+        The time limit is based on `timeouts.MESSAGE`, and slower sends continue in the background.
         """
-        others, progress = self._other_members(), message.progress
-        is_large_swarm, timeout = (
-            len(others) > MAX_PEERS_FOR_FULL_MESH,
-            timeouts.adapt(timeouts.MESSAGE),
-        )
-        only_gossip = self._ctx.settings.gossip and message.recipients is None
-        directly = self._ctx.tls is not None and not only_gossip and (message.few_senders or not is_large_swarm)
-        tolerated_misses = len(others) // 2 if is_large_swarm and directly else 0
+        ctx = self._ctx
+        others = self._other_members()
+        progress = message.progress
+        timeout = timeouts.adapt(timeouts.MESSAGE)
         if message.recipients is not None:
             others &= message.recipients
+        is_for_many = ctx.is_sparse_swarm and len(others) > 1 and ctx.tls is not None
+        only_gossip = is_for_many or (ctx.settings.gossip and message.recipients is None)
+        directly = ctx.tls is not None and not only_gossip
         # An earlier send of this message already dealt with the members that are still in flight.
         others -= progress.in_flight
         if directly:
@@ -195,11 +181,11 @@ class MessageDelivery:
                     await done.wait()
                 if message.priority_recipients and message.priority_recipients <= progress.reached:
                     return
-        missed = others - progress.reached - progress.refused - (progress.in_flight if tolerated_misses else set())
-        if (message.gossip or only_gossip) and len(missed) > tolerated_misses:
+        missed = others - progress.reached - progress.refused
+        if (message.gossip or only_gossip) and missed:
             progress.incomplete_sends += 1
             # Gossip is rarely lost, so after the first time it is enough to gossip on the 2nd, 4th, 8th, ... send.
-            if not (directly or is_large_swarm) or progress.incomplete_sends.bit_count() == 1:
+            if not (directly or ctx.is_sparse_swarm) or progress.incomplete_sends.bit_count() == 1:
                 await self.gossip(message.topic, message.data)
 
     async def _send_to_members(self, members: Set[Address], message: _OutgoingMessage, done: trio.Event) -> None:

@@ -71,7 +71,7 @@ class ScoreExchange:
         own = ctx.store.comparisons.get(ctx.store.me)
         if own is not None and should_send_comparison(ctx.view, ctx.store, ctx.config, self._last_sent):
             self._last_sent = own
-            self._delivery.send(SCORES_TOPIC, encode_score_comparison(own), few_senders=True)
+            self._delivery.send(SCORES_TOPIC, encode_score_comparison(own))
 
     async def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
         """Wait briefly for the others' comparisons, and return the `flags` of this member's report with its vote."""

@@ -397,6 +397,8 @@ async def _dial_bootstrap_addresses(context: Context) -> None:
         if context.tls is not None and member is not None and member.term == 0 and not member.status.enrolled:
             context.tls.host.add_relays([multiaddr])
         else:
+            if context.tls is not None and key is not None:
+                context.tls.host.neighborhood.bootstrap_members.add(address_from_public_key(key))
             dial_registered_multiaddrs(context, [multiaddr])
 
 

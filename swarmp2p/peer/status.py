@@ -69,7 +69,7 @@ def build_status(
         best=best_global_model_cid(ctx),
         waits_for=tuple(f"0x{members[i].hex()}" for i in iter_bits(waiting) if i in members),
         doing=tuple(type(action).__name__ for action in (reconciler.running if reconciler else [])),
-        connected=tuple(f"0x{a.hex()}" for a in sorted(network.connected)),
+        connected=tuple(f"0x{a.hex()}" for a in sorted(ctx.online_members())),
         trying=tuple(
             f"0x{t.address.hex()} at {', '.join(t.multiaddrs)}: {t.problem or 'not connected yet'}"
             for t in network.targets
@@ -106,7 +106,7 @@ def describe_wait(ctx: Context) -> str:
         return list_first_names([f"{ctx.name_of(key, names)} ({phase.name.lower()})" for key, phase in busy.items()])
     ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
     view = replace(ctx.view, submitted=ready, count=ready.bit_count())
-    connected, tickets = ctx.host.connected(), ctx.unused_tickets()
+    connected, tickets = ctx.online_members(), ctx.unused_tickets()
     return describe_awaited_members(view, ctx.config, ctx.store.me, connected, tickets, trains=ctx.may_train)
 
 

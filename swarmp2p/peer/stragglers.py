@@ -128,7 +128,7 @@ class StragglerTracker:
         if now < self._checked_at + OFFLINE_AFTER / 8:
             return
         self._checked_at = now
-        missing = {member.address for member in ctx.view.members} - ctx.host.connected() - {ctx.store.me}
+        missing = {member.address for member in ctx.view.members} - ctx.online_members() - {ctx.store.me}
         if self._disconnected_at.keys() - missing and not ctx.is_large_swarm:
             self._sent = None  # A member that has just connected knows nothing about this one.
         self._disconnected_at = {address: self._disconnected_at.get(address, now) for address in missing}
@@ -149,10 +149,10 @@ class StragglerTracker:
         if self._sent is None or now >= self._next_notice_at(self._sent) or self._is_news(notice, self._sent):
             self._sent = notice
             self._sent_at = now
-            self._delivery.send_transient(PROGRESS_TOPIC, encode_progress(notice), few_senders=False)
+            self._delivery.send_transient(PROGRESS_TOPIC, encode_progress(notice))
             if notice.phase is WorkPhase.UNAVAILABLE:  # Releases before 0.5 understand only this message.
                 hint = encode_change_notification(Hint(notice.round))
-                self._delivery.send_transient(UPDATE_READY_TOPIC, hint, few_senders=False)
+                self._delivery.send_transient(UPDATE_READY_TOPIC, hint)
         is_change_pending = (
             notice.phase is not self._sent.phase and notice.phase in BUSY_PHASES and not ctx.is_large_swarm
         )

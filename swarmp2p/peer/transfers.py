@@ -28,6 +28,7 @@ from swarmp2p.dataplane.dialing.relay_listener import RelayListener
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost
 from swarmp2p.dataplane.network.interface import Host, Stream
+from swarmp2p.dataplane.network.peer_ids import account_from_certificate
 from swarmp2p.dataplane.network.tcp import resolve_hosts
 from swarmp2p.dataplane.network.tls_endpoint_info import (
     TLS_ENDPOINT_PROTOCOL_ID,
@@ -72,6 +73,8 @@ class TlsConnectionManager:
         self.dialer = dialer
         self._certificate = dialer.certificate
         self._pins = pins = dialer.pins
+        pins.identify = account_from_certificate
+        host.notices.forwards_calls = limits is None or limits.max_pairs > 0
         self.server = TlsServer(pins)
         self.relay = ConnectionAndRpcRelay(self._send_relay_call, host.is_known_member, limits=limits)
         self.server.connection_rate = self.relay.connection_rate = host.connection_rate
@@ -81,7 +84,10 @@ class TlsConnectionManager:
         router = ProxyAndRelayRouter(host, dialer, self.relay, self._serve_relayed)
         self.path_to = router.path_to
         self.links = TlsConnectionPool(
-            dialer, self._exchange_greetings, can_greet=lambda peer: peer in host.connected()
+            dialer,
+            self._exchange_greetings,
+            can_greet=lambda peer: peer in host.connected(),
+            needs_no_greeting=self._needs_no_greeting,
         )
         self.on_message: MemberMessageHandler | None = None
         """The handler for direct messages from members, or None if none is registered yet."""
@@ -156,13 +162,25 @@ class TlsConnectionManager:
             addresses = await resolve_hosts(addresses)
         return self._certificate, tuple(dict.fromkeys(addresses))
 
+    def _needs_no_greeting(self, member: Address) -> bool:
+        neighborhood = self.host.neighborhood
+        return member in neighborhood.order and (member in neighborhood.notices or member not in self.host.connected())
+
     async def _exchange_greetings(self, peer: Address) -> Endpoint | None:
+        if (
+            peer not in self.host.connected()
+        ):  # TLS has failed. A session may work, and its streams can carry content too.
+            if peer in self.host.neighborhood.listed:
+                self.host.request_session(peer)
+            return None
         try:
             with trio.fail_after(timeouts.adapt(timeouts.HANDSHAKE)):
                 protocol = TLS_HOSTNAMES_PROTOCOL_ID
                 try:
                     stream = await self.host.open_stream(peer, protocol)
-                except PeerUnreachable:
+                except PeerUnreachable as error:
+                    if isinstance(error.__cause__, trio.TooSlowError):
+                        raise
                     protocol = TLS_ENDPOINT_PROTOCOL_ID
                     stream = await self.host.open_stream(peer, protocol)
                 try:

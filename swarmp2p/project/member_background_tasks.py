@@ -286,6 +286,7 @@ class MemberNodeServices:
     async def _poll_members(self, ctx: Context, change_sync: ScriptChangeSyncService, nursery: trio.Nursery) -> None:
         """Ask one connected member after another for training script changes and member names."""
         names = MemberNameExchangeService(ctx.host, self._home, names_file(self._folder / MANIFEST_FILE))
+        nursery.start_soon(self._connect_to_inviters, ctx, names)
         # Members start at different positions, so they do not all ask the same one.
         for turn in itertools.count(ctx.key.address[0]):
             if members := sorted(ctx.host.connected()):
@@ -293,6 +294,20 @@ class MemberNodeServices:
                 nursery.start_soon(change_sync.sync_from, member, build_script_change_vote_counter(ctx))
                 nursery.start_soon(names.request_names, member, owners | self._invitees)
             await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL)
+
+    async def _connect_to_inviters(self, ctx: Context, names: MemberNameExchangeService) -> None:
+        """Look beyond the neighbors for a missing name, because only the member that issued a ticket serves its name."""
+        tried: set[tuple[Address, Address]] = set()
+        while True:
+            await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL * (1 + len(ctx.host.connected())))
+            if distant := ctx.online_members() - ctx.host.connected():
+                with suppress(SwarmError, OSError):
+                    invited = {entry.owner for entry in ctx.view.members} - {*ctx.config.founders}
+                    untried = {*itertools.product(distant, names.find_unnamed(invited | self._invitees))} - tried
+                    if untried:
+                        member, _ = min(untried)
+                        tried |= {pair for pair in untried if pair[0] == member}
+                        ctx.has_session_or_request(member)
 
     async def _watch_changes(self, ctx: Context, ticket_server: TicketServer) -> None:
         last_error = ""

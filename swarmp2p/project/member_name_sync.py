@@ -44,6 +44,9 @@ class MemberNameExchangeService:
             stream, json.dumps({f"0x{ticket.holder}": ticket.name for ticket in tickets if ticket.holder}).encode()
         )
 
+    def find_unnamed(self, wanted: Collection[Address]) -> set[Address]:
+        return {*wanted} - read_names(self._file).keys()
+
     async def request_names(self, member: Address, wanted: Collection[Address]) -> None:
         """Ask `member` for the display names of those `wanted` addresses that have no name stored locally yet. A name
         that is already in use is ignored.
@@ -52,7 +55,7 @@ class MemberNameExchangeService:
             return
         self._members_being_asked.add(member)
         try:
-            if unnamed := {*wanted} - read_names(self._file).keys():
+            if unnamed := self.find_unnamed(wanted):
                 offered = parse_untrusted_json(
                     await send_request_and_read_response(
                         self._host, member, MEMBER_NAMES_PROTOCOL_ID, b"", MAX_RESPONSE_BYTES

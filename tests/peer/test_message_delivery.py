@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from swarmp2p import timeouts
 from swarmp2p.common.identity import Key
-from swarmp2p.core.config import PeerSettings
+from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS, PeerSettings
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.interface import topic_name
@@ -20,7 +20,6 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.message_delivery import (
     DIRECT_SEND_TIMEOUT,
     MAX_MESSAGES_TRACKED_FOR_DELIVERY,
-    MAX_PEERS_FOR_FULL_MESH,
     MessageDelivery,
 )
 from tests.core import builders
@@ -44,7 +43,7 @@ class FakeMembers:
             view=replace(builders.collecting(), members=members), store=SimpleNamespace(me=self.keys[0].address),
             clock=lambda: 0.0, host=SimpleNamespace(publish=self._publish, subscribe=lambda *_: incoming), tls=self.tls,
             manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), settings=PeerSettings(gossip=gossip),
-            activity=Activity(),
+            activity=Activity(), is_sparse_swarm=len(members) > MAX_FULLY_CONNECTED_MEMBERS,
         )  # fmt: skip
         self.delivery = MessageDelivery(cast(Context, context))
 
@@ -69,7 +68,7 @@ async def test_the_gossip_setting_leaves_only_addressed_messages_direct(nursery,
     others = FakeMembers(True, True, gossip=True)
     recipient = others.keys[1].address
     nursery.start_soon(others.delivery.run)
-    others.delivery.send("round", b"attestation", [recipient], few_senders=True)
+    others.delivery.send("round", b"attestation", [recipient])
     others.delivery.send_transient("round", b"hint")
     others.delivery.send_direct("updates", b"update")
     others.delivery.send_direct("receipts", b"receipt", [recipient])
@@ -166,34 +165,16 @@ async def test_transient_message_is_always_sent_and_gossiped_only_if_undeliverab
     assert others.gossip == [(topic_name(1, bytes(20), "round"), b"hint")]
 
 
-async def test_large_swarm_gossips_broadcasts_and_sends_addressed_messages_directly(
+async def test_sparse_swarm_gossips_broadcasts_and_sends_addressed_messages_directly(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    others = FakeMembers(*[True] * (MAX_PEERS_FOR_FULL_MESH + 1))
+    others = FakeMembers(*[True] * MAX_FULLY_CONNECTED_MEMBERS)
     nursery.start_soon(others.delivery.run)
     others.delivery.send("finished", b"hint")
     others.delivery.send_direct("updates", b"soon", [key.address for key in others.keys[:2]])
     await settled()
     assert others.told == [(others.keys[1].address, "updates", b"soon")]
     assert others.gossip == [(topic_name(1, bytes(20), "finished"), b"hint")]
-
-
-@pytest.mark.parametrize(
-    ("answer", "count", "gossips"),
-    [
-        (HANGS, 2 * MAX_PEERS_FOR_FULL_MESH, 0),
-        (None, MAX_PEERS_FOR_FULL_MESH, 0),
-        (None, MAX_PEERS_FOR_FULL_MESH + 1, 1),
-    ],
-)
-async def test_message_with_few_senders_is_gossiped_only_if_most_are_unreachable(
-    nursery: trio.Nursery, autojump_clock: MockClock, answer: Answer, count: int, gossips: int
-) -> None:
-    others = FakeMembers(*[answer] * count, *[True] * (2 * MAX_PEERS_FOR_FULL_MESH - count))
-    nursery.start_soon(others.delivery.run)
-    others.delivery.send("round", b"claim", few_senders=True)
-    await trio.sleep(3 * DIRECT_SEND_TIMEOUT)
-    assert (len(others.told), len(others.gossip)) == (2 * MAX_PEERS_FOR_FULL_MESH, gossips)
 
 
 @pytest.mark.integration

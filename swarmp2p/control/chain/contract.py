@@ -27,7 +27,7 @@ from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS, build_update_cou
 from swarmp2p.control.chain.log_scan import LogScanner
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config
+from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS, Config
 from swarmp2p.core.contract_events import Reported, SwarmContractEvent, Updated
 from swarmp2p.core.errors import ConfigError, SwarmError, TransactionFailed, WrongChain
 from swarmp2p.core.messages import Attestation, Invite, Signed, Vote
@@ -47,7 +47,7 @@ EVENTS_FORCING_STATE_REFRESH = (
     "Expelled",
     "KeyNamed",
 )
-"""The events that make a peer in a large swarm read the state immediately.
+"""The events that make a peer in a sparse swarm read the state immediately.
 
 Most other events, such as updates, occur once per member.
 """
@@ -213,7 +213,7 @@ class SwarmContract(ContractClient):
     async def wait_for_change(self, seen: View | None, timeout: float) -> View:
         """Wait until the contract's state differs from `seen`. A new block alone does not count as a change.
 
-        In a large swarm, changes that are not in `EVENTS_FORCING_STATE_REFRESH` are noticed slightly later.
+        In a sparse swarm, changes that are not in `EVENTS_FORCING_STATE_REFRESH` are noticed slightly later.
 
         Args:
             seen: The last known state, or `None` to return the current state immediately.
@@ -257,10 +257,10 @@ class SwarmContract(ContractClient):
         return await self.state()
 
     async def _refresh_policy(self, last: View) -> _StateRefreshPolicy | None:
-        """Return the conditions under which a peer in a large swarm reads the contract's state again, or `None` if the
+        """Return the conditions under which a peer in a sparse swarm reads the contract's state again, or `None` if the
         swarm is small enough to read it after every block.
         """
-        if len(last.members) <= MAX_PEERS_FOR_FULL_MESH + 1:
+        if len(last.members) <= MAX_FULLY_CONNECTED_MEMBERS:
             return None
         if self._grace is None:
             self._grace = (await self.config()).grace

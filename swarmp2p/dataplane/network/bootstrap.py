@@ -32,6 +32,7 @@ from swarmp2p.dataplane.network.addresses import (
     host_and_port,
 )
 from swarmp2p.dataplane.network.interface import Target
+from swarmp2p.dataplane.network.neighborhood import Neighborhood
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id, parse_peer_info
 from swarmp2p.dataplane.network.sessions import Connector, NoRouteError, SessionRequest
 
@@ -62,9 +63,11 @@ HANDSHAKE_TIMEOUT_TO_SLOT_TIME_RATIO = 5
 
 
 class Bootstrap:
-    """A scheduler that keeps each known node connected for as long as the callback `admits` allows that node."""
+    """A scheduler that keeps each known node connected for as long as `admits` allows it and `neighborhood` wants it."""
 
-    def __init__(self, host: IHost, admits: Callable[[ID], bool], activity: Activity) -> None:
+    def __init__(
+        self, host: IHost, admits: Callable[[ID], bool], activity: Activity, neighborhood: Neighborhood
+    ) -> None:
         self.connector: Connector | None = None
         """The owner of all routes. A host without one, which is not a member's, dials one address per attempt."""
         self.on_address: Callable[[Address, Multiaddr], object] = lambda address, multiaddr: None
@@ -73,6 +76,7 @@ class Bootstrap:
         self._network: Any = host.get_network()
         self._admits = admits
         self._activity = activity
+        self._neighborhood = neighborhood
         self._targets: dict[Address, _DialState] = {}
         self._nursery: trio.Nursery | None = None
         self.changed = trio.Event()
@@ -121,16 +125,25 @@ class Bootstrap:
 
     def _wake_disconnected(self, targets: Iterable["_DialState"]) -> None:
         for target in targets:
-            if target.attempts or not self._is_connected(target.peer_id):
+            if target.attempts or self._needs_dial(target):
                 target.wake.set()
 
+    def dial_wanted(self) -> None:
+        """Dial the nodes that have just become wanted. Those that have failed keep their delays."""
+        self._wake_disconnected(target for target in self._targets.values() if target.is_resting)
+
+    def _needs_dial(self, target: "_DialState") -> bool:
+        is_wanted = self._neighborhood.wants(target.address) and self._admits(target.peer_id)
+        return is_wanted and not self._is_connected(target.peer_id)
+
     def targets(self) -> tuple[Target, ...]:
-        """Return the dial status of every known node."""
+        """Return the dial status of every known node, except for members that are online and need no session."""
         return tuple(
             Target(
                 t.address, tuple(map(str, t.multiaddrs)), self._is_connected(t.peer_id), t.attempts, t.problem, t.tried
             )
             for t in self._targets.values()
+            if self._neighborhood.wants(t.address) or t.address not in self._neighborhood.listed
         )
 
     def addresses(self, address: Address) -> Sequence[Multiaddr]:
@@ -155,7 +168,8 @@ class Bootstrap:
         idle_backoff = Backoff(MIN_IDLE_REDIAL_DELAY, MAX_IDLE_REDIAL_DELAY)
         while self._targets.get(target.address) is target:
             target.wake = trio.Event()
-            if self._is_connected(target.peer_id) or not self._admits(target.peer_id):
+            target.is_resting = not self._needs_dial(target)
+            if target.is_resting:
                 target.attempts, target.problem, target.tried = 0, "", ()
                 backoff.reset()
                 idle_backoff.reset()
@@ -166,9 +180,9 @@ class Bootstrap:
             handshake_time = timeouts.scale_for_latency(
                 min(MAX_DIAL_SLOT_HANDSHAKE_SECONDS, factor * MIN_DIAL_SLOT_HANDSHAKE_SECONDS)
             )
+            target.is_first = target.address in self._neighborhood.order[:1]
             async with self._dial_queue.slot(target, handshake_time):
-                is_needed = self._admits(target.peer_id) and not self._is_connected(target.peer_id)
-                failed = is_needed and not await self._dial(target, handshake_time)
+                failed = self._needs_dial(target) and not await self._dial(target, handshake_time)
             if failed:
                 can_wait = (
                     self._activity.is_idle
@@ -238,8 +252,8 @@ class Bootstrap:
 class _DialQueue:
     """A queue that limits concurrent dials and decides which node is dialed next.
 
-    Nodes with fewer failed attempts come first. Among equals, each member starts with the account addresses that follow
-    its own, wrapping around. The other half of the members then dial it before it gets to them.
+    A sparse swarm's usual hub comes first, and then the nodes with fewer failed attempts. Among equals, each member starts
+    with the account addresses that follow its own, wrapping around. The other half of the members then dial it first.
     """
 
     def __init__(self, own_address: Address) -> None:
@@ -278,7 +292,13 @@ class _DialQueue:
     def _grant_slots(self) -> None:
         while self._free_slots and self._waiting:
             first = min(
-                self._waiting, key=lambda target: (target.attempts, target.address < self._own_address, target.address)
+                self._waiting,
+                key=lambda target: (
+                    not target.is_first,
+                    target.attempts,
+                    target.address < self._own_address,
+                    target.address,
+                ),
             )
             self._free_slots -= 1
             self._waiting.pop(first).set()
@@ -293,6 +313,9 @@ class _DialState:
         self.attempts = 0
         self.problem = ""
         self.tried: tuple[tuple[str, str], ...] = ()
+        self.is_resting = False
+        self.is_first = False
+        """Whether the node is the first in a sparse swarm's order."""
         self.is_dialable = False
         """Whether the node was last reached at its own port."""
         self.handshakes: list[trio.Event] = []

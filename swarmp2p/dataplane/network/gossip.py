@@ -3,20 +3,22 @@
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import swarmp2p.common.name_servers  # noqa: F401
 
 import trio
 from libp2p.abc import IHost
 from libp2p.peer.id import ID
-from libp2p.pubsub.gossipsub import PROTOCOL_ID, PROTOCOL_ID_V11, PROTOCOL_ID_V12, GossipSub
+from libp2p.pubsub.gossipsub import PROTOCOL_ID, PROTOCOL_ID_V11, PROTOCOL_ID_V12
 from libp2p.pubsub.pb import rpc_pb2
 
 from swarmp2p import timeouts
 from swarmp2p.core.types import Address
+from swarmp2p.dataplane.network.gossip_router import GossipRouter
 from swarmp2p.dataplane.network.interface import MAX_MESSAGE, Messages, Validator
 from swarmp2p.dataplane.network.libp2p_patches import MembersOnlyPubsub
+from swarmp2p.dataplane.network.neighborhood import Neighborhood
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id
 
 _log = logging.getLogger(__name__)
@@ -28,8 +30,6 @@ This disables py-libp2p's pruning. With 16 peers, those that all others had prun
 """
 GRAFT_BACKOFF = 5
 """Seconds before a mesh link that was refused or dropped is requested again. py-libp2p's default is 60."""
-HEARTBEAT_INTERVAL = 1
-"""Seconds between heartbeats. With py-libp2p's default of 120, repairing a mesh takes minutes."""
 SEEN_MESSAGE_TTL = 120
 """Seconds for which a message is remembered, so that a copy that arrives by a longer path is not forwarded."""
 MAX_RPC_BYTES = 256 * 1024
@@ -40,59 +40,22 @@ MIN_SECONDS_BETWEEN_PUBLISHES = 0.002
 """Seconds between two published messages. py-libp2p queues 32 frames per peer and silently drops any more."""
 
 
-class _GossipRouter(GossipSub):
-    """A GossipSub router that sends each peer only its own control messages, and disables score-based mesh changes.
-
-    Remove `_emit_control_msgs` when py-libp2p keeps the peers' control messages apart, and the clearing of timestamps
-    when it always prunes them. The other overrides can go when it has settings for the same behavior.
-    """
-
-    async def _emit_control_msgs(
-        self,
-        peers_to_graft: dict[ID, list[str]],
-        peers_to_prune: dict[ID, list[str]],
-        peers_to_gossip: dict[ID, dict[str, list[bytes]]],
-    ) -> None:
-        # Handle one peer at a time, because py-libp2p's loop also sends each peer the messages for the peers before it.
-        for peer in dict.fromkeys([*peers_to_graft, *peers_to_prune, *peers_to_gossip]):
-            await super()._emit_control_msgs(
-                {peer: peers_to_graft[peer]} if peer in peers_to_graft else {},
-                {peer: peers_to_prune[peer]} if peer in peers_to_prune else {},
-                {peer: peers_to_gossip[peer]} if peer in peers_to_gossip else {},
-            )
-
-    def _periodic_security_cleanup(self) -> None:
-        """With each heartbeat, also adapt its interval, and drop the timestamps that only adaptive gossip prunes."""
-        super()._periodic_security_cleanup()
-        self.heartbeat_interval = int(timeouts.scale_for_load(HEARTBEAT_INTERVAL))
-        self.recent_message_deliveries.clear()
-        self.recent_peer_connections.clear()
-        self.recent_peer_disconnections.clear()
-
-    async def _emit_idontwant_for_message(self, msg_id: bytes, topic_ids: Iterable[str]) -> None:
-        """Do nothing. For a small message, sending IDONTWANT costs as much as receiving a duplicate."""
-
-    def _perform_opportunistic_grafting(self, topic: str, peers_to_graft: dict[ID, list[str]]) -> int:
-        """Disable GossipSub's opportunistic grafting (adding high-scoring peers to the mesh).
-
-        Without score weights all scores are zero, so it would link every peer to every other.
-        """
-        return 0
-
-    async def _maintain_mesh_quality(self, topic: str) -> None:
-        """Do nothing. The base class would replace mesh links by their scores, which are all zero."""
-
-
 class GossipTopicService:
     """The gossip topics of one host, with validation and rate limiting of each author's messages."""
 
-    def __init__(self, host: IHost, admits: Callable[[Address], bool], is_member: Callable[[ID], bool]) -> None:
-        router = _GossipRouter(
+    def __init__(
+        self,
+        host: IHost,
+        admits: Callable[[Address], bool],
+        is_member: Callable[[ID], bool],
+        neighborhood: Neighborhood,
+    ) -> None:
+        router = GossipRouter(
+            neighborhood,
             protocols=[PROTOCOL_ID_V12, PROTOCOL_ID_V11, PROTOCOL_ID],
             degree=MESH_DEGREE,
             degree_low=MESH_DEGREE_LOW,
             degree_high=MESH_DEGREE_HIGH,
-            heartbeat_interval=HEARTBEAT_INTERVAL,
             prune_back_off=GRAFT_BACKOFF,
             unsubscribe_back_off=GRAFT_BACKOFF,
             # Adaptive gossip slows the heartbeat to a minute just when the network has problems.
@@ -141,7 +104,7 @@ class GossipTopicService:
     def _wrap_validator(self, validator: Validator) -> Callable[[ID, rpc_pb2.Message], bool]:
         def check(forwarder: ID, message: rpc_pb2.Message) -> bool:
             author = account_address_from_peer_id(ID(message.from_id))
-            if author is None or len(message.data) > MAX_MESSAGE:
+            if author is None or len(message.data) > MAX_MESSAGE or len(message.topicIDs) != 1:
                 return False
             if message.from_id == self._own_id.to_bytes():
                 return True

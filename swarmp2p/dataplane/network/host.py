@@ -4,10 +4,11 @@ import contextlib
 import logging
 import math
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import swarmp2p.common.name_servers  # noqa: F401
 
@@ -20,8 +21,6 @@ from libp2p.exceptions import BaseLibp2pError
 from libp2p.io.trio import TrioTCPStream
 from libp2p.network.config import ConnectionConfig, RetryConfig
 from libp2p.network.connection import swarm_connection
-from libp2p.network.stream.exceptions import StreamClosed, StreamEOF
-from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from libp2p.peer.peerinfo import info_from_p2p_addr
 from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
@@ -73,11 +72,14 @@ from swarmp2p.dataplane.network.libp2p_patches import (
     scale_libp2p_timeouts,
     use_private_random_numbers,
 )
+from swarmp2p.dataplane.network.libp2p_stream import Libp2pStream
 from swarmp2p.dataplane.network.limits import (
     limit_inbound_handshakes,
     limit_non_member_connections,
     limit_protocol_negotiation_size,
 )
+from swarmp2p.dataplane.network.neighbor_notices import NEIGHBORS_PROTOCOL_ID, NoticeExchange
+from swarmp2p.dataplane.network.neighborhood import Links, Neighborhood
 from swarmp2p.dataplane.network.peer_ids import (
     account_address_from_peer_id,
     libp2p_key_pair_from_secret,
@@ -91,80 +93,6 @@ from swarmp2p.dataplane.network.tcp import (
     TcpTransport,
     share_libp2p_port_with_tls,
 )
-
-MAX_ATOMIC_WRITE_BYTES = 64 * 1024
-"""The largest write that py-libp2p 0.8.1 sends atomically. Larger ones can interleave with another task's."""
-
-
-SEND_WINDOW_POLL_INTERVAL = 0.005
-"""Seconds between checks of an exhausted send window. py-libp2p does not signal window updates."""
-
-
-class Libp2pStream:
-    """An adapter that implements the network's `Stream` interface on a py-libp2p stream."""
-
-    def __init__(self, stream: NetStream) -> None:
-        self._stream = stream
-        self._write_lock = trio.Lock()
-        self._closed = False
-
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        async with self._write_lock:
-            rest = memoryview(data).cast("B")
-            while rest:
-                with self._translate_errors():
-                    size = min(MAX_ATOMIC_WRITE_BYTES, await self._wait_for_window())
-                    await self._stream.write(bytes(rest[:size]))
-                rest = rest[size:]
-
-    async def _wait_for_window(self) -> int:
-        """Wait without a timeout until the send window is open, and return its size in bytes.
-
-        py-libp2p itself resets a stream whose reader pauses for 5 seconds, which an honest reader may do because of a
-        full disk or a long computation. Remove this workaround when that timeout can be disabled.
-        """
-        muxed: Any = self._stream.muxed_stream
-        while muxed.send_window <= 0 and not muxed.send_closed and not muxed.closed and not self._closed:
-            await trio.sleep(SEND_WINDOW_POLL_INTERVAL)
-        return max(1, int(muxed.send_window))
-
-    async def send_eof(self) -> None:
-        async with self._write_lock:
-            with self._translate_errors():
-                await self._stream.close_write()
-
-    async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        with self._translate_errors():
-            try:
-                return bytes(await self._stream.read(max_bytes or MAX_ATOMIC_WRITE_BYTES))
-            except StreamEOF:
-                return b""
-
-    async def aclose(self) -> None:
-        """Close both directions. If a graceful close takes too long, reset the stream."""
-        if self._closed:
-            return
-        self._closed = True
-        ignore_errors = contextlib.suppress(
-            BaseLibp2pError, OSError, trio.BrokenResourceError, trio.ClosedResourceError
-        )
-        with trio.CancelScope(shield=True), trio.move_on_after(1.0) as close_scope, ignore_errors:
-            await self._stream.close()
-        if close_scope.cancelled_caught:
-            with trio.CancelScope(shield=True), trio.move_on_after(1.0), ignore_errors:
-                await self._stream.reset()
-
-    @contextlib.contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        if self._closed:
-            raise trio.ClosedResourceError("the stream is closed")
-        try:
-            yield
-        except StreamClosed as error:
-            raise trio.BrokenResourceError(f"the stream is closed: {error}") from error
-        except (BaseLibp2pError, OSError, EOFError) as error:
-            raise trio.BrokenResourceError(f"{type(error).__name__}: {error}") from error
-
 
 _log = logging.getLogger(__name__)
 
@@ -211,7 +139,7 @@ class Libp2pNonMemberConnections:
         _set_stream_handler(self._host, protocol, lambda stream, peer_id: handler(stream, str(peer_id)))
 
 
-async def _open_stream(host: IHost, peer_id: ID, protocol: str, display_name: str) -> Stream:
+async def _open_stream(host: IHost, peer_id: ID, protocol: str, display_name: str) -> Libp2pStream:
     try:
         with trio.fail_after(timeouts.adapt(timeouts.STREAM)):
             return Libp2pStream(await host.new_stream(peer_id, [TProtocol(protocol)]))  # type: ignore[arg-type]
@@ -219,7 +147,7 @@ async def _open_stream(host: IHost, peer_id: ID, protocol: str, display_name: st
         raise PeerUnreachable(f"Could not open a {protocol} stream to {display_name}: {error!r}.") from error
 
 
-def _set_stream_handler(host: IHost, protocol: str, handler: Callable[[Stream, ID], Awaitable[None]]) -> None:
+def _set_stream_handler(host: IHost, protocol: str, handler: Callable[[Libp2pStream, ID], Awaitable[None]]) -> None:
     async def serve(raw: INetStream) -> None:
         stream = Libp2pStream(raw)  # type: ignore[arg-type]
         try:
@@ -274,14 +202,18 @@ class Libp2pHost:
         self._network: Any = host.get_network()
         self._nursery = nursery
         self._gate = gate
-        self._gossip = GossipTopicService(host, self.is_member, gate.is_member)
-        self.activity = gate.activity
-        self.bootstrap = Bootstrap(host, gate.admits, self.activity)
-        self.neighbours = Libp2pNonMemberConnections(host, gate)
         address = account_address_from_peer_id(host.get_id())
         if address is None:
             raise ConfigError("The libp2p host key must be a secp256k1 key.")
         self.address: Address = address
+        self.neighborhood = Neighborhood(address)
+        self._gossip = GossipTopicService(host, self.is_member, gate.is_member, self.neighborhood)
+        self.activity = gate.activity
+        self.bootstrap = Bootstrap(host, gate.admits, self.activity, self.neighborhood)
+        self.neighbours = Libp2pNonMemberConnections(host, gate)
+        self.notices = NoticeExchange(self, self.neighborhood)
+        self.has_standalone_relay: Callable[[], bool] = bool
+        self._work_streams: WeakKeyDictionary[Libp2pStream, Address] = WeakKeyDictionary()
         self.connection_rate = gate.connection_rate
         self._network.register_notifee(_ConnectionEventListener(self))
 
@@ -344,7 +276,36 @@ class Libp2pHost:
         """
         return self._gate.members is not None and address in self._gate.members
 
+    def set_order(self, order: Sequence[Address]) -> None:
+        """Set the members of a sparse swarm, in the order in which they become its hub. Pass none for a small swarm."""
+        if order != self.neighborhood.order:
+            self.neighborhood.order = order
+            self.notices.update()
+
+    def request_session(self, member: Address) -> None:
+        """Connect to a member that is not a neighbor, and stay connected for a while."""
+        self.neighborhood.request(member, trio.current_time())
+        if not self.neighborhood.wants(member):
+            self.notices.update()
+
+    def describe_links(self, sessions: Mapping[Address, int]) -> Links:
+        dialable = self.bootstrap.dialable_nodes()
+        callers = {*filter(None, map(account_address_from_peer_id, self._gate.inbound_peers))}
+        return Links(sessions, dialable, callers, self.has_standalone_relay() or not all(map(self.is_member, dialable)))
+
+    def dial_wanted(self) -> None:
+        self.bootstrap.dial_wanted()
+
+    def close_unused_sessions(self, member: Address) -> None:
+        """Close the sessions with a member, unless one carries a request."""
+        if not any(user == member and not stream.is_closed for stream, user in self._work_streams.items()):
+            for connection in self._network.get_connections():
+                if account_address_from_peer_id(connection.muxed_conn.peer_id) == member:
+                    connection.muxed_conn.secured_conn.session.close()
+
     def set_members(self, members: frozenset[Address] | None) -> None:
+        if members == self._gate.members and self.neighborhood.is_sparse:
+            return  # Each member's update would otherwise make this host dial all absent members again.
         self._gate.members = members
         for peer_id in list(self._network.get_connections_map()):
             if not self._gate.admits(peer_id):
@@ -383,6 +344,8 @@ class Libp2pHost:
         session.muxer = muxer
         session.ping_interval = partial(self._ping_interval, muxer)
         address = account_address_from_peer_id(muxer.peer_id)
+        if address is not None:
+            self.notices.record_session_change(address, has_begun=True)
         if address is None or self.bootstrap.connector is None:
             await session.keep_alive()
         else:
@@ -391,6 +354,8 @@ class Libp2pHost:
             await connection.event_closed.wait()
         await _close_quietly(connection)
         self._gossip.pubsub.replace_stream_on(muxer)
+        if address is not None:
+            self.notices.record_session_change(address, has_begun=False)
         self.bootstrap.connection_changed()
 
     def _ping_interval(self, muxer: Any) -> float:
@@ -460,13 +425,18 @@ class Libp2pHost:
             raise PeerUnreachable(
                 f"0x{address.hex()} {NOT_CONNECTED_TEXT}.", "The connection is retried automatically."
             )
-        return await _open_stream(self._host, peer_id, protocol, f"0x{address.hex()}")
+        return self._track(await _open_stream(self._host, peer_id, protocol, f"0x{address.hex()}"), address, protocol)
+
+    def _track(self, stream: Libp2pStream, member: Address, protocol: str) -> Libp2pStream:
+        if protocol != NEIGHBORS_PROTOCOL_ID:
+            self._work_streams[stream] = member
+        return stream
 
     def handle(self, protocol: str, handler: StreamHandler) -> None:
-        async def serve_member(stream: Stream, peer_id: ID) -> None:
+        async def serve_member(stream: Libp2pStream, peer_id: ID) -> None:
             peer = account_address_from_peer_id(peer_id)
             if peer is not None and self._gate.is_member(peer_id):
-                await handler(stream, peer)
+                await handler(self._track(stream, peer, protocol), peer)
 
         _set_stream_handler(self._host, protocol, serve_member)
 
@@ -489,6 +459,8 @@ class Libp2pHost:
             ):
                 await self._gossip.pubsub.wait_until_ready()
                 await self._nursery.start(self.bootstrap.run)
+                self._nursery.start_soon(self.notices.run)
+                self._nursery.start_soon(self._gossip.router.send_batches)
                 yield
         finally:
             self._gossip.pubsub.seen_messages.stop()  # py-libp2p never ends this cache's thread.

@@ -1,14 +1,14 @@
 """Patches for py-libp2p 0.8.1 that protect the host from remote peers, and reduce its traffic and CPU use.
 
 They override private methods, which is why `pyproject.toml` pins the version. Each patch states when it can be removed.
-Before an upgrade, also check those in `limits`, `tcp`, `gossip`, `host` and `agent_version`.
+Before an upgrade, also check those in `limits`, `tcp`, `gossip_router`, `host`, `libp2p_stream` and `agent_version`.
 """
 
 import logging
 import random
 import weakref
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from importlib import import_module
 from itertools import product
@@ -19,6 +19,9 @@ import swarmp2p.common.name_servers  # noqa: F401
 import trio
 from libp2p.abc import IHost, INetStream, ISecureConn
 from libp2p.exceptions import BaseLibp2pError
+from libp2p.io.exceptions import IOException, MessageTooLarge
+from libp2p.network.connection.exceptions import RawConnError
+from libp2p.network.stream.exceptions import StreamError
 from libp2p.peer.id import ID
 from libp2p.peer.peerstore import env_to_send_in_RPC
 from libp2p.pubsub import gossipsub
@@ -29,6 +32,7 @@ from libp2p.stream_muxer.yamux import yamux
 from libp2p.stream_muxer.yamux.yamux import Yamux, YamuxStream
 from libp2p.tools.anyio_service import Service, TrioManager
 from libp2p.transport.exceptions import SecurityUpgradeFailure
+from libp2p.utils.varint import read_varint_prefixed_bytes_limited
 
 from swarmp2p import timeouts
 from swarmp2p.common.closing import shield_until_closing
@@ -470,6 +474,34 @@ class MembersOnlyPubsub(Pubsub):
             await super().stream_handler(stream)
         else:
             await stream.reset()
+
+    async def continuously_read_stream(self, stream: INetStream) -> None:
+        """Handle a peer's messages in order. py-libp2p's task for each would reorder a batch, and overflow queues."""
+        peer_id = stream.muxed_conn.peer_id
+        with suppress(StreamError, IOException, RawConnError):
+            while self.manager.is_running:
+                try:
+                    rpc = rpc_pb2.RPC.FromString(
+                        await read_varint_prefixed_bytes_limited(stream, self.max_inbound_rpc_size)
+                    )
+                except MessageTooLarge:
+                    self._handle_dead_peer(peer_id)
+                    await stream.reset()
+                    return
+                for subscription in rpc.subscriptions[: self.max_subscriptions_per_rpc]:
+                    self.handle_subscription(peer_id, subscription)
+                for message in filter(self._is_subscribed_to_msg, rpc.publish):
+                    await self._wait_for_room(message.topicIDs[0])
+                    await self.push_msg(peer_id, message)
+                if rpc.HasField("control"):
+                    await self.router.handle_rpc(rpc, peer_id)
+
+    async def _wait_for_room(self, topic: str) -> None:
+        while (queue := self.subscribed_topics_send.get(topic)) is not None:
+            state = queue.statistics()
+            if 2 * state.current_buffer_used < state.max_buffer_size:
+                return
+            await trio.sleep(0.001)
 
     def add_member(self, peer_id: ID) -> None:
         """Start gossiping with an already connected node that has become a member."""

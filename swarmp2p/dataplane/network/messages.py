@@ -398,11 +398,11 @@ def decode_cbor_list(data: bytes) -> list[Any]:
     return fields
 
 
-async def _send_frame(stream: Stream, data: bytes) -> None:
+async def send_frame(stream: Stream, data: bytes) -> None:
     await stream.send_all(len(data).to_bytes(4, "big") + data)
 
 
-async def _receive_frame(stream: Stream) -> bytes:
+async def receive_frame(stream: Stream) -> bytes:
     length = int.from_bytes(await receive_exactly(stream, 4), "big")
     if length > MAX_MESSAGE:
         raise MessageRefused(f"The peer's message frame of {length} bytes exceeds the limit of {MAX_MESSAGE} bytes.")
@@ -425,8 +425,8 @@ async def send_round_messages_response(stream: Stream, messages: Sequence[Signed
     Up to `MAX_MESSAGES_PER_SYNC_RESPONSE` messages are sent, one per frame, followed by an empty frame.
     """
     for message in messages[:MAX_MESSAGES_PER_SYNC_RESPONSE]:
-        await _send_frame(stream, encode_signed_round_message(*message))
-    await _send_frame(stream, b"")
+        await send_frame(stream, encode_signed_round_message(*message))
+    await send_frame(stream, b"")
 
 
 async def receive_round_messages_response(stream: Stream) -> list[SignedRoundMessage]:
@@ -436,7 +436,7 @@ async def receive_round_messages_response(stream: Stream) -> list[SignedRoundMes
         MessageRefused: The response is malformed, contains an unsigned `Hint`, or has too many messages.
     """
     messages: list[SignedRoundMessage] = []
-    while data := await _receive_frame(stream):
+    while data := await receive_frame(stream):
         message = decode_round_message_or_notification(data)
         if isinstance(message, Hint) or len(messages) >= MAX_MESSAGES_PER_SYNC_RESPONSE:
             raise MessageRefused(

@@ -54,6 +54,8 @@ class ProxyAndRelayRouter:
         host.neighbours.handle(REVERSE_DIAL_PROTOCOL_ID, self._handle_incoming_call)
         host.bootstrap.on_address = lambda key, multiaddr: dialer.book.add(key, [host_and_port(multiaddr)])
         dialer.book.on_added.append(host.bootstrap.wake)
+        host.has_standalone_relay = lambda: bool(dialer.book.relays)
+        host.notices.on_changed.append(dialer.record_reconnection)
         dialer.neighbors = self
         dialer.activity = host.activity
         dialer.on_relay_found.append(host.bootstrap.connection_changed)
@@ -63,7 +65,15 @@ class ProxyAndRelayRouter:
         return [host_and_port(multiaddr) for multiaddr in self._host.bootstrap.addresses(key)]
 
     def relays_to(self, key: Address) -> Sequence[Relay]:
-        nodes = [node for node in self._host.relays() if node != key and self._dialer.can_relay(node)]
+        host = self._host
+        candidates = host.relays()
+        if common := host.neighborhood.common_nodes():
+            # Whether a node's port is open is unknown if that node has dialed first.
+            members = [node for node in common if node in candidates or host.can_dial_us(node)]
+            notices = host.neighborhood.notices
+            others = [node for node in candidates if node not in notices or key in notices[node].sessions]
+            candidates = sorted(dict.fromkeys([*members, *others]), key=host.is_member)
+        nodes = [node for node in candidates if node != key and self._dialer.can_relay(node)]
         return [*self._dialer.book.relays, *nodes[:MAX_RELAYS_TRIED]]
 
     def reverse_dialer(self, key: Address) -> Callable[[], Awaitable[socket.socket]] | None:

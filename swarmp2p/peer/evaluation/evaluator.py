@@ -504,7 +504,7 @@ class _FinalEvaluation:
         ctx, me = self._ctx, format_address_as_hex(self._ctx.store.me)
         # A member that has never trained may have no cases, and then hides no one else's.
         sites = {entry.address: entry for entry in ctx.view.members if entry.status.enrolled and entry.last_round}
-        silent = ctx.host.connected() - self._statement_sync.disclosing_members()
+        silent = self._statement_sync.partners() - self._statement_sync.disclosing_members()
         active = {address for address, entry in sites.items() if entry.status is Status.ACTIVE} - silent
         ready, more_expected, fixed_roster = [], False, None
         for entry in self._other_tables():

@@ -18,7 +18,7 @@ from swarmp2p import timeouts
 from swarmp2p.common.caches import evict_oldest
 from swarmp2p.common.home import shared_evaluations_folder
 from swarmp2p.core.errors import MessageRefused, SwarmError
-from swarmp2p.core.types import Address
+from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
@@ -128,11 +128,22 @@ class EvaluationResultsExchange:
             state.retry_delay, state.retry_at = 0.0, -math.inf
         self.wake()
 
+    def partners(self) -> frozenset[Address]:
+        """Return the members with which statements are exchanged.
+
+        In a sparse swarm, tables spread from neighbor to neighbor during training. The final results must be complete, and
+        predictions have named recipients, so those involve every member.
+        """
+        ctx = self._ctx
+        involves_all = ctx.view.phase is Phase.STOPPED or any(item.says.kind != "table" for item in self.statements)
+        return ctx.online_members() if involves_all else ctx.host.connected()
+
     def _offer_all(self, nursery: trio.Nursery) -> None:
-        connected, now = self._ctx.host.connected(), trio.current_time()
+        connected, now = self.partners(), trio.current_time()
         self._member_states = {member: self._member_states.get(member) or _MemberSyncState() for member in connected}
         for member, state in self._member_states.items():
-            if not state.is_busy and now >= state.retry_at and self._needs_offer(member):
+            is_due = not state.is_busy and now >= state.retry_at and self._needs_offer(member)
+            if is_due and self._ctx.has_session_or_request(member):
                 state.is_busy = True
                 nursery.start_soon(self._offer, member, state)
 
@@ -154,7 +165,7 @@ class EvaluationResultsExchange:
         accept such files.
         """
         failed = {member for member, state in self._member_states.items() if state.retry_delay}
-        return not any(map(self._needs_offer, self._ctx.host.connected() - failed))
+        return not any(map(self._needs_offer, self.partners() - failed))
 
     def disclosing_members(self) -> set[Address]:
         """Return the connected members that may share their evaluation results, because they have not said that they
@@ -165,7 +176,7 @@ class EvaluationResultsExchange:
         """
         return {
             member
-            for member in self._ctx.host.connected()
+            for member in self.partners()
             if (self._member_states.get(member) or _MemberSyncState()).discloses is not False
         }
 
@@ -181,8 +192,7 @@ class EvaluationResultsExchange:
         """
         with_table = {statement.member for statement in self.statements if statement.says.kind == "table"}
         others = {
-            member: self._member_states.get(member) or _MemberSyncState()
-            for member in self._ctx.host.connected() - with_table
+            member: self._member_states.get(member) or _MemberSyncState() for member in self.partners() - with_table
         }
         return not self.probes_members or all(
             state.retry_delay or state.discloses is False for state in others.values()

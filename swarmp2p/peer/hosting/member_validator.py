@@ -194,6 +194,7 @@ async def run_member_validator(
         shown = {*problems.values()}
 
     host = tls.host
+    host.neighborhood.partners = lambda: seats.occupied
     host.set_members(frozenset(seats.occupied))  # The other members are admitted once the chain can be read.
     for multiaddr in reversed(seats.routes(load_manifest(manifest).bootstrap if manifest.exists() else ())):
         with suppress(ConfigError):

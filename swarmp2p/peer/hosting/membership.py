@@ -113,7 +113,7 @@ class Membership:
 
     def _describe_pending_orders(self) -> list[str]:
         ctx = self._ctx
-        orders = list_orders(ctx.roster.current, ctx.manifest, ctx.view, ctx.host.connected() | {ctx.store.me})
+        orders = list_orders(ctx.roster.current, ctx.manifest, ctx.view, ctx.online_members() | {ctx.store.me})
         return [str(order) for order in orders if order.waits_for]
 
     def _expects_reopening(self) -> bool:

@@ -13,7 +13,7 @@ from swarmp2p.common.home import EQUIVOCATION_EVIDENCE_FOLDER
 from swarmp2p.common.identity import keccak256, recover_address
 from swarmp2p.common.journal import CrashRecoveryJournal
 from swarmp2p.core.actions import Announce, Sign, Sync
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
+from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
 from swarmp2p.core.local_state import RoundMergeState
@@ -50,7 +50,7 @@ ROUND_MESSAGES_GOSSIP_TOPIC = "round"
 ATTESTATION_PRIORITY_RECIPIENT_COUNT = 2
 """The number of members, from the start of the worker order, that get an attestation before all others do."""
 MEMBERS_QUERIED_PER_MESSAGE_SYNC = 2
-"""The number of members that each sync queries in a large swarm. Nearly every member has all messages."""
+"""The number of members that each sync queries if many are connected. Nearly every member has all messages."""
 ROUND_STEP_BY_MESSAGE_TYPE = {"Claim": "claim", "Attestation": "attest", "Objection": "object"}
 """The name of the round step in which each type of message is signed."""
 
@@ -208,7 +208,6 @@ class RoundMessenger:
             ROUND_MESSAGES_GOSSIP_TOPIC,
             encode_signed_round_message(message.body, message.signature, leaf_list),
             priority_recipients,
-            few_senders=True,
         )
 
     def _finalizers(self) -> set[Address]:
@@ -267,12 +266,12 @@ class RoundMessenger:
         return recover_address(signing_digest(body, self._ctx.domain, keccak256), signature)
 
     async def sync(self, action: Sync) -> None:
-        """Request this round's messages from the connected members, or from a random few in a large swarm."""
+        """Request this round's messages from the connected members, or from a random few if they are many."""
         connected = sorted(self._ctx.host.connected())
         async with trio.open_nursery() as nursery:
             for address in (
                 connected
-                if len(connected) <= MAX_PEERS_FOR_FULL_MESH
+                if len(connected) < MAX_FULLY_CONNECTED_MEMBERS
                 else random.SystemRandom().sample(connected, MEMBERS_QUERIED_PER_MESSAGE_SYNC)
             ):
                 nursery.start_soon(self._sync_with, address, action.round)

@@ -123,7 +123,7 @@ class SecureAggregationMasker:
     def _find_expected_owners(self) -> set[Address]:
         """Return the owners of the members that have joined the round, or that are online and waited for."""
         view = self._ctx.view
-        connected = self._ctx.host.connected()
+        connected = self._ctx.online_members()
         return {
             member.owner
             for member in view.members

@@ -57,8 +57,8 @@ class TransactionSender:
         ctx.emit("submitted", action.round, gas=receipt.gas_used)
         if receipt.sealed:
             self._changed(action.round)
-        elif ctx.is_large_swarm:
-            # In a large swarm, a single submission is worth a poll only if it is this member's own.
+        elif ctx.is_sparse_swarm:
+            # In a sparse swarm, a single submission is worth a poll only if it is this member's own.
             ctx.contract.look()
         await ctx.wait_for_block(receipt.block_number)
 

@@ -16,7 +16,7 @@ from trio.abc import Clock
 
 from swarmp2p.core.errors import ConfigError, PeerUnreachable, PortInUse
 from swarmp2p.core.types import Address
-from swarmp2p.dataplane.network.gossip import HEARTBEAT_INTERVAL
+from swarmp2p.dataplane.network.gossip_router import HEARTBEAT_INTERVAL
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id, peer_id_of

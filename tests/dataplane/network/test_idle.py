@@ -9,6 +9,7 @@ import trio
 from swarmp2p.common.identity import Key
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.bootstrap import Bootstrap
+from swarmp2p.dataplane.network.neighborhood import Neighborhood
 from swarmp2p.dataplane.network.peer_ids import peer_id_of
 from swarmp2p.dataplane.network.sessions import NoRouteError
 from swarmp2p.dataplane.network.tcp import enable_keepalive
@@ -33,7 +34,9 @@ async def test_absent_member_is_dialed_rarely_only_while_idle_and_reachable(auto
 
     network = SimpleNamespace(get_connections=connected.__contains__)
     activity = Activity()
-    bootstrap = Bootstrap(SimpleNamespace(get_network=lambda: network, get_id=lambda: ME), lambda _: True, activity)
+    bootstrap = Bootstrap(
+        SimpleNamespace(get_network=lambda: network, get_id=lambda: ME), lambda _: True, activity, Neighborhood(b"")
+    )
     bootstrap.connector = SimpleNamespace(open_session=open_session)
     await nursery.start(bootstrap.run)
     bootstrap.add_addresses(f"/ip4/127.0.0.1/tcp/9/p2p/{peer_id}" for peer_id in (PRESENT, ABSENT))

@@ -27,7 +27,7 @@ from swarmp2p.dataplane.network.bootstrap import (
     MIN_DIAL_SLOT_HANDSHAKE_SECONDS,
     UNANSWERED_DIAL_SLOT_TIMEOUT,
 )
-from swarmp2p.dataplane.network.gossip import HEARTBEAT_INTERVAL
+from swarmp2p.dataplane.network.gossip_router import HEARTBEAT_INTERVAL
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.libp2p_patches import (

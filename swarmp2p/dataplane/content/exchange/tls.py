@@ -523,6 +523,9 @@ class PinnedCertificates:
         self._key: Any = load_pem_private_key(chain, None)
         self._lock = threading.Lock()
         self._pinned: dict[Address, bytes] = {}
+        self._members: Collection[Address] = ()
+        self.identify: Callable[[bytes], Address | None] = lambda certificate: None
+        """Returns the account that has signed an unknown certificate. If that is a member, the certificate is pinned."""
         self._contexts: dict[bool | bytes, SSL.Context] = {}
         """Cached TLS contexts: True for the server, False for the client, and an ALPN name for that protocol's client."""
 
@@ -534,6 +537,7 @@ class PinnedCertificates:
     def retain(self, members: Collection[Address]) -> None:
         """Forget the certificates of everyone who is not in `members`."""
         with self._lock:
+            self._members = members
             self._pinned = {member: pin for member, pin in self._pinned.items() if member in members}
 
     def member_of(self, certificate: bytes | None) -> Address | None:
@@ -584,7 +588,14 @@ class PinnedCertificates:
 
     def _is_pinned(self, _: SSL.Connection, certificate: crypto.X509, _error: int, depth: int, _ok: int) -> bool:
         """Replace OpenSSL's verdict on a certificate. The handshake still proves possession of its key."""
-        return depth == 0 and self.member_of(crypto.dump_certificate(crypto.FILETYPE_ASN1, certificate)) is not None
+        if depth:
+            return False
+        der = crypto.dump_certificate(crypto.FILETYPE_ASN1, certificate)
+        if self.member_of(der) is None and (account := self.identify(der)) is not None:
+            with self._lock:
+                if account in self._members:
+                    self._pinned[account] = der
+        return self.member_of(der) is not None
 
 
 def _select_alpn(protocols: Sequence[bytes], connection: SSL.Connection, offered: Sequence[bytes]) -> Any:

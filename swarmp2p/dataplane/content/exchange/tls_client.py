@@ -182,6 +182,7 @@ class TlsConnectionPool:
         threads: The maximum number of request-response exchanges that run at the same time.
         clock: A monotonic clock in seconds.
         can_greet: Returns whether a member is connected, so that it can be asked for its endpoint.
+        needs_no_greeting: Returns whether a member is dialed without being asked first, as in a sparse swarm.
     """
 
     def __init__(
@@ -192,12 +193,14 @@ class TlsConnectionPool:
         threads: int = 64,
         clock: Callable[[], float] = time.monotonic,
         can_greet: Callable[[Address], bool] = lambda peer: True,
+        needs_no_greeting: Callable[[Address], bool] = lambda peer: False,
     ) -> None:
         self._clock = clock
         self._dialer = dialer
         self._pins = dialer.pins
         self._greet = greet
         self._can_greet = can_greet
+        self._needs_no_greeting = needs_no_greeting
         self.threads = trio.CapacityLimiter(threads)
         self._endpoints: dict[Address, Endpoint] = {}
         self._refused: set[Address] = set()
@@ -223,7 +226,7 @@ class TlsConnectionPool:
                 if self._closed or self._is_backing_off(peer):
                     return None
                 # An attempt would fail, and its backoff would delay TLS after the member has connected.
-                if peer not in self._endpoints and not self._can_greet(peer):
+                if peer not in self._endpoints and not (self._can_greet(peer) or self._needs_no_greeting(peer)):
                     return None
                 if (
                     for_message and self._messages_in_flight[peer]
@@ -282,7 +285,7 @@ class TlsConnectionPool:
         self._waiters[peer].unpark_all()
 
     async def _resolve_and_dial(self, peer: Address) -> SecureSocket | None:
-        known = self._endpoints.get(peer)
+        known = self._endpoints.get(peer) or (Endpoint(b"", ()) if self._needs_no_greeting(peer) else None)
         sock = None if known is None else await self._dial(peer, known)
         if sock is None:
             # A member that has restarted has a new certificate and a new port.
