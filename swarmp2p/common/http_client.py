@@ -34,6 +34,8 @@ _OS_ERROR_PATTERN = re.compile(r"\[Errno -?\d+\] ([^'\")]+)")
 """The pattern of an operating system's error message. The text that libraries wrap around it does not help users."""
 _CONNECTION_POOL_SIZE = 10
 """The number of connections that a session keeps to one server, which equals the default of the requests library."""
+_TRANSPORT_LIMITS = httpx.Limits(max_connections=400, max_keepalive_connections=64)
+"""A founder forwards a long poll for each of up to 255 members. With httpx's limit of 100, transactions would queue."""
 MAX_REQUESTS_LIB_RESPONSE_BYTES = 64 * 1024 * 1024
 """The response size limit for `requests` sessions, which only the Kubo client uses. Its largest response lists all pins."""
 
@@ -118,7 +120,7 @@ def _create_transport(scheme: str, proxy: str | None, context: ssl.SSLContext | 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context = context or _cached_tls_context(*map(os.environ.get, _CA_ENV_VARS))
     try:
-        return httpx.AsyncHTTPTransport(verify=context, proxy=proxy)
+        return httpx.AsyncHTTPTransport(verify=context, proxy=proxy, limits=_TRANSPORT_LIMITS)
     except ImportError:
         raise ProxyConfigError("SOCKS proxies are not supported unless the socksio package is installed") from None
 

@@ -37,6 +37,9 @@ MAX_PING_BYTES = 128
 """A bound on the size of an encrypted ping together with a reply. Anything larger restores the probes."""
 _BANDWIDTH_BURST_SECONDS = 0.125
 """Seconds' worth of a member's bandwidth that may be sent at once. Tiny transfers would occupy a whole CPU core."""
+COPY_STEP_BYTES = 32 << 10
+MIN_COPY_PAUSE = 0.002
+MAX_COPY_PAUSE = 0.03
 GUESTS: Address = b""
 """The account for the traffic of all keys that are not members, which together get one member's bandwidth."""
 MAX_FAST_GUEST_PAIRS = 4
@@ -107,6 +110,29 @@ class Throttle:
 
     def charge(self, count: int) -> None:
         self._free_at = max(self._free_at, trio.current_time() - _BANDWIDTH_BURST_SECONDS) + count / self._rate
+
+
+class CopyPacer:
+    """The pauses with which a relay copies a file from a slow link in steps of many packets, and not one by one.
+
+    A pause lasts as long as half of `COPY_STEP_BYTES` took to arrive. Messages and fast links get none.
+    """
+
+    def __init__(self) -> None:
+        self._bytes = 0
+        self._counting_since = self._copied_at = -math.inf
+        self._pause = 0.0
+
+    def pause_after(self, count: int, now: float) -> float:
+        """Record that `count` bytes were copied, and return the seconds to wait before reading again."""
+        self._bytes += count
+        has_been_silent = now - self._copied_at > 4 * MAX_COPY_PAUSE
+        if has_been_silent or self._bytes >= COPY_STEP_BYTES:
+            self._pause = 0.0 if has_been_silent else (now - self._counting_since) * COPY_STEP_BYTES / 2 / self._bytes
+            self._bytes = 0
+            self._counting_since = now
+        self._copied_at = now
+        return min(self._pause, MAX_COPY_PAUSE) if self._pause >= MIN_COPY_PAUSE and count > MAX_PING_BYTES else 0.0
 
 
 @dataclass(eq=False)
@@ -216,6 +242,7 @@ class SocketPairForwarder:
             source.setblocking(False)
             enable_keepalive(source)
             count = 1
+            pacer = CopyPacer()
             is_idle = False
             while count:
                 if is_idle and count > MAX_PING_BYTES:
@@ -236,6 +263,8 @@ class SocketPairForwarder:
                 if len(self._spare_pipes) < _MAX_SPARE_PIPES:
                     self._spare_pipes.append(pipe)
                 del pipe  # Otherwise an idle connection would keep the pipe open.
+                if pause := pacer.pause_after(count, trio.current_time()):
+                    await trio.sleep(pause)
             sink.shutdown(socket.SHUT_WR)
             pair.idle_timeout = min(pair.idle_timeout, HALF_CLOSED_TIMEOUT)
             pair.restart_timeout()

@@ -15,7 +15,13 @@ import trio.testing
 
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.relay import stream_splicing
-from swarmp2p.dataplane.relay.stream_splicing import KernelPipe, RelayLimits, SocketPairForwarder, UserspaceBuffer
+from swarmp2p.dataplane.relay.stream_splicing import (
+    CopyPacer,
+    KernelPipe,
+    RelayLimits,
+    SocketPairForwarder,
+    UserspaceBuffer,
+)
 
 MEMBER = bytes(20)
 MB = 1_000_000
@@ -198,3 +204,25 @@ async def test_silent_connection_is_probed_less_until_it_carries_more_than_pings
             await first.send_all(bytes(size))
             assert await read(second, size) == bytes(size)
             assert changes == expected
+
+
+def count_copy_steps(bytes_per_second, packet=1448, size=1 << 20):
+    """Return the steps in which a file from a steady link is copied, and the seconds by which its end is delayed."""
+    pacer = CopyPacer()
+    now = 0.0
+    copied = steps = 0
+    while copied < size:
+        now = max(now, (copied + packet) / bytes_per_second)
+        count = round(now * bytes_per_second) - copied
+        copied += count
+        steps += 1
+        delay = now - size / bytes_per_second
+        now += pacer.pause_after(count, now)
+    return steps, delay
+
+
+def test_file_from_a_slow_link_is_copied_in_few_steps_and_a_fast_link_never_pauses():
+    steps, delay = count_copy_steps(5e6 / 8)
+    assert steps < 100  # It has 725 packets.
+    assert delay <= 0.03
+    assert count_copy_steps(1e9 / 8)[0] == 725
