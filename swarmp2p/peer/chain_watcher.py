@@ -181,7 +181,7 @@ class ChainWatcher:
         read_in_block = -1
         moved: set[Address] = set()
         if ctx.tls is not None:
-            ctx.tls.host.notices.on_changed.append(moved.add)
+            ctx.tls.host.notices.on_changed.append(lambda member, _: moved.add(member))
         while True:
             members, interval = ctx.view.members, timeouts.scale_for_load(MEMBER_MULTIADDR_REFRESH_INTERVAL)
             read_at = {m.address: read_at.get(m.address, -math.inf) for m in members if m.address != ctx.store.me}

@@ -346,12 +346,12 @@ class Context:
         connected = self.host.connected()
         return connected if self.tls is None else connected | self.tls.host.neighborhood.listed
 
-    def has_session_or_request(self, member: Address) -> bool:
-        """Return whether a stream to `member` can be opened now. If not, ask for a session."""
-        has_session = member in self.host.connected()
-        if not has_session and self.tls is not None:
+    async def request_session(self, member: Address) -> None:
+        """Connect to a member that is not a neighbor, so that streams to it can be opened. Return when that takes long."""
+        if self.tls is not None and self.is_sparse_swarm and member not in self.host.connected():
             self.tls.host.request_session(member)
-        return has_session
+            with trio.move_on_after(timeouts.adapt(3 * timeouts.DIAL)):
+                await self.host.wait_connected([member])
 
     @property
     def is_sparse_swarm(self) -> bool:

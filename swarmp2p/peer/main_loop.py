@@ -287,6 +287,8 @@ class PeerMainLoop:
 
     async def _finish(self, action: act.Finish) -> None:
         await self._retention.flush()
+        if self._ctx.tls is not None:  # A hub may still hold the message that lets the others finish too.
+            await self._ctx.tls.host.flush_gossip()
         self.finished.set()
         self._ctx.notify_change()
         await trio.sleep_forever()

@@ -26,6 +26,7 @@ from swarmp2p.peer.context import Context
 
 MAX_MESSAGES_TRACKED_FOR_DELIVERY = 512
 """The number of recent messages whose recipients are tracked."""
+MAX_GOSSIP_REPEAT_INTERVAL = 32
 DIRECT_SEND_TIMEOUT = 15.0
 """Seconds allowed for dialing a member and sending it a message.
 
@@ -44,6 +45,9 @@ class _DeliveryProgress:
     """The members that refused the message on the last attempt, and would also refuse it by gossip."""
     incomplete_sends: int = 0
     """The number of sends of the message that missed members."""
+    gossiped_at: float = -math.inf
+    gossiped_to: frozenset[Address] = frozenset()
+    """The members that were online then."""
 
 
 @dataclass(frozen=True)
@@ -183,10 +187,22 @@ class MessageDelivery:
                     return
         missed = others - progress.reached - progress.refused
         if (message.gossip or only_gossip) and missed:
+            if ctx.is_sparse_swarm and not self._claim_repeat(progress):
+                return
             progress.incomplete_sends += 1
             # Gossip is rarely lost, so after the first time it is enough to gossip on the 2nd, 4th, 8th, ... send.
-            if not (directly or ctx.is_sparse_swarm) or progress.incomplete_sends.bit_count() == 1:
+            if not directly or progress.incomplete_sends.bit_count() == 1:
                 await self.gossip(message.topic, message.data)
+
+    def _claim_repeat(self, progress: _DeliveryProgress) -> bool:
+        """Return whether to gossip a message in a sparse swarm: for a newly online member, or else at growing intervals."""
+        online = self._ctx.online_members()
+        interval = timeouts.adapt(min(2 ** (progress.incomplete_sends + 1), MAX_GOSSIP_REPEAT_INTERVAL))
+        if online <= progress.gossiped_to and trio.current_time() < progress.gossiped_at + interval:
+            return False
+        progress.gossiped_at = trio.current_time()
+        progress.gossiped_to = online
+        return True
 
     async def _send_to_members(self, members: Set[Address], message: _OutgoingMessage, done: trio.Event) -> None:
         async with trio.open_nursery() as nursery:

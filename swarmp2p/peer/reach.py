@@ -64,7 +64,7 @@ class Reach:
             self._home.key.address,
             terms.contract,
             listening=lambda: self._host.bound_endpoints() if self._host else (),
-            connected=lambda: self._host.connected() if self._host else (),
+            connected=lambda: self._host.connected() | self._host.neighborhood.listed if self._host else (),
         )
         with unwrapped():
             async with trio.open_nursery() as nursery:

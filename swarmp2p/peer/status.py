@@ -86,7 +86,7 @@ def build_status(
         unreached=() if network.connected else isolation_reasons,
         awaited_members=count_awaited_members(view, ctx.config),
         relayed_members=tuple(
-            f"0x{a.hex()}" for a in sorted(network.connected) if ctx.tls and ctx.tls.path_to(a) == "relayed"
+            f"0x{a.hex()}" for a in sorted(_members_with_known_path(ctx)) if ctx.tls and ctx.tls.path_to(a) == "relayed"
         ),
         unused_tickets=tuple(ctx.unused_tickets()),
         round_seconds=None if last_round is None else last_round.to_dict(),
@@ -94,6 +94,13 @@ def build_status(
         pending_orders=tuple(ctx.pending_orders()),
         pace_setter=pace_setter,
     )
+
+
+def _members_with_known_path(ctx: Context) -> frozenset[Address]:
+    """Return the online members, except those of a sparse swarm with which this peer has never needed a connection."""
+    return ctx.host.connected() | {
+        member for member in ctx.online_members() if ctx.tls and ctx.tls.dialer.path_to(member)
+    }
 
 
 def describe_wait(ctx: Context) -> str:
@@ -171,6 +178,8 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
             extra["mergers"] = [[*plan.mergers(slice_)] for slice_ in range(len(plan.lines))]
         if context.tls is not None:
             extra["relays"] = context.tls.dialer.describe_relay_states()
+            unknown_paths = context.online_members() - _members_with_known_path(context)
+            extra["unknown_paths"] = [f"0x{member.hex()}" for member in sorted(unknown_paths)]
             extra["hole_punching"] = context.tls.dialer.puncher.is_enabled
             extra["dialled_by"] = [
                 f"0x{member.hex()}" for member in filter(context.tls.host.can_dial_us, context.host.connected())

@@ -91,4 +91,5 @@ def read_connection_paths(status: Mapping[str, Any]) -> dict[str, str]:
     """Return "direct" or "relayed" for the address of each member to which a running peer is connected."""
     if not status.get("running") or "relayed_members" not in status:  # Release 0.3.0 does not report it.
         return {}
-    return {member: "relayed" if member in status["relayed_members"] else "direct" for member in status["connected"]}
+    known = [member for member in status["connected"] if member not in status.get("unknown_paths", ())]
+    return {member: "relayed" if member in status["relayed_members"] else "direct" for member in known}

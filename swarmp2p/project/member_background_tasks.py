@@ -307,7 +307,7 @@ class MemberNodeServices:
                     if untried:
                         member, _ = min(untried)
                         tried |= {pair for pair in untried if pair[0] == member}
-                        ctx.has_session_or_request(member)
+                        await ctx.request_session(member)
 
     async def _watch_changes(self, ctx: Context, ticket_server: TicketServer) -> None:
         last_error = ""

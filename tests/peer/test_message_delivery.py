@@ -44,6 +44,7 @@ class FakeMembers:
             clock=lambda: 0.0, host=SimpleNamespace(publish=self._publish, subscribe=lambda *_: incoming), tls=self.tls,
             manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), settings=PeerSettings(gossip=gossip),
             activity=Activity(), is_sparse_swarm=len(members) > MAX_FULLY_CONNECTED_MEMBERS,
+            online_members=lambda: frozenset(address for address, answer in self.answers.items() if answer),
         )  # fmt: skip
         self.delivery = MessageDelivery(cast(Context, context))
 
@@ -175,6 +176,18 @@ async def test_sparse_swarm_gossips_broadcasts_and_sends_addressed_messages_dire
     await settled()
     assert others.told == [(others.keys[1].address, "updates", b"soon")]
     assert others.gossip == [(topic_name(1, bytes(20), "finished"), b"hint")]
+
+
+async def test_sparse_swarm_repeats_gossip_for_a_newcomer_and_otherwise_rarely(nursery, autojump_clock):
+    others = FakeMembers(None, *[True] * MAX_FULLY_CONNECTED_MEMBERS)
+    nursery.start_soon(others.delivery.run)
+    counts = []
+    for is_online, pause in (None, 0.1), (None, 0.1), (True, 0.1), (True, 600), (True, 0.1):
+        others.answers[others.keys[1].address] = is_online
+        others.delivery.send("role", b"notice")
+        await trio.sleep(pause)
+        counts.append(len(others.gossip))
+    assert counts == [1, 1, 2, 2, 3]
 
 
 @pytest.mark.integration

@@ -456,11 +456,12 @@ class Dialer:
         """Forget the relays' reports that a key is offline."""
         self._state(key).absences.clear()
 
-    def record_reconnection(self, key: Address) -> None:
+    def record_reconnection(self, key: Address, was_online: bool) -> None:
         """Start over with a key that has no session here, but has lost or renewed the one with its hub."""
         self.record_present(key)
-        for listener in self.on_lost:
-            listener(key)
+        if was_online:
+            for listener in self.on_lost:
+                listener(key)
 
     async def watch_session(self, key: Address, session: Session) -> None:
         """Keep a session alive until it ends. If its path is lost, all of the key's sockets go with it."""

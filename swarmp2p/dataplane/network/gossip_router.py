@@ -98,6 +98,12 @@ class GossipRouter(GossipSub):
             interval = min(MAX_BATCH_INTERVAL, BATCH_INTERVAL_PER_PEER * len(self.pubsub.peers))
             await trio.sleep(timeouts.scale_for_load(interval))
 
+    async def flush(self) -> None:
+        """Wait briefly until the batches have been written."""
+        with trio.move_on_after(timeouts.adapt(timeouts.MESSAGE)):
+            while self._unsent or any(map(len, self.pubsub.peer_queues.values())):
+                await trio.sleep(BATCH_INTERVAL_PER_PEER)
+
     async def _emit_control_msgs(
         self,
         peers_to_graft: dict[ID, list[str]],

@@ -414,6 +414,9 @@ class Libp2pHost:
     async def publish(self, topic: str, data: bytes) -> None:
         await self._gossip.publish(topic, data)
 
+    async def flush_gossip(self) -> None:
+        await self._gossip.router.flush()
+
     def subscribe(self, topic: str, validator: Validator, *, capacity: int = 1024) -> Messages:
         return self._gossip.subscribe(self._nursery, topic, validator, capacity)
 

@@ -76,12 +76,13 @@ class NoticeExchange:
 
     Attributes:
         forwards_calls: Whether this host relays connections.
-        on_changed: Functions that receive a member without a session that has come, gone or reconnected.
+        on_changed: Functions that receive a member without a session that has come, gone or reconnected, and whether
+            it was online before.
     """
 
     def __init__(self, host: SessionHost, neighborhood: Neighborhood) -> None:
         self.forwards_calls = False
-        self.on_changed: list[Callable[[Address], object]] = []
+        self.on_changed: list[Callable[[Address, bool], object]] = []
         self._host = host
         self._neighborhood = neighborhood
         self._next_number = itertools.count(NEEDS_ALL_SESSIONS + 1)
@@ -125,7 +126,7 @@ class NoticeExchange:
         for member in {*previous, *current} & {*self._neighborhood.order} - {*self._sessions, own_address}:
             if has_reconnected or previous.get(member) != current.get(member):
                 for listener in self.on_changed:
-                    listener(member)
+                    listener(member, member in previous)
 
     async def run(self) -> None:
         """Send notices and close surplus sessions until cancelled."""

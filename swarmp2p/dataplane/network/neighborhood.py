@@ -81,6 +81,7 @@ class Neighborhood:
         self._unwanted: frozenset[Address] = frozenset()
         self._requested_until: dict[Address, float] = {}
         self._remembered_until: dict[Address, float] = {}
+        self._hub_session = 0
         self._search_width = 0
         self._widen_at = -math.inf
 
@@ -119,6 +120,7 @@ class Neighborhood:
         position = self.order.index(self._own_address)
         self.hub = next((member for member in self.order[:position] if self._is_usable_hub(member, links)), None)
         if self.hub is not None:
+            self._hub_session = links.sessions[self.hub]
             self._search_width = 0
             self._widen_at = -math.inf
         elif now >= self._widen_at:
@@ -128,12 +130,16 @@ class Neighborhood:
         self._unwanted = frozenset(() if self.is_hub else members - self._wanted_members(position, links))
 
     def _forget_lost_neighbors(self, links: Links, now: float) -> None:
+        # A hub that has restarted lists few members at first.
+        if self.hub is not None and links.sessions.get(self.hub) != self._hub_session:
+            self._remember_members_of(self.hub, now)
         for member in self.notices.keys() - links.sessions.keys():
-            notice = self.notices.pop(member)
+            del self.notices[member]
             self._remembered_until.pop(member, None)
-            if member == self.hub:
-                self._remembered_until |= dict.fromkeys(notice.sessions, now + timeouts.adapt(LOST_HUB_MEMORY))
         self._remembered_until = {member: until for member, until in self._remembered_until.items() if until > now}
+
+    def _remember_members_of(self, hub: Address, now: float) -> None:
+        self._remembered_until |= dict.fromkeys(self.notices[hub].sessions, now + timeouts.adapt(LOST_HUB_MEMORY))
 
     def _is_usable_hub(self, member: Address, links: Links) -> bool:
         """Return whether `member` is a hub, and the others can reach this host without having a session with it."""

@@ -18,7 +18,7 @@ from swarmp2p import timeouts
 from swarmp2p.common.caches import evict_oldest
 from swarmp2p.common.home import shared_evaluations_folder
 from swarmp2p.core.errors import MessageRefused, SwarmError
-from swarmp2p.core.types import Address, Phase
+from swarmp2p.core.types import NO_ADDRESS, Address, Phase
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
@@ -131,19 +131,21 @@ class EvaluationResultsExchange:
     def partners(self) -> frozenset[Address]:
         """Return the members with which statements are exchanged.
 
-        In a sparse swarm, tables spread from neighbor to neighbor during training. The final results must be complete, and
-        predictions have named recipients, so those involve every member.
+        In a sparse swarm, they spread from neighbor to neighbor during training. Encrypted predictions go straight to their
+        readers, and the final results involve every member, because they must be complete.
         """
         ctx = self._ctx
-        involves_all = ctx.view.phase is Phase.STOPPED or any(item.says.kind != "table" for item in self.statements)
-        return ctx.online_members() if involves_all else ctx.host.connected()
+        online = ctx.online_members()
+        if ctx.view.phase is Phase.STOPPED:
+            return online
+        addressed = [item for item in self.statements if not item.is_for(NO_ADDRESS)]
+        return ctx.host.connected() | {member for member in online if any(item.is_for(member) for item in addressed)}
 
     def _offer_all(self, nursery: trio.Nursery) -> None:
         connected, now = self.partners(), trio.current_time()
         self._member_states = {member: self._member_states.get(member) or _MemberSyncState() for member in connected}
         for member, state in self._member_states.items():
-            is_due = not state.is_busy and now >= state.retry_at and self._needs_offer(member)
-            if is_due and self._ctx.has_session_or_request(member):
+            if not state.is_busy and now >= state.retry_at and self._needs_offer(member):
                 state.is_busy = True
                 nursery.start_soon(self._offer, member, state)
 
@@ -212,6 +214,7 @@ class EvaluationResultsExchange:
             self._unoffered_cids(member, state),
         )
         try:
+            await self._ctx.request_session(member)
             reply, *wanted = (
                 await ask(CID_ANNOUNCEMENT_MESSAGE_PREFIX + " ".join(offered).encode(), MAX_CID_LIST_BYTES)
             ).split()

@@ -50,6 +50,21 @@ def test_only_members_with_pinned_certificates_can_connect(join: Join) -> None:
         dial(origin, chain, certificate)  # the client also rejects an unpinned server
 
 
+@pytest.mark.enforces("Only members receive model updates")
+def test_certificate_needs_no_greeting_if_a_current_member_has_signed_it(join):
+    origin = join("origin")
+    origin.pins.identify = account_from_certificate
+    friend, former, stranger = map(Key.from_seed, ("friend", "former", "stranger"))
+    chains = {key.address: create_member_tls_certificate(key.secret)[1] for key in (friend, former, stranger)}
+    origin.pins.retain({friend.address, former.address})
+    for key in friend, former:
+        assert dial(origin, chains[key.address], origin.certificate).startswith(b"HTTP/1.1 404")
+    origin.pins.retain({friend.address})
+    for key in former, stranger:
+        with pytest.raises(OSError, match=r"(?i)unknown ca|alert|reset|EOF"):
+            dial(origin, chains[key.address], origin.certificate)
+
+
 def test_members_with_identical_certificate_subjects_can_all_connect(join: Join) -> None:
     origin = join("origin")
     chains = []

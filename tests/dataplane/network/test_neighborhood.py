@@ -80,6 +80,15 @@ def test_members_of_a_lost_hub_stay_online_for_a_while():
     assert not neighborhood.listed
 
 
+def test_members_stay_online_while_a_restarted_hub_lists_few_of_them():
+    neighborhood = fifth_member()
+    reconnected = Links({HUB: 9}, dialable=[HUB])
+    neighborhood.update(reconnected, 1.0)
+    neighborhood.notices[HUB] = Notice(is_hub=True)
+    neighborhood.update(reconnected, 2.0)
+    assert MEMBERS[20] in neighborhood.listed
+
+
 def test_a_notice_cannot_add_a_stranger():
     neighborhood = fifth_member(8)
     neighborhood.notices[HUB] = Notice(is_hub=True, sessions={MEMBERS[7]: 2, MEMBERS[99]: 2})
