@@ -53,7 +53,7 @@ def pytest_runtest_protocol(item):
         item.config.getoption("--real-starts")
         or sys.platform != "linux"
         or not (item.get_closest_marker("integration") or item.nodeid.startswith("interop/"))
-        or item.nodeid.startswith(("interop/acceptance/", "tests/sandbox/"))
+        or item.nodeid.startswith(("interop/acceptance/", "interop/external/test_peer.py", "tests/sandbox/"))
         or any(item.get_closest_marker(name) for name in ("real_start", "long"))
     )
     with nullcontext() if uses_real_starts else forking(item.session.stash[FORK_SERVER]):

@@ -25,9 +25,10 @@ def test_the_audit_accepts_the_merges_that_the_javascript_member_attests(tmp_pat
 
 @pytest.mark.needs("javascript")
 def test_a_failure_names_its_section_in_the_table_and_in_the_report(tmp_path):
-    results, output = run_scenarios(tmp_path, build_command("overlooks NaN", tmp_path), PATIENT, only="invalid_update")
-    assert results == {"invalid_update": ScenarioResult("failure", Section.EXCLUSION)}, output
-    assert re.search(rf"^invalid_update +failed +[\d.]+ +{Section.EXCLUSION}$", output, re.MULTILINE)
+    command = build_command("trusts any terms", tmp_path)
+    results, output = run_scenarios(tmp_path, command, PATIENT, only="forged_terms")
+    assert results == {"forged_terms": ScenarioResult("failure", Section.TERMS)}, output
+    assert re.search(rf"^forged_terms +failed +[\d.]+ +{Section.TERMS}$", output, re.MULTILINE)
 
 
 def test_a_peer_that_hangs_fails_once_and_is_killed_with_its_children(tmp_path):
@@ -38,7 +39,7 @@ def test_a_peer_that_hangs_fails_once_and_is_killed_with_its_children(tmp_path):
     assert re.search(r"The peer had 2 s, and did not use its ticket and enroll.*\n.*peer.log:\n  starting", output)
     child = int((tmp_path / "child").read_text())
     assert not psutil.pid_exists(child) or psutil.Process(child).status() == psutil.STATUS_ZOMBIE
-    assert {"joining", *results} == set(re.findall(r"^\| `([a-z_]+)` \|", GUIDE.read_text(), re.MULTILINE))
+    assert {"joining", *results} == set(re.findall(r"^\| `([a-z_\[\]]+)` \|", GUIDE.read_text(), re.MULTILINE))
 
 
 @pytest.mark.parametrize("section", Section)

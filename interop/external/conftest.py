@@ -49,8 +49,8 @@ def pytest_terminal_summary(terminalreporter):
     if not reports:
         return
     terminalreporter.section("results of your peer")
-    terminalreporter.line(f"{'Scenario':20}{'Result':9}{'Seconds':>7}  Section of the specification")
+    terminalreporter.line(f"{'Scenario':26}{'Result':9}{'Seconds':>7}  Section of the specification")
     for report in sorted(reports, key=lambda report: report.location[1]):
         scenario = report.nodeid.rpartition("::test_")[2]
         section = dict(report.user_properties).get("section", "")
-        terminalreporter.line(f"{scenario:20}{report.outcome:9}{report.duration:7.1f}  {section}".rstrip())
+        terminalreporter.line(f"{scenario:26}{report.outcome:9}{report.duration:7.1f}  {section}".rstrip())

@@ -5,23 +5,40 @@ import math
 from dataclasses import replace
 
 import pytest
-import safetensors
+import safetensors.numpy
 import trio
 
+from interop.peer_suite.false_content import serve_forgery
+from interop.peer_suite.false_offers import expect_refusal, modified_contract_code, signed_by
 from interop.peer_suite.impostor import serve_as_impostor
 from interop.peer_suite.sections import Section, Violation
 from interop.peer_suite.staged_member import StagedMember
-from interop.peer_suite.swarm import MERGER_COUNT, PATIENT_SETTINGS
-from interop.peer_suite.task import expected_update, overwrite_in_each_chunk
+from interop.peer_suite.swarm import MERGER_COUNT, PATIENT_SETTINGS, PEER_SHARE
+from interop.peer_suite.task import TaskLearner, expected_update, overwrite_in_each_chunk, overwrite_last_value
+from swarmp2p.common.identity import Key
 from swarmp2p.core import actions as act
-from swarmp2p.core.messages import Claim
 from swarmp2p.core.next_peer_actions import members_without_final_model
+from swarmp2p.core.types import CHUNK_SIZE, UpdateObjectionReason
 from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 
-pytestmark = [pytest.mark.external("--peer-command"), pytest.mark.real_start]
+pytestmark = pytest.mark.external("--peer-command")
 
 QUICK_FAILOVER = replace(PATIENT_SETTINGS, leader_timeout=1)
+QUICK_OBJECTIONS = replace(PATIENT_SETTINGS, fetch_timeout=5)
+ONE_SLICE = {"leaders": 1, "colluders": MERGER_COUNT - 1}
+"""Terms whose quorum includes every merger, so that the peer is on duty whoever is elected."""
+INVALID_UPDATES = {
+    "nan": lambda update: overwrite_in_each_chunk(update, math.nan),
+    "infinity": lambda update: overwrite_in_each_chunk(update, math.inf),
+    # The default `max_abs` is 1e30, which float32 rounds up. Only a comparison in float64 notices the difference.
+    "max_abs": lambda update: overwrite_in_each_chunk(update, -1e30),
+    "header": lambda update: update.replace(b"[250,1000]", b"[1000,250]", 1),
+    "size": lambda update: update + bytes(4),
+}
+OBJECTION_INTERVAL = 0.25
+REACTION_TIME = 2.0
+"""Seconds for which a round stays open after a false objection. Nothing shows that a correct peer has received it."""
 
 
 async def join_and_submit(swarm):
@@ -34,6 +51,15 @@ async def join_and_merge_twice(swarm):
     await swarm.admit_peer()
     await swarm.play_round()
     await swarm.play_round()
+    await swarm.expect_update()
+
+
+async def join_and_exclude(swarm, invalidate, section):
+    await join_and_submit(swarm)
+    faulty = swarm.members[-1]
+    faulty.submit_instead(invalidate(expected_update(swarm.head, faulty.share)))
+    swarm.release_updates(section, excluded=faulty)
+    await swarm.expect_merge(section)
     await swarm.expect_update()
 
 
@@ -55,9 +81,30 @@ async def test_impostor(open_swarm):
         await swarm.admit_peer(str(replace(ticket, endpoints=endpoints)))
 
 
+async def test_forged_terms(open_swarm):
+    forger = Key.generate()
+    async with open_swarm(founder_only=True) as swarm:
+        flaw = "the founder has not signed the terms"
+        await expect_refusal(swarm, flaw, Section.TERMS, lambda terms: signed_by(terms, forger))
+
+
+async def test_wrong_contract_code(open_swarm):
+    with modified_contract_code():
+        async with open_swarm(founder_only=True) as swarm:
+            await expect_refusal(swarm, "the contract does not have the released code", Section.CONTRACT)
+
+
+async def test_wrong_contract_terms(open_swarm):
+    async with open_swarm(founder_only=True, rounds=100) as swarm:
+
+        def promise_fewer_rounds(terms):
+            return signed_by(replace(terms, max_rounds=10), swarm.founder.context.key)
+
+        await expect_refusal(swarm, "the contract was created from other terms", Section.CONTRACT, promise_fewer_rounds)
+
+
 async def test_star_merge(open_swarm):
-    """The quorum includes every merger, so the peer is on duty whoever is elected."""
-    async with open_swarm(leaders=1, colluders=MERGER_COUNT - 1) as swarm:
+    async with open_swarm(**ONE_SLICE) as swarm:
         await join_and_merge_twice(swarm)
 
 
@@ -116,25 +163,83 @@ async def test_lost_leader(open_swarm):
         await swarm.expect_update()
 
 
-async def test_invalid_update(open_swarm):
+@pytest.mark.parametrize("forged", ["chunk", "leaves"])
+async def test_false_head(open_swarm, forged):
     async with open_swarm() as swarm:
-        await join_and_submit(swarm)
-        faulty = swarm.members[-1]
-        faulty.submit_instead(overwrite_in_each_chunk(expected_update(swarm.head, faulty.share), math.nan))
-        swarm.release_updates(Section.EXCLUSION, excluded=faulty)
-        await swarm.expect_merge(Section.EXCLUSION)
-        await swarm.expect_update()
+        forgery = overwrite_last_value(swarm.head, 0.5)
+        with serve_forgery(swarm.members, swarm.head, forgery, forges_leaf_list=forged == "leaves") as was_served:
+            await swarm.admit_peer()
+            await swarm.expect(was_served.is_set, "request the head by name from each member", Section.CONTENT)
+            await swarm.expect_update(Section.CONTENT)
+
+
+async def test_false_update(open_swarm):
+    """An author serves other chunks than it has submitted. The true update is available, so it stays in the merge."""
+    async with open_swarm() as swarm:
+        update = expected_update(swarm.head, swarm.members[-1].share)
+        with serve_forgery(swarm.members, update, overwrite_in_each_chunk(update, 0.5)) as was_served:
+            await join_and_submit(swarm)
+            swarm.release_updates(Section.CONTENT)
+            if swarm.subject.merges:
+                await swarm.expect(was_served.is_set, "request an update by name from its author", Section.CONTENT)
+            await swarm.expect_merge(Section.CONTENT)
+            await swarm.expect_update()
+
+
+@pytest.mark.parametrize("kind", INVALID_UPDATES)
+async def test_invalid_update(open_swarm, kind):
+    """Only the mergers of the first slice see a header, and a file of another size may just appear to be unavailable."""
+    options = {"header": ONE_SLICE, "size": {"settings": QUICK_OBJECTIONS}}.get(kind, {})
+    async with open_swarm(**options) as swarm:
+        await join_and_exclude(swarm, INVALID_UPDATES[kind], Section.EXCLUSION)
 
 
 async def test_unavailable_update(open_swarm):
     """The author does not object to its own update, so the exclusion takes the objections of the two other mergers."""
-    async with open_swarm(settings=replace(PATIENT_SETTINGS, fetch_timeout=5)) as swarm:
+    async with open_swarm(settings=QUICK_OBJECTIONS) as swarm:
         await join_and_submit(swarm)
         faulty = swarm.members[-1]
         faulty.false_digest = hashlib.sha256(b"no file").digest()
         swarm.release_updates(Section.EXCLUSION, excluded=faulty)
         await swarm.expect_merge(Section.EXCLUSION)
         await swarm.expect_update()
+
+
+async def test_false_objector(open_swarm):
+    """One member, which is one too few, keeps objecting to the founder's correct update for both reasons."""
+    async with open_swarm() as swarm:
+        objector = swarm.members[-1]
+        may_merge = trio.Event()
+
+        async def keep_objecting():
+            while not may_merge.is_set():
+                for reason in UpdateObjectionReason:
+                    await objector.object_to(swarm.founder.address, reason)
+                await trio.sleep(OBJECTION_INTERVAL)
+
+        for member in swarm.members:
+            member.delay(act.Merge, may_merge.wait)
+        await join_and_submit(swarm)
+        swarm.release_updates(Section.EXCLUSION)
+        await swarm.expect_seal(objector)
+        swarm.nursery.start_soon(keep_objecting)
+        await swarm.expect_claim(Section.EXCLUSION)
+        await trio.sleep(REACTION_TIME)
+        may_merge.set()
+        await swarm.expect_merge(Section.EXCLUSION)
+        await swarm.expect_update()
+
+
+async def test_long_bitmaps(open_swarm, tmp_path):
+    """Ten chunks and a member index of at least 8 make `held` and `excluded` two bytes long, so their byte order matters.
+
+    The model grows by its metadata, which leaves the task as it is. Without prefetching, the founder asks for `held`.
+    """
+    model = tmp_path / "padded.safetensors"
+    safetensors.numpy.save_file(TaskLearner(PEER_SHARE).get_weights(), model, {"padding": "x" * 6 * CHUNK_SIZE})
+    options = {"initial_model": model, "observers": 7, "prepare": StagedMember.disable_prefetching}
+    async with open_swarm(**options, **ONE_SLICE) as swarm:
+        await join_and_exclude(swarm, INVALID_UPDATES["nan"], Section.MESSAGES)
 
 
 async def test_wrong_merge(open_swarm):
@@ -149,10 +254,7 @@ async def test_wrong_merge(open_swarm):
         expected = swarm.release_updates(Section.ATTESTING)
         await swarm.expect_seal(liar)
         await liar.vouch_for(overwrite_in_each_chunk(expected.model, 0.5))
-        if swarm.subject.merges:
-            await swarm.expect(
-                lambda: any(isinstance(message, Claim) for message in swarm.signed), "claim a slice", Section.FAILOVER
-            )
+        await swarm.expect_claim(Section.FAILOVER)
         may_merge.set()
         await swarm.expect_merge(Section.FAILOVER)
         await swarm.expect_update()

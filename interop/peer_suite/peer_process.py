@@ -14,6 +14,15 @@ from swarmp2p.common.terminal import escape_to_single_line
 
 SHOWN_OUTPUT_LINES = 20
 SHOWN_OUTPUT_BYTES = 4000
+WATCHDOG_SCRIPT = """
+exec 3<&0 </dev/null
+( (read -r _ <&3; kill -s KILL 0) & )
+exec /bin/sh -c "$0" 3<&-
+"""
+"""A shell script that runs its argument, and kills its process group once its standard input is closed.
+
+The suite holds the other end of that pipe, so the peer ends with the suite, even if the suite gets SIGKILL.
+"""
 
 
 class PeerProcess:
@@ -46,8 +55,8 @@ class PeerProcess:
         }
         with self._log.open("ab") as log:
             self._process = await trio.lowlevel.open_process(
-                self._command, shell=True, env=environment, start_new_session=True,
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                ["/bin/sh", "-c", WATCHDOG_SCRIPT, self._command], env=environment, start_new_session=True,
+                stdin=subprocess.PIPE, stdout=log, stderr=log,
             )  # fmt: skip
         self._nursery.start_soon(self._report_exit, self._process)
 
@@ -65,6 +74,8 @@ class PeerProcess:
             os.killpg(process.pid, signal.SIGKILL)
         with trio.CancelScope(shield=True):
             await process.wait()
+            assert process.stdin is not None
+            await process.stdin.aclose()
 
     def describe_output(self) -> str:
         with self._log.open("rb") as log:

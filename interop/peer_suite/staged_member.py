@@ -11,11 +11,15 @@ import trio
 
 from interop.peer_suite.task import Share
 from swarmp2p import SwarmPeer
+from swarmp2p.common.identity import keccak256
 from swarmp2p.core import actions as act
-from swarmp2p.core.messages import Attestation, Claim, RoundMessage, Signed
+from swarmp2p.core.eip712 import signing_digest
+from swarmp2p.core.messages import Attestation, Claim, Objection, RoundMessage, Signed
 from swarmp2p.core.model_slices import chunk_range_of_slice
-from swarmp2p.core.types import Address, Digest
+from swarmp2p.core.types import Address, Digest, UpdateObjectionReason
+from swarmp2p.dataplane.content.exchange.server import ContentResponseBuilder
 from swarmp2p.dataplane.content.unixfs import hash_bytes
+from swarmp2p.dataplane.network.messages import encode_signed_round_message
 
 
 class StagedMember:
@@ -67,9 +71,17 @@ class StagedMember:
 
     def submit_instead(self, file: bytes) -> None:
         """Serve `file`, and submit it in place of the member's update."""
-        self.false_digest = hash_bytes(file).digest
-        self.context.pinned_digests |= {self.false_digest}
+        self.false_digest = self.store_file(file)
+
+    def store_file(self, file: bytes) -> Digest:
+        """Keep and serve `file`, and return its digest."""
+        digest = hash_bytes(file).digest
+        self.context.pinned_digests |= {digest}
         self.context.content.put(file)
+        return digest
+
+    def owns(self, server: ContentResponseBuilder) -> bool:
+        return server._live is self.context.live
 
     def delay(self, kind: type[act.Action], wait: Callable[[], Awaitable[object]] = trio.sleep_forever) -> None:
         """Make each action of a kind wait first, by default forever."""
@@ -94,6 +106,15 @@ class StagedMember:
         assert self.context.tls is not None
         self.context.tls.server._on_message = hang_up
         self.delay(act.Sync)
+
+    async def object_to(self, author: Address, reason: UpdateObjectionReason) -> None:
+        """Publish an objection to a member's update in the sealed round, without acting on it."""
+        view = self.context.view
+        accused = view.member(author)
+        assert accused is not None
+        objection = Objection(view.round, view.inputs, accused.index, reason, 0)
+        signature = self.context.key.sign(signing_digest(objection, self.context.domain, keccak256))
+        await self._driver.delivery.gossip("round", encode_signed_round_message(objection, signature))
 
     async def vouch_for(self, model: bytes) -> None:
         """Serve `model` and its slices, and claim and attest it as the result of the sealed round."""

@@ -17,8 +17,11 @@ from interop.peer_suite.sections import Section, Violation
 from interop.peer_suite.staged_member import StagedMember
 from interop.peer_suite.task import Share, TaskLearner, expected_model, expected_update
 from swarmp2p import PeerSettings, SwarmPeer
+from swarmp2p.common.identity import Key
 from swarmp2p.control.audit.chain_data import read_chain_data
 from swarmp2p.control.audit.history_checks import audit_on_chain_history
+from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.control.terms.invitation import new_invitation
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.messages import Attestation, Claim, RoundMessage, Signed
@@ -117,16 +120,22 @@ class StagedSwarm:
 
     def _find_peers(self) -> list[Member]:
         own = {member.address for member in self.members}
-        return [member for member in self.view.members if member.address not in own]
+        return [member for member in self.view.members if member.max_weight and member.address not in own]
 
     # Starting
 
     async def start_python_members(
-        self, settings: PeerSettings, prepare: Callable[[StagedMember], None], terms: dict[str, Any]
+        self,
+        settings: PeerSettings,
+        prepare: Callable[[StagedMember], None],
+        terms: dict[str, Any],
+        *,
+        observers: int,
+        founder_only: bool,
     ) -> None:
         """Found the swarm, with as many Python members as make three mergers. The last one is always patient."""
         count = MERGER_COUNT - 1 if self.subject.merges else MERGER_COUNT
-        for number, share in enumerate(PYTHON_SHARES[:count]):
+        for number, share in enumerate(PYTHON_SHARES[: 1 if founder_only else count]):
             options: dict[str, Any] = {
                 "home": self.folder / f"python-{number}",
                 "learner": TaskLearner(share),
@@ -140,7 +149,20 @@ class StagedSwarm:
             else:
                 opening = SwarmPeer.join(self.founder.peer.ticket(f"python-{number}"), **options)
             await self.nursery.start(self._run_member, opening, share, prepare)
+            if number == 0:
+                for _ in range(observers):
+                    await self._enroll_offline_observer()
         self.head = self.founder.context.content.read(self.view.head)
+
+    async def _enroll_offline_observer(self) -> None:
+        founder = self.founder.context
+        assert isinstance(founder.contract, SwarmContract)
+        key = Key.generate()
+        contract = SwarmContract(founder.contract.rpc, founder.manifest.contract, key.secret)
+        invitee = await contract.member(key.address)
+        invitation = new_invitation(founder.manifest, invitee, max_weight=0, days=1, now=self.view.block_timestamp)
+        await contract.rpc.call("swarm_faucet", f"0x{key.address.hex()}")
+        await contract.enrol(invitation.invite, invitation.signed(founder.key, founder.domain).signatures, ())
 
     async def _run_member(
         self,
@@ -247,13 +269,16 @@ class StagedSwarm:
             raise Violation(
                 f"The peer submitted {cid_text(self.peer.digest, size)} with the weight {self.peer.weight} in round "
                 f"{round_}, but training the head gives {cid_text(digest, size)} with the weight {PEER_SHARE.weight}. "
-                "Each value x must become (x + INTEROP_TARGET) / 2, once per round, and the header must stay as it is.",
+                "Each value x of the verified head must become (x + INTEROP_TARGET) / 2, once per round, and the header "
+                "must stay as it is.",
                 section or Section.TASK,
             )
         if fetch:
             fetcher = self.founder.context.fetcher
             await self.expect_completion(
-                lambda: fetcher.fetch_file(digest, size), "serve its update", section or Section.CONTENT
+                lambda: fetcher.fetch_file(digest, size),
+                "serve its update's leaf list, bitmap and chunks",
+                section or Section.CONTENT,
             )
 
     async def expect_role(self, section: Section = Section.TRAIN_ONLY) -> None:
@@ -277,7 +302,9 @@ class StagedSwarm:
             member.address: member.share for member in self.members if member is not excluded
         }
         shares[self.peer.address] = PEER_SHARE
-        bitmap = sum(1 << member.index for member in self.view.members if member.address not in shares)
+        bitmap = sum(
+            1 << member.index for member in self.view.members if excluded and member.address == excluded.address
+        )
         model = expected_model(self.head, [shares[address] for address in sorted(shares)])
         self._expected = ExpectedMerge(self.view.round, bitmap, model, section)
         self.signed = set()
@@ -293,6 +320,11 @@ class StagedSwarm:
             return context.store.round is not None and context.store.round.round == round_
 
         await self.expect(is_sealed, "stay until the round was sealed", Section.UPDATES)
+
+    async def expect_claim(self, section: Section) -> None:
+        """Wait for the peer's first claim in the released round, unless it only trains."""
+        if self.subject.merges:
+            await self.expect(lambda: any(isinstance(item, Claim) for item in self.signed), "claim a slice", section)
 
     async def expect_merge(self, section: Section | None = None) -> None:
         """Wait for the end of the released round, and check its result with the audit."""
@@ -337,9 +369,13 @@ async def open_staged_swarm(
     *,
     settings: PeerSettings = PATIENT_SETTINGS,
     prepare: Callable[[StagedMember], None] = lambda member: None,
+    observers: int = 0,
+    founder_only: bool = False,
     **terms: Any,
 ) -> AsyncIterator[StagedSwarm]:
     """Run the Python members of a swarm with the arguments `terms` of `SwarmPeer.create`.
+
+    `observers` enroll after the founder and stay offline, which gives the other members higher indexes.
 
     A `Violation` in the block is raised again after all processes have ended, with the peer's output as a note.
     """
@@ -347,7 +383,7 @@ async def open_staged_swarm(
     async with trio.open_nursery() as nursery:
         swarm = StagedSwarm(subject, folder, nursery)
         try:
-            await swarm.start_python_members(settings, prepare, terms)
+            await swarm.start_python_members(settings, prepare, terms, observers=observers, founder_only=founder_only)
             yield swarm
         except Violation as violation:
             failure = violation

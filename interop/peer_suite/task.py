@@ -78,3 +78,9 @@ def overwrite_in_each_chunk(file: bytes, value: float) -> bytes:
     values = read_values(file)
     values[::10_000] = value
     return with_values(file, values)
+
+
+def overwrite_last_value(file: bytes, value: float) -> bytes:
+    values = read_values(file)
+    values[-1] = value
+    return with_values(file, values)

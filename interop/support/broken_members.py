@@ -19,11 +19,23 @@ JAVASCRIPT_FAULTS = {
     "misplaces slices": ("store.js", "Math.floor(slice *", "Math.ceil(slice *"),
     "forgets its files": ("store.js", "new Set(readdirSync(directory))", "new Set()"),
     "overlooks NaN": ("merge.js", "!(Math.abs(value) <= maxAbs)", "Math.abs(value) > maxAbs"),
+    "overlooks infinity": ("merge.js", "<= maxAbs)", "<= maxAbs || Math.abs(value) === Infinity)"),
+    "overlooks large values": ("merge.js", "Math.abs(value) <= maxAbs", "Number.isFinite(value)"),
+    "overlooks headers": ("merge.js", "hexlify(sha256(header)) !== schema", "false"),
+    "trusts any terms": ("terms.js", "verifyMessage(approval, terms.agreement.signatures[0]) !== founder", "false"),
+    "trusts any code": ("deployment.js", "if (input !==", "if (bytecode + input.slice(bytecode.length) !=="),
+    "checks only the code": ("deployment.js", "if (input !==", "if (!input.startsWith(bytecode) && input !=="),
+    "trusts any chunk": ("../observer/models.js", "!sha256(chunk).equals(selectLeaves(leaves, index))", "false"),
+    "trusts any leaf list": ("../observer/models.js", "hexlify(digestFile(leaves, size)) !== digest", "false"),
+    "trusts f objectors": ("round.js", "objectors.size >", "objectors.size >="),
+    "counts repeated objections": ("round.js", ".add(author)", ".add(Symbol())"),
+    "reverses held": ("store.js", "}, bitmap)", "}, bitmap.reverse())"),
+    "reverses excluded": ("messages.js", "toBeArray(excluded), getBytes", "toBeArray(excluded).reverse(), getBytes"),
     "never objects": ("round.js", "> FETCH_TIMEOUT_MS", "> Infinity"),
     "exits without a word": ("main.js", "await member.linger()", ""),
     "hides that it only trains": ("member.js", "if (!this.#task.merges) await", "if (false) await"),
 }
-"""Each fault's file in interop/member, and the text that is replaced in it."""
+"""Each fault's file, relative to interop/member, and the text that is replaced in it."""
 
 
 def build_command(fault, folder):
@@ -31,8 +43,9 @@ def build_command(fault, folder):
     if fault not in JAVASCRIPT_FAULTS:
         return shlex.join([sys.executable, "-m", __name__, fault])
     member = folder / "interop/member"
-    shutil.copytree(ROOT / "interop/member", member)
-    for path in ("swarmp2p", "interop/node_modules", "interop/observer", "interop/package.json"):
+    for path in ("interop/member", "interop/observer"):
+        shutil.copytree(ROOT / path, folder / path)
+    for path in ("swarmp2p", "interop/node_modules", "interop/package.json"):
         (folder / path).symlink_to(ROOT / path)
     name, correct, wrong = JAVASCRIPT_FAULTS[fault]
     source = (member / name).read_text()
