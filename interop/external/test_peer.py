@@ -237,7 +237,7 @@ async def test_long_bitmaps(open_swarm, tmp_path):
     """
     model = tmp_path / "padded.safetensors"
     safetensors.numpy.save_file(TaskLearner(PEER_SHARE).get_weights(), model, {"padding": "x" * 6 * CHUNK_SIZE})
-    options = {"initial_model": model, "observers": 7, "prepare": StagedMember.disable_prefetching}
+    options = {"initial_model": model, "skipped_indexes": 7, "prepare": StagedMember.disable_prefetching}
     async with open_swarm(**options, **ONE_SLICE) as swarm:
         await join_and_exclude(swarm, INVALID_UPDATES["nan"], Section.MESSAGES)
 

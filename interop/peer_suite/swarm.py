@@ -130,7 +130,7 @@ class StagedSwarm:
         prepare: Callable[[StagedMember], None],
         terms: dict[str, Any],
         *,
-        observers: int,
+        skipped_indexes: int,
         founder_only: bool,
     ) -> None:
         """Found the swarm, with as many Python members as make three mergers. The last one is always patient."""
@@ -150,11 +150,12 @@ class StagedSwarm:
                 opening = SwarmPeer.join(self.founder.peer.ticket(f"python-{number}"), **options)
             await self.nursery.start(self._run_member, opening, share, prepare)
             if number == 0:
-                for _ in range(observers):
-                    await self._enroll_offline_observer()
+                observers = [await self._enroll_observer() for _ in range(skipped_indexes)]
+        for observer in observers:
+            await observer.leave()
         self.head = self.founder.context.content.read(self.view.head)
 
-    async def _enroll_offline_observer(self) -> None:
+    async def _enroll_observer(self) -> SwarmContract:
         founder = self.founder.context
         assert isinstance(founder.contract, SwarmContract)
         key = Key.generate()
@@ -163,6 +164,7 @@ class StagedSwarm:
         invitation = new_invitation(founder.manifest, invitee, max_weight=0, days=1, now=self.view.block_timestamp)
         await contract.rpc.call("swarm_faucet", f"0x{key.address.hex()}")
         await contract.enrol(invitation.invite, invitation.signed(founder.key, founder.domain).signatures, ())
+        return contract
 
     async def _run_member(
         self,
@@ -369,13 +371,13 @@ async def open_staged_swarm(
     *,
     settings: PeerSettings = PATIENT_SETTINGS,
     prepare: Callable[[StagedMember], None] = lambda member: None,
-    observers: int = 0,
+    skipped_indexes: int = 0,
     founder_only: bool = False,
     **terms: Any,
 ) -> AsyncIterator[StagedSwarm]:
     """Run the Python members of a swarm with the arguments `terms` of `SwarmPeer.create`.
 
-    `observers` enroll after the founder and stay offline, which gives the other members higher indexes.
+    Observers hold the `skipped_indexes` after the founder's until the other Python members have enrolled, and then leave.
 
     A `Violation` in the block is raised again after all processes have ended, with the peer's output as a note.
     """
@@ -383,7 +385,9 @@ async def open_staged_swarm(
     async with trio.open_nursery() as nursery:
         swarm = StagedSwarm(subject, folder, nursery)
         try:
-            await swarm.start_python_members(settings, prepare, terms, observers=observers, founder_only=founder_only)
+            await swarm.start_python_members(
+                settings, prepare, terms, skipped_indexes=skipped_indexes, founder_only=founder_only
+            )
             yield swarm
         except Violation as violation:
             failure = violation
