@@ -34,6 +34,9 @@ NETWORK_BASELINES = $(if $(findstring --against,$(ARGS)),$(ARGS),flower hivemind
 bench-networks: $(VENV) $(if $(findstring flower,$(NETWORK_BASELINES)),$(MIGRATION)) $(if $(findstring hivemind,$(NETWORK_BASELINES)),$(HIVEMIND)) ## Compare round times behind NATs and on unequal links with Flower and hivemind, e.g. ARGS="open nat --against none" (has bounds)
 	$(BIN)/python -m benchmarks.speed.networks $(ARGS)
 
+bench-fleets: $(VENV) $(if $(findstring flower,$(ARGS)),$(MIGRATION)) ## Measure fleets of up to 32 hosts, e.g. ARGS="costs" or ARGS="speed --hosts 12 --against flower" (has bounds)
+	$(BIN)/python -m benchmarks.speed.networks.fleets $(or $(ARGS),speed)
+
 bench-demo: $(VENV) $(NODE) ## Measure the demo's accuracy, duration and latency on five seeds (has bounds)
 	$(BIN)/python -m interop.acceptance.endurance --goals $(or $(ARGS),accuracy anvil)
 
@@ -283,6 +286,9 @@ accept-peers: $(VENV) $(JAVASCRIPT) ## Run the scenarios of --peer-command with 
 accept-nat: $(VENV) $(VALIDATOR) ## Run apps, projects, studies, validators and fleets behind NATs, through relays; needs root
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest -rP $(or $(ARGS),interop/acceptance/nat/accept_*.py)
+
+accept-fleet-sizes: $(VENV) ## Finish swarms of 9 to 32 hosts behind strict NAT with each kind of hub, e.g. ARGS="--hosts 12 --hub relay"
+	$(BIN)/python -m benchmarks.speed.networks.fleets finish $(ARGS)
 
 accept-connections: $(VENV) ## Change the network under five members behind NATs, e.g. ARGS="4 7 --jobs 2" for two seeds; needs root
 	$(BIN)/python -m interop.acceptance.connections.seeds $(ARGS)

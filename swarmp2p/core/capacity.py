@@ -1,7 +1,9 @@
 """What members announce about their links, from which each derives the merge plan (docs/reference/protocol.md, section 5)."""
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+
+from swarmp2p.core.types import Bitmap
 
 MAX_RATE_CLASS = 40
 """The largest rate class in an announcement. It stands for 8 Tbit/s."""
@@ -16,7 +18,7 @@ class Capacity:
     """A member's own description of its link. The default values mean that it has nothing to report."""
 
     rate_class: int | None = None
-    """The binary logarithm of its peak upload rate in bytes per second, or None if it has no measurement."""
+    """The binary logarithm of its upload rate in bytes per second, or None if it has no measurement."""
     relayed_paths: int = 0
     """The number of members that it reaches only through the member `relay`."""
     relay: int = 0
@@ -38,6 +40,20 @@ class CapacityAnnouncement:
         if round_ <= self.round:
             return self.current
         return self.next if round_ <= self.round + ROUNDS_ANNOUNCED_AHEAD else None
+
+
+@dataclass(frozen=True, slots=True)
+class PlanAdvice:
+    """What the coordinator concludes from the members' capacities. It holds in `round` and in the next two."""
+
+    round: int
+    followers: Bitmap
+    """The members that have reported to the coordinator. `poor` counts only if they include the whole roster."""
+    poor: Bitmap
+    hub: int | None = None
+    """The coordinator's own index, if it forwards every update and merges every slice."""
+    serial: int = field(default=0, compare=False)
+    """A number that is higher for later advice in the same round."""
 
 
 def may_replace(known: CapacityAnnouncement | None, new: CapacityAnnouncement, round_: int, *, is_sealed: bool) -> bool:
@@ -67,8 +83,13 @@ def has_more_relayed_paths(before: Capacity, after: Capacity) -> bool:
     )
 
 
-def classify_rate(bytes_per_second: float, previous: int | None) -> int:
-    """Return the class of a measured rate. It stays `previous` for a rate near the boundary between two classes."""
+def classify_rate(bytes_per_second: float, previous: int | None, load_factor: float = 1.0) -> int:
+    """Return the class of a measured rate. It stays `previous` for a rate near the boundary between two classes.
+
+    A drop counts only as far as it exceeds `load_factor`, by which a busy processor may have slowed the transfers.
+    """
+    if previous is not None:
+        bytes_per_second = max(bytes_per_second, min(bytes_per_second * load_factor, 2**previous))
     exponent = min(math.log2(max(bytes_per_second, 1.0)), MAX_RATE_CLASS)
     if previous is not None and abs(exponent - previous) <= RATE_CLASS_HYSTERESIS:
         return previous

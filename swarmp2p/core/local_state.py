@@ -11,7 +11,7 @@ from itertools import chain, zip_longest
 from typing import Any
 
 from swarmp2p.core.best_model import ScoreComparison
-from swarmp2p.core.capacity import CapacityAnnouncement
+from swarmp2p.core.capacity import CapacityAnnouncement, PlanAdvice
 from swarmp2p.core.chain_view import Member, View, find_member_by_index
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.mask_groups import SecureAggregationGroup, groups_with_all_members_present
@@ -348,6 +348,8 @@ class LocalState:
     """Each member's latest comparison of a merged model with the best one, including this member's."""
     capacities: dict[Address, CapacityAnnouncement] = field(default_factory=dict)
     """Each member's latest announcement of its capacity, including this member's."""
+    advice: PlanAdvice | None = None
+    """The coordinator's latest advice on the merge plan."""
     last_denial: tuple[int, int, int] | None = None
     """The `head_round`, `best_round` and `stale` of the view at this member's latest vote against a model."""
 

@@ -8,22 +8,27 @@ Loads are counted in uploaded models per round.
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from statistics import median_low
 
-from swarmp2p.core.capacity import Capacity
+from swarmp2p.core.capacity import ROUNDS_ANNOUNCED_AHEAD, Capacity, PlanAdvice
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_slices import first_slice_aggregator_position, shuffle_members, slice_count
 from swarmp2p.core.pacing import slow_member_aggregation_delay
-from swarmp2p.core.types import Bitmap, Keccak, bitmap_of
+from swarmp2p.core.types import Address, Bitmap, Keccak, bitmap_of, iter_bits
 
 MIN_RATE_GAP = 4
 """The factor by which the slowest upload rate must be below that of all remaining mergers."""
 FAST_RATE_CLASS = 24
 """The class of 134 Mbit/s. From there on, a measurement says as much about a member's processor as about its link."""
+MIN_RELAYED_SHARE_FOR_HELPER = 2 / 3
+"""The share of the members' paths through a member without an update from which it helps.
+
+As a helper, it uploads as much as it would relay if all paths crossed it, and it is spared the tunnels.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,22 +41,29 @@ class MergePlan:
     """The number of members at the head of each line that merge the slice from the start."""
     forwarded: Bitmap = 0
     """The poorly connected members. Each slice's leader fetches their updates and forwards them to the other mergers."""
+    hub: int | None = None
+    """The member that leads every slice and forwards every update, so that the others exchange content only with it."""
+
+    @property
+    def helper(self) -> int | None:
+        """The hub, if it merges in addition to the `q` mergers of a slice. Its result only spares them the upload."""
+        return None if all(line[:1] == (self.hub,) for line in self.lines) else self.hub
 
     def mergers(self, slice_: int) -> tuple[int, ...]:
         """Return the members that merge a slice from the start."""
         return self.lines[slice_][: self.q]
 
     def leader(self, slice_: int) -> int | None:
-        """Return the member that is first in line for a slice and streams its result, or None if no member merges."""
-        return next(iter(self.lines[slice_]), None)
+        """Return the member that streams a slice's result, or None if no member merges."""
+        return next(iter(self.lines[slice_]), None) if self.hub is None else self.hub
 
     def all_mergers(self) -> list[int]:
         """Return the members that merge at least one slice from the start."""
-        return [*dict.fromkeys(member for line in self.lines for member in line[: self.q])]
+        return [*dict.fromkeys(m for line in self.lines for m in (self.hub, *line[: self.q]) if m is not None)]
 
     def slices_of(self, member: int) -> list[int]:
         """Return the slices that a member merges from the start."""
-        return [slice_ for slice_, line in enumerate(self.lines) if member in line[: self.q]]
+        return [slice_ for slice_, line in enumerate(self.lines) if member in (self.hub, *line[: self.q])]
 
     def rank(self, member: int, slice_: int, skipped: Bitmap = 0) -> int | None:
         """Return a member's place in a slice's line without the `skipped` members, or None if it only trains."""
@@ -82,7 +94,54 @@ def plan_round(
         for member in (view.members if store.capacities else ())
         if (announcement := store.capacities.get(member.address)) is not None
     }
-    return plan_merge(order, k, config.q, tuple(map(capacities.get, order)))
+    return plan_merge(order, k, config.q, tuple(map(capacities.get, order)), current_advice(view, store))
+
+
+def current_advice(view: View, store: LocalState) -> PlanAdvice | None:
+    """Return the coordinator's advice unless it is too old, and without a hub that has gone."""
+    advice = store.advice
+    if advice is None or view.round > advice.round + ROUNDS_ANNOUNCED_AHEAD:
+        return None
+    hub = None if advice.hub is None else view.member_at(advice.hub)
+    return replace(advice, hub=None) if hub is None or hub.address in store.offline else advice
+
+
+def coordinators(view: View, store: LocalState, config: Config) -> list[Address]:
+    """Return the members whose advice counts. The last one is the coordinator, and those before it seem to be offline."""
+    found = []
+    for member in sorted(view.members, key=lambda member: (member.owner not in config.founders, member.index)):
+        if member.status.enrolled and (member.owner in config.founders or not member.is_observer):
+            found.append(member.address)
+            if member.address not in store.offline:
+                break
+    return found
+
+
+def advise(
+    capacities: Mapping[int, Capacity], roster: Bitmap, q: int, volunteer: int | None
+) -> tuple[Bitmap, int | None]:
+    """Return the poorly connected members of `roster`, and `volunteer` if it should be their hub."""
+    known = {member: capacity for member, capacity in capacities.items() if roster >> member & 1}
+    poor = _find_poorly_connected(known, q)
+    if volunteer is None or len(known) <= q:
+        return bitmap_of(poor), None
+    if volunteer in known:
+        return bitmap_of(poor), volunteer if known.keys() - poor == {volunteer} else None
+    if _is_help_useful(known, volunteer, capacities.get(volunteer, Capacity())):
+        return 0, volunteer
+    return bitmap_of(poor), None
+
+
+def _is_help_useful(capacities: Mapping[int, Capacity], helper: int, own: Capacity) -> bool:
+    """Return whether a member without an update relays most paths anyway, or uploads faster than all others together."""
+    count = len(capacities)
+    paths = sum(min(item.relayed_paths, count - 1) for item in capacities.values() if item.relay == helper)
+    if paths >= MIN_RELAYED_SHARE_FOR_HELPER * count * (count - 1):
+        return True
+    measured = [item.rate_class for item in capacities.values() if item.rate_class is not None]
+    if own.rate_class is None or not measured or (usual := median_low(measured)) >= FAST_RATE_CLASS:
+        return False
+    return 1 << own.rate_class >= max(MIN_RATE_GAP, count) << usual
 
 
 def merge_backoff(store: LocalState, round_: int, plan: MergePlan) -> float:
@@ -94,7 +153,9 @@ def merge_backoff(store: LocalState, round_: int, plan: MergePlan) -> float:
 
 
 @lru_cache(maxsize=64)
-def plan_merge(order: tuple[int, ...], k: int, q: int, capacities: tuple[Capacity | None, ...]) -> MergePlan:
+def plan_merge(
+    order: tuple[int, ...], k: int, q: int, capacities: tuple[Capacity | None, ...], advice: PlanAdvice | None = None
+) -> MergePlan:
     """Divide the merging of `k` slices among the members of a round.
 
     Args:
@@ -103,15 +164,28 @@ def plan_merge(order: tuple[int, ...], k: int, q: int, capacities: tuple[Capacit
         q: The number of members that must merge each slice.
         capacities: What each member in `order` has announced. A member without an announcement may run a release that
             knows no plans, so it keeps its elected duty and gets another only as a last resort.
+        advice: The coordinator's advice. A hub that does not head the lines leaves them as they are, so a member that
+            knows nothing of it still does its duty.
     """
     known = {member: capacity for member, capacity in zip(order, capacities, strict=True) if capacity is not None}
+    if advice is not None and not bitmap_of(order) & ~advice.followers:
+        known = dict.fromkeys(order, Capacity()) | known
+        poor = set(iter_bits(advice.poor)).intersection(order)
+    else:
+        poor = _find_poorly_connected(known, q) if len(known) == len(order) else set()
+    plan = _form_lines(order, k, q, known, poor)
+    if advice is None or advice.hub is None:
+        return plan
+    return replace(plan, forwarded=bitmap_of(order) & ~(1 << advice.hub), hub=advice.hub)
+
+
+def _form_lines(order: Sequence[int], k: int, q: int, known: Mapping[int, Capacity], poor: set[int]) -> MergePlan:
     willing = [member for member in order if member not in known or known[member].merges]
-    poor = _find_poorly_connected(known, q) if len(known) == len(order) else set()
     leaders = [member for member in willing if member not in poor]
     if poor and leaders:
         reserves = [member for member in willing if member in poor]
         lines = [(*_rotate(leaders, slice_, k), *_rotate(reserves, slice_, k)) for slice_ in range(k)]
-        return MergePlan(tuple(lines), q, bitmap_of(poor))
+        return MergePlan(tuple(lines), q, bitmap_of(poor), leaders[0] if len(poor) == len(order) - 1 else None)
     unwilling = set(order).difference(willing)
     lines = [_rotate(order, slice_, k) for slice_ in range(k)]
     if unwilling:

@@ -32,7 +32,13 @@ from dataclasses import dataclass
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings, large_swarm_extra_peer_delay_factor
+from swarmp2p.core.config import (
+    MAX_FULLY_CONNECTED_MEMBERS,
+    MAX_PEERS_FOR_FULL_MESH,
+    Config,
+    PeerSettings,
+    large_swarm_extra_peer_delay_factor,
+)
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate, RoundMergeState
 from swarmp2p.core.local_state_updates import (
     excluded_updates_bitmap,
@@ -121,7 +127,7 @@ def decide_aggregation_actions(
 ) -> list[Action]:
     """Return the actions that a member takes while a round's model updates are being aggregated.
 
-    Members without an update in the round only help to finalize it on the chain.
+    Members without an update in the round only help to finalize it on the chain, unless they are the plan's hub.
     """
     current = store.round
     if current is None or not current.matches_view(view):
@@ -179,7 +185,18 @@ class _AggregationActionPlanner:
                 wanted += self.attest_abort()
             else:
                 wanted += [*self.work_on_slices(included), *self.attest()]
+        if self.me.index == self.plan.helper:
+            wanted += self.help_with_slices()
         return wanted
+
+    def help_with_slices(self) -> list[Action]:
+        """Return the actions with which a helper merges every slice, even a claimed one, because the others stream it."""
+        view = self.view
+        if (view.submitted & ~self.excluded).bit_count() < min_updates_in_merge(view.roster.bit_count()):
+            return []
+        if bitmap_of(self.current.invalid) & ~self.excluded or self.current.blamed & ~self.excluded:
+            return []  # The mergers are about to find the same, and to exclude those updates.
+        return _merge_whole_model(self.current, self.excluded)
 
     def exchange_messages(self) -> list[Action]:
         """Return the actions that recover lost messages: repeat this peer's own, and occasionally ask for the others'."""
@@ -204,11 +221,11 @@ class _AggregationActionPlanner:
         """Return the actions that check that model updates can be downloaded, and recheck those reported as invalid.
 
         Every member with an update in the round probes every update, whether or not it is on duty (assigned to merge a
-        slice of the model). In a large swarm only the members on duty do so, because reports from a quorum (`Config.q`)
+        slice of the model). In a sparse swarm or with a hub, only those on duty do so, because reports from a quorum
         are enough and more members come on duty while the round is stalled.
         """
         wanted: list[Action] = []
-        probes_updates = len(self.order) <= MAX_PEERS_FOR_FULL_MESH + 1 or any(
+        probes_updates = (len(self.order) <= MAX_FULLY_CONNECTED_MEMBERS and self.plan.hub is None) or any(
             self.duty(*slice_and_count)[0] for slice_and_count in enumerate(self.coverage())
         )
         unlisted = (
@@ -301,7 +318,7 @@ class _AggregationActionPlanner:
                 wanted.append(act.Merge(self.view.round, self.view.inputs, self.excluded, slice_, initially_assigned))
             elif not on_duty and widens_at is not None:
                 wanted.append(act.Wake(widens_at))
-            if on_duty and ready and not stuck:
+            if (on_duty or self.me.index == self.plan.helper) and ready and not stuck:
                 continue
             # A member that is on duty for a slice but cannot merge it yet fetches the others' result meanwhile. Without
             # that leaf list, it could not attest the slices that it did merge.
@@ -506,7 +523,26 @@ def decide_model_loading(
         return []
     if model in store.held:
         return [act.Apply(model, model_round)]
+    if unfinished := _finish_helping(view, store, now):
+        return unfinished
     return [act.FetchFile(model, model_round), *_rebuild_lost_global_model(view, store, config, now)]
+
+
+HELPER_FINISH_TIMEOUT = 10.0
+"""Seconds after a round's end for which its helper keeps merging, before it fetches the result instead."""
+
+
+def _finish_helping(view: View, store: LocalState, now: float) -> list[Action]:
+    """Return a helper's remaining work on the head. It merges more than any attester, so the round may end before it."""
+    current = store.round
+    me = view.member(store.me)
+    if me is None or store.advice is None or store.advice.hub != me.index or store.head_missing is None:
+        return []
+    due = store.head_missing[1] + HELPER_FINISH_TIMEOUT
+    if current is None or current.round != view.head_round or now >= due:
+        return []
+    remaining = _merge_whole_model(current, current.submitted & ~view.included)
+    return [*remaining, act.Wake(due)] if remaining else []
 
 
 def _rebuild_lost_global_model(view: View, store: LocalState, config: Config, now: float) -> list[Action]:
@@ -522,7 +558,10 @@ def _rebuild_lost_global_model(view: View, store: LocalState, config: Config, no
     due = missing[1] + config.merge_timeout
     if now < due:
         return [act.Wake(due)]
-    excluded = bitmap_of(member.index for member in current.members) & ~view.included
+    return _merge_whole_model(current, bitmap_of(member.index for member in current.members) & ~view.included)
+
+
+def _merge_whole_model(current: RoundMergeState, excluded: Bitmap) -> list[Action]:
     digests = [current.computed.get((excluded, slice_)) for slice_ in range(current.k)]
     todo = [slice_ for slice_, digest in enumerate(digests) if digest is None]
     if todo:

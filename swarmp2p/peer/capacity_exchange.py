@@ -1,15 +1,18 @@
 """The measurement and announcement of this member's capacity, and the record of the others' (`core.merge_plan`).
 
-A member announces with its update and at the seal, and in a new swarm whenever its connections change.
-It stays silent while no member has anything to report, as on a single machine.
+In a small swarm, a member announces to all: with its update, at the seal, and at first whenever its connections change.
+In a sparse one, it reports only to the coordinator (`peer.plan_exchange`). It stays silent while no member has anything to
+report, as on a single machine.
 """
 
 import math
-from collections import Counter, deque
+from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import trio
 
+from swarmp2p import timeouts
 from swarmp2p.core.capacity import (
     ROUNDS_ANNOUNCED_AHEAD,
     Capacity,
@@ -19,15 +22,18 @@ from swarmp2p.core.capacity import (
     may_replace,
 )
 from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.merge_plan import current_advice
 from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.messages import decode_capacity_announcement, encode_capacity_announcement
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.plan_exchange import PlanExchange
 
 CAPACITY_TOPIC = "capacity"
-ROUNDS_PER_PEAK_RATE = 4
-"""The number of recent measurements whose highest counts. Other traffic on a link only ever lowers a measurement."""
+REPORT_TOPIC = "report"
+URGENT_CLASS_DROP = 2
+"""The drop of the rate class that applies to the current round, because waiting would cost more than a disputed plan."""
 SETTLING_MERGES = 2
 """The number of a swarm's first merges for which measurements are not announced ahead."""
 CONNECTION_CHECK_INTERVAL = 1.0
@@ -42,7 +48,10 @@ class CapacityExchange:
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
         self._delivery = delivery
-        self._peak_rates: deque[float] = deque(maxlen=ROUNDS_PER_PEAK_RATE)
+        self._plans = PlanExchange(context, delivery)
+        self._reported: tuple[CapacityAnnouncement, Address] | None = None
+        self._attempt = 0
+        self._started_at = context.monotonic_time()
         unmeasured = Capacity(merges=context.settings.merge)
         self._latest = CapacityAnnouncement(0, unmeasured, unmeasured)
         self._first_round = context.view.round
@@ -50,7 +59,12 @@ class CapacityExchange:
 
     async def receive(self) -> None:
         """Record the other members' announcements until cancelled."""
-        await self._delivery.subscribe(CAPACITY_TOPIC, self._is_valid, self._on_announcement, wakes=False)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._plans.run)
+            nursery.start_soon(
+                partial(self._delivery.subscribe, REPORT_TOPIC, self._is_valid, self._on_report, wakes=False)
+            )
+            await self._delivery.subscribe(CAPACITY_TOPIC, self._is_valid, self._on_announcement, wakes=False)
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
         try:
@@ -69,6 +83,12 @@ class CapacityExchange:
             if known is None or known.capacity_in(ctx.view.round) != announcement.capacity_in(ctx.view.round):
                 ctx.notify_change()
 
+    def _on_report(self, author: Address, data: bytes) -> None:
+        known = self._plans.reports.get(author)
+        report = self._plans.reports[author] = decode_capacity_announcement(data)
+        if known is None or known.capacity_in(self._ctx.view.round + 1) != report.next:
+            self._ctx.notify_change()
+
     async def announce(self) -> None:
         """Announce this member's capacity in each round for which it has an update, until cancelled."""
         ctx = self._ctx
@@ -77,10 +97,12 @@ class CapacityExchange:
             me = ctx.view.member(ctx.store.me)
             is_ready = me is not None and ready_members(ctx.view, ctx.store) >> me.index & 1
             is_running = me is not None and ctx.view.phase is not Phase.STOPPED
-            if is_running and (is_ready or self._is_settling()) and not ctx.is_mask_setup_round:
+            if me is not None and is_running and not ctx.is_mask_setup_round:
                 self._update_announcement()
+                self._report(me.index, is_observer=me.is_observer)
+                is_due = (is_ready or self._is_settling()) and not me.is_observer
                 # It is repeated at the seal, for the members that have joined or connected in the meantime.
-                if self._sent != (self._latest, ctx.view.phase) and self._should_speak():
+                if is_due and self._sent != (self._latest, ctx.view.phase) and self._should_announce():
                     self._sent = self._latest, ctx.view.phase
                     ctx.store.capacities[ctx.store.me] = self._latest
                     ctx.notify_change()
@@ -90,6 +112,29 @@ class CapacityExchange:
             ):
                 await changed.wait()
 
+    def _report(self, index: int, *, is_observer: bool) -> None:
+        """Tell the coordinator this member's capacity, and repeat that ever more rarely until it is a follower."""
+        ctx = self._ctx
+        if not (ctx.is_sparse_swarm or is_observer):
+            self._plans.reports.clear()
+            return
+        coordinator = self._plans.coordinator()
+        advice = current_advice(ctx.view, ctx.store)
+        is_received = advice is not None and advice.followers >> index & 1
+        attempt = int(ctx.monotonic_time() - self._started_at).bit_length()
+        is_new = self._reported != (self._latest, coordinator)
+        if coordinator is None or not (is_new or (not is_received and attempt != self._attempt)):
+            return
+        message = encode_capacity_announcement(self._latest)
+        if coordinator == ctx.store.me:
+            self._on_report(coordinator, message)
+        elif is_observer or (advice is None and self._latest.next == Capacity()):
+            return
+        else:
+            self._delivery.send_direct(REPORT_TOPIC, message, [coordinator])
+        self._reported = self._latest, coordinator
+        self._attempt = attempt
+
     def _is_settling(self) -> bool:
         """Return whether measurements apply at once, because the swarm has too few of them to keep a plan steady."""
         return self._ctx.view.merged_rounds < SETTLING_MERGES
@@ -97,43 +142,67 @@ class CapacityExchange:
     def _update_announcement(self) -> None:
         round_ = self._ctx.view.round
         if self._latest.round != round_:
-            self._latest = CapacityAnnouncement(round_, self._latest.next, self._measure())
+            promised = self._latest.next
+            measured = self._measure()
+            has_dropped = (promised.rate_class or 0) - (measured.rate_class or 0) >= URGENT_CLASS_DROP
+            is_urgent = has_dropped and self._ctx.view.phase is Phase.COLLECTING
+            self._latest = CapacityAnnouncement(round_, measured if is_urgent else promised, measured)
         if self._is_settling():
             capacity = self._with_relayed_paths(self._latest.next)
             if self._ctx.view.phase is Phase.COLLECTING or has_more_relayed_paths(self._latest.current, capacity):
                 self._latest = CapacityAnnouncement(round_, capacity, capacity)
 
-    def _should_speak(self) -> bool:
+    def _should_announce(self) -> bool:
         """Return whether any member has something to report. The others then show that they follow the plan too."""
         ctx = self._ctx
-        if ctx.is_large_swarm:  # A message from each member to every other would cost more than a plan saves.
-            return not ctx.settings.merge
+        if ctx.is_sparse_swarm:
+            return not ctx.settings.merge or (not ctx.is_large_swarm and self._has_member_without_advice())
         if ctx.store.capacities and ctx.view.round <= self._first_round + ROUNDS_ANNOUNCED_AHEAD:
             return True  # The others may still hold what this member announced before a restart.
         rounds = ctx.view.round, ctx.view.round + 1
         announcements = self._latest, *ctx.store.capacities.values()
         return any(item.capacity_in(round_) not in (None, Capacity()) for item in announcements for round_ in rounds)
 
+    def _has_member_without_advice(self) -> bool:
+        """Return whether a member announces but does not follow the coordinator, as those of release 0.4.0 do."""
+        ctx = self._ctx
+        advice = current_advice(ctx.view, ctx.store)
+        followers = 0 if advice is None else advice.followers
+        return any(
+            item.capacity_in(ctx.view.round) is not None and item.next.merges
+            for member in ctx.view.members
+            if not (followers >> member.index & 1 or member.is_observer or member.address == ctx.store.me)
+            and (item := ctx.store.capacities.get(member.address))
+        )
+
     def _measure(self) -> Capacity:
         ctx, capacity = self._ctx, self._latest.next
         if ctx.tls is None:
             return capacity
-        if (rate := ctx.tls.server.upload_meter.take_peak()) is not None:
-            self._peak_rates.append(rate)
-            capacity = replace(capacity, rate_class=classify_rate(max(self._peak_rates), capacity.rate_class))
+        if (rate := ctx.tls.server.upload_meter.take_rate()) is not None:
+            rate_class = classify_rate(rate, capacity.rate_class, timeouts.load_factor())
+            if (
+                not ctx.trains
+            ):  # It serves stored files only to latecomers, whose downlinks say little about its uplink.
+                rate_class = max(rate_class, capacity.rate_class or 0)
+            capacity = replace(capacity, rate_class=rate_class)
         return self._with_relayed_paths(capacity)
 
     def _with_relayed_paths(self, capacity: Capacity) -> Capacity:
         ctx = self._ctx
         if ctx.tls is None:
             return capacity
-        # A relay without an update in the round cannot merge, so no plan would relieve it.
-        trainers = {member.address: member.index for member in ctx.view.members if not member.is_observer}
         dialer = ctx.tls.dialer
-        others = trainers.keys() - {ctx.store.me}
-        relays = Counter(dialer.relay_to(address) for address in others & ctx.host.connected())
-        paths, relay = max(((relays[address], index) for address, index in trainers.items()), default=(0, 0))
-        direct = {trainers[address] for address in others if dialer.path_to(address) == "direct"}
-        if self._is_settling() and paths >= MIN_PATHS_TO_EXTRAPOLATE and direct <= {relay}:
-            paths = len(others) - 1
-        return replace(capacity, relayed_paths=paths, relay=relay if paths else 0)
+        others = {member.address for member in ctx.view.members if not member.is_observer} - {ctx.store.me}
+        known = {address for address in others & ctx.online_members() if dialer.path_to(address)}
+        relays = Counter(map(dialer.relay_to, known))
+        relay = max(ctx.view.members, key=lambda member: (relays[member.address], member.index))
+        paths = relays[relay.address]
+        known.discard(relay.address)
+        others.discard(relay.address)
+        has_direct = any(dialer.path_to(address) == "direct" for address in known)
+        if ctx.is_sparse_swarm and paths:  # Its few connections are a sample.
+            paths = paths * len(others) // max(len(known), paths) if has_direct else len(others)
+        elif self._is_settling() and paths >= MIN_PATHS_TO_EXTRAPOLATE and not has_direct:
+            paths = len(others)
+        return replace(capacity, relayed_paths=paths, relay=relay.index if paths else 0)

@@ -274,6 +274,8 @@ class Context:
         )
         self.live.codec = lambda: self.models.delta_codec
         self.fetcher.should_compress = lambda: self.slow_links
+        self.fetcher.find_hub = self.other_hub
+        self.fetcher.avoids_probing = self.avoids_probing
 
     @property
     def revoked(self) -> frozenset[Address]:
@@ -495,7 +497,23 @@ class Context:
 
     def forwarded_members(self) -> Bitmap:
         """Return the members whose updates the round's leaders forward. Without announced capacities, there are none."""
-        return self.expected_plan().forwarded if self.store.capacities else 0
+        return self.expected_plan().forwarded if self.store.capacities or self.store.advice else 0
+
+    def hub(self) -> Address | None:
+        """Return the member through which all of the round's content passes, if there is one."""
+        index = self.expected_plan().hub if self.store.capacities or self.store.advice else None
+        return None if index is None else next(iter(self.addresses([index])), None)
+
+    def avoids_probing(self) -> bool:
+        """Return whether content comes only from the members that should have it, as long as they deliver."""
+        is_new_fleet = not self.view.sealed_rounds and any(
+            member.is_observer and member.owner in self.config.founders for member in self.view.members
+        )
+        return self.is_sparse_swarm or is_new_fleet or self.hub() is not None
+
+    def other_hub(self) -> Address | None:
+        hub = self.hub()
+        return None if hub == self.store.me else hub
 
     def workers(self, roster: Bitmap) -> tuple[Address, ...]:
         """Return the members that merge from the outset if the round merges the updates of the members in `roster`."""
@@ -516,7 +534,7 @@ class Context:
     def stall_timeout(self) -> float:
         """Seconds without a new chunk after which a transfer counts as stalled."""
         return timeouts.scale_for_load(
-            FAST_LINK_STALL_TIMEOUT if self.transfers.links_fast else SLOW_LINK_STALL_TIMEOUT
+            FAST_LINK_STALL_TIMEOUT if self.transfers.links_fast and self.hub() is None else SLOW_LINK_STALL_TIMEOUT
         )
 
     def transfer_turn(
@@ -539,12 +557,13 @@ class Context:
             low_priority: Whether transfers that other members are waiting for go first.
             first_chunk: Where the download starts. Among those from one member, the earliest goes first.
         """
-        if self.is_large_swarm and chunks <= SMALL_TRANSFER_MAX_CHUNKS and not low_priority:
+        is_hub = self.hub() == self.store.me
+        if self.is_large_swarm and not is_hub and chunks <= SMALL_TRANSFER_MAX_CHUNKS and not low_priority:
             return self._small_transfer_limiter
         view, me = self.view, self.view.member(self.store.me)
         order = shuffle_members(view.roster if roster is None else roster, view.seed, keccak256)
         own, other = (order.index(i) if i in order else None for i in (None if me is None else me.index, index))
-        position = ring_distance(own, other, len(order))
+        position = ring_distance(0 if is_hub else own, other, len(order))
         # Quantized deltas arrive no faster than they are computed, so they do not indicate the speed of the link.
         measures_speed, progress = (
             not low_priority or self.models.delta_codec is None,
@@ -559,6 +578,7 @@ class Context:
             first_chunk=first_chunk,
             # A leader's link has room for all that it forwards, and in a large swarm few members download at all.
             limits_slow_links=not (self.is_large_swarm or self.forwarded_members()),
+            is_hub=is_hub,
         )
 
     def assigned_slices(self, round_: int, plan: MergePlan) -> list[int]:

@@ -57,6 +57,8 @@ class _ModelSliceDownload:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     ended: trio.Event = field(default_factory=trio.Event)
     chunks_received: int = 0
+    is_from_helper: bool = False
+    """Whether the leader finishes the slice even if others have claimed it."""
 
 
 def _was_overtaken(leader: Address, current: RoundMergeState, key: MergedModelSliceKey, q: int) -> bool:
@@ -89,7 +91,11 @@ class ModelSliceStreamer:
                     if not self._is_still_needed(key[0]):
                         download.scope.cancel()
                         del self._downloads[key]
-                    elif current is not None and _was_overtaken(download.leader, current, key, self._ctx.config.q):
+                    elif (
+                        current is not None
+                        and not download.is_from_helper
+                        and _was_overtaken(download.leader, current, key, self._ctx.config.q)
+                    ):
                         download.scope.cancel()
                 self._start_downloads(nursery)
                 await changed.wait()
@@ -102,7 +108,9 @@ class ModelSliceStreamer:
             if current is not None and (previous is None or previous.leader != leader):
                 if previous is not None:  # A late announcement has changed the plan.
                     previous.scope.cancel()
-                self._downloads[key] = _ModelSliceDownload(leader, latest_by_leader.get(leader))
+                self._downloads[key] = _ModelSliceDownload(
+                    leader, latest_by_leader.get(leader), is_from_helper=self._ctx.merge_plan().helper is not None
+                )
                 nursery.start_soon(self._stream_slice, key, current, self._downloads[key])
             latest_by_leader[leader] = self._downloads[key]
 
@@ -218,8 +226,10 @@ class ModelSliceStreamer:
         The member's own slices take precedence, because other members are waiting for them.
         """
         arrived = self._ctx.fetcher.arrivals
-        while self._ctx.transfers.links_fast and any(
-            (excluded, slice_) not in current.computed for slice_ in self._assigned_slices(current)
+        while (
+            self._ctx.transfers.links_fast
+            and self._ctx.hub() is None
+            and any((excluded, slice_) not in current.computed for slice_ in self._assigned_slices(current))
         ):
             count_before = arrived.chunks_received
             with trio.move_on_after(DOWNLOAD_STALL_TIMEOUT) as scope:
@@ -324,7 +334,7 @@ class ModelUpdatePrefetcher:
             return
         if count_awaited_members(ctx.view, ctx.config):  # Each member that joins changes who merges what.
             return
-        if ctx.is_large_swarm and ctx.store.me not in ctx.workers(ctx.expected_roster()):
+        if ctx.avoids_probing() and ctx.store.me not in ctx.workers(ctx.expected_roster()):
             return
         for member, digest in ctx.known_updates():
             if digest not in self._downloads and member.address != ctx.store.me:
@@ -335,12 +345,14 @@ class ModelUpdatePrefetcher:
         """Tell the other members, once, about a model update that this peer is about to submit to the chain, so that
         they can start downloading it.
 
-        In a large swarm, only the members that will probably merge the update are notified.
+        Only the hub is notified if there is one, and in a sparse swarm only the members that will probably merge.
         """
         if hint == self._last_announcement:
             return
         self._last_announcement = hint
-        recipients = self._ctx.workers(self._ctx.expected_roster()) if self._ctx.is_large_swarm else None
+        recipients = self._ctx.workers(self._ctx.expected_roster()) if self._ctx.is_sparse_swarm else None
+        if (hub := self._ctx.other_hub()) is not None:
+            recipients = (hub,)
         self._delivery.send_direct(MODEL_UPDATE_ANNOUNCEMENT_TOPIC, encode_change_notification(hint), recipients)
 
     def _is_valid_announcement(self, author: Address, data: bytes) -> bool:
@@ -367,7 +379,9 @@ class ModelUpdatePrefetcher:
         hint = self._ctx.announcements.get(member)
         if hint is not None and hint.digest == digest and hint.leaves:
             return hint.leaves
-        return await self._ctx.fetcher.fetch_leaf_list(digest, self._ctx.config.update_size, prefer=[member])
+        return await self._ctx.fetcher.fetch_leaf_list(
+            digest, self._ctx.config.update_size, prefer=[member], awaits_hub=True
+        )
 
     async def _prefetch_update(self, member: Address, digest: Digest, scope: trio.CancelScope) -> None:
         ctx, size = self._ctx, self._ctx.config.update_size
@@ -411,7 +425,7 @@ class ModelUpdatePrefetcher:
         an update rather than that of a model.
         """
         view, config = self._ctx.view, self._ctx.config
-        others = self._ctx.expected_roster().bit_count() - 1
+        others = self._ctx.expected_roster().bit_count() - self._ctx.trains
         return (others + 1 - len({view.head, view.best})) * config.update_size // CHUNK_SIZE
 
     def _likely_chunks_by_forwarder(self, plan: MergePlan, author: int | None) -> dict[Address | None, list[int]]:

@@ -58,6 +58,7 @@ class TransferScheduler:
         """The transfers in `_active_by_position` that have normal priority."""
         self._sequence_number = 0
         self._limits_slow_links = False
+        self._is_hub = False
         self.links_fast = True
         """Whether the links are fast, according to the latest measurement."""
         self._recent_very_slow: deque[bool] = deque(maxlen=SLOW_DOWNLOADS_TO_JUSTIFY_COMPRESSION)
@@ -80,6 +81,7 @@ class TransferScheduler:
         measures_speed: bool = True,
         first_chunk: int = 0,
         limits_slow_links: bool = False,
+        is_hub: bool = False,
     ) -> AsyncIterator[None]:
         """Wait for a turn to transfer, and hold it for the duration of the block.
 
@@ -91,8 +93,10 @@ class TransferScheduler:
             measures_speed: Whether the rate at which chunks arrive reflects the speed of the link.
             first_chunk: Where the transfer starts. Among those at one position, the earliest goes first.
             limits_slow_links: Whether the number of transfers is limited on slow links too.
+            is_hub: Whether all sources may send at once, because none of them has another receiver.
         """
         self._limits_slow_links = limits_slow_links
+        self._is_hub = is_hub
         await self._acquire(position, low_priority, first_chunk)
         initial_progress, started_at, held = progress(), trio.current_time(), True
 
@@ -147,7 +151,7 @@ class TransferScheduler:
     def _is_free(self, position: int, low_priority: bool) -> bool:
         active = self._active_by_position if low_priority else self._active_normal_by_position
         limit = MAX_CONCURRENT_SLOW_TRANSFERS if self._limits_slow_links else math.inf
-        if self.links_fast:
+        if self.links_fast and not self._is_hub:
             limit = MAX_CONCURRENT_TRANSFERS
         return position == UNKNOWN_TRANSFER_QUEUE_POSITION or not (active[position] or active.total() >= limit)
 
@@ -195,7 +199,7 @@ def select_chunks_to_fetch_from_author(
     slice_counts = Counter(chunk for slice_chunks in chunks.values() for chunk in slice_chunks)
     own_chunks: set[int] = set()
     for slice_ in plan.slices_of(me):
-        receivers = sorted({*plan.mergers(slice_)} - {source})
+        receivers = sorted({me, *plan.mergers(slice_)} - {source})
         own_chunks.update(striped_chunks_for_receiver(chunks[slice_], receivers.index(me), len(receivers)))
         # Several slices need these chunks, so other members divide them within different groups.
         own_chunks.update(chunk for chunk in chunks[slice_] if slice_counts[chunk] > 1)

@@ -3,8 +3,9 @@
 import pytest
 
 from benchmarks.speed.networks.__main__ import find_missed_aims
+from benchmarks.speed.networks.fleets import SUITES, find_excess_growth, find_problems
 from benchmarks.speed.networks.hosts import NETWORKS
-from benchmarks.speed.networks.trial import Measurement, Trial
+from benchmarks.speed.networks.trial import Costs, Measurement, Trial
 
 
 @pytest.mark.parametrize(
@@ -28,3 +29,15 @@ def test_each_missed_aim_is_named():
         "cloud-founder: a member's upload in models is 1.300, and the aim is at most 1.2.",
         "cloud-founder: a round lacked an update.",
     ]
+
+
+def test_a_fleet_fails_for_a_slow_round_a_missing_member_or_no_end():
+    case = SUITES["speed"][0]
+    assert not find_problems(case, Measurement(9, [1, 1]))
+    for measurement in (Measurement(10, [1, 1]), Measurement(9, [1, 1], irregularity="4 of 5"), None):
+        assert len(find_problems(case, measurement)) == 1
+
+
+def test_only_the_costs_that_outgrow_their_limit_are_reported():
+    (problem,) = find_excess_growth("A member's", Costs(4, 10, 100, 1), Costs(6, 16, 100, 1), 1.5)
+    assert "messages" in problem

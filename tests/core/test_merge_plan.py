@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from swarmp2p.core.actions import Merge
-from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate, may_replace
-from swarmp2p.core.merge_plan import plan_merge
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice, classify_rate, may_replace
+from swarmp2p.core.merge_plan import advise, current_advice, plan_merge
 from swarmp2p.core.model_slices import slice_aggregator_at_rank
 from swarmp2p.core.pacing import record_others_aggregated_first
 from swarmp2p.core.peer_action_outcomes import record_merged_chunks_arriving
@@ -102,6 +102,45 @@ def test_any_announcements_leave_every_willing_member_once_in_every_line():
         plan = plan_merge(order, k, rng.randint(1, 4), capacities)
         willing = sorted(member for member, item in zip(order, capacities, strict=True) if item is None or item.merges)
         assert [sorted(line) for line in plan.lines] == [willing] * k
+
+
+@pytest.mark.parametrize("count", [8, 17, 18, 255])
+@pytest.mark.parametrize("trains", [True, False])
+def test_relaying_founder_is_the_hub_at_every_size(count, trains):
+    order = tuple(range(not trains, count))
+    roster = sum(1 << member for member in order)
+    capacities = {0: Capacity()} | dict.fromkeys(range(1, count), Capacity(relayed_paths=count - 2))
+    advice = PlanAdvice(1, roster, *advise(capacities, roster, 3, volunteer=0))
+    plan = plan_merge(order, 7, 3, (None,) * len(order), advice)
+    assert (plan.hub, plan.helper, plan.forwarded) == (0, None if trains else 0, roster & ~1)
+    assert plan.slices_of(0) == [*range(7)]
+    assert all(len({*plan.mergers(slice_)} & {*order}) == 3 for slice_ in range(7))
+
+
+@pytest.mark.parametrize(("mbit", "hub"), [(20, None), (1000, 0)])
+def test_founder_without_an_update_helps_directly_connected_members_only_from_a_fast_link(mbit, hub):
+    capacities = {0: link(mbit)} | dict.fromkeys(range(1, 6), link(20))
+    assert advise(capacities, 0b111110, 2, volunteer=0) == (0, hub)
+    assert advise(capacities, 0b111110, 2, volunteer=None) == (0, None)
+
+
+def test_member_that_does_not_follow_the_advice_keeps_the_election_but_not_its_routes():
+    plan = plan_merge(ORDER, 6, 2, (None,) * 6, PlanAdvice(1, followers=0b011111, poor=0b011110, hub=0))
+    assert plan.lines == ELECTED.lines
+    assert plan.helper == plan.forwarder(5, 0, 3) == 0
+
+
+def test_advice_loses_an_offline_hub_and_expires():
+    view, store = merging(), a_store(1)
+    store.advice = PlanAdvice(view.round - 2, 0, 0, hub=0)
+    assert current_advice(view, store).hub == 0
+    store.offline = frozenset({view.member_at(0).address})
+    assert current_advice(view, store).hub is None
+    assert current_advice(replace(view, round=view.round + 1), store) is None
+
+
+def test_rate_drops_at_once_unless_a_busy_processor_explains_it():
+    assert [classify_rate(2**19, 22, load) for load in (1, 4, 16)] == [19, 21, 22]
 
 
 def test_rate_near_a_boundary_keeps_its_class():

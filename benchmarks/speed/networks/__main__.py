@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from typing import get_args
 
 from benchmarks.speed.compare import averagers
 from benchmarks.speed.compare.deployments.deployment import PROGRAMS, DeploymentError
@@ -22,7 +23,7 @@ from benchmarks.speed.compare.deployments.report import MAX_OTHER_LOAD
 from benchmarks.speed.networks.baselines import measure_flower, measure_hivemind
 from benchmarks.speed.networks.hosts import NETWORKS, Hosts
 from benchmarks.speed.networks.swarm import measure_swarm
-from benchmarks.speed.networks.trial import WARM_UP_ROUNDS, Measurement, Trial
+from benchmarks.speed.networks.trial import WARM_UP_ROUNDS, Hub, Measurement, Trial
 from benchmarks.support.links import MAX_HOSTS, Distance, enter_network
 from benchmarks.support.processes import BackgroundLoad
 from tools.revisions import checkout, has_revision
@@ -40,7 +41,8 @@ BASELINES = {
 MAX_RATIOS = {"open": 0.30, "nat": 0.36, "strict-nat": 1.1, "cloud-founder": 1.25, "one-slow-site": 1.2}
 MAX_MODELS_SENT_BY_FOUNDER = {"nat": 3.0}
 MAX_MODELS_SENT_BY_OTHERS = {"cloud-founder": 1.2}
-ROW = "{:14} {:9} {:>8} {:>6} {:>13} {:>19} {:>9}"
+ROW = "{:15} {:9} {:>8} {:>6} {:>13} {:>19} {:>9}"
+HEADING = ROW.format("Network", "System", "Round", "Ratio", "Hub sends", "Others send at most", "Memory")
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,9 @@ def measure_and_show(network: str, system: str, trial: Trial) -> Measurement | N
     """Run one system on new hosts, and print its row. Return None if it fails."""
     distance = Distance(trial.delay) if trial.delay else None
     background_load = BackgroundLoad()
-    with closing(Hosts(NETWORKS[network], trial.members, distance)) as hosts:
+    # Flower's deployment expects a server without a client on the last host.
+    hub_index = trial.trainers if system == "flower" and trial.hub != "member" else 0
+    with closing(Hosts(NETWORKS[network], trial.members, distance, hub_index)) as hosts:
         try:
             measurement = SYSTEMS[system](hosts, trial)
         except (DeploymentError, SystemExit) as error:
@@ -78,6 +82,8 @@ def measure_and_show(network: str, system: str, trial: Trial) -> Measurement | N
     if system == "swarmp2p" and (load := background_load.share()) > MAX_OTHER_LOAD:
         row += f" (unreliable: other programs used {load:.1f} cores)"
     print(row.rstrip(), flush=True)
+    for role, costs in measurement.costs.items():
+        print(f"{role:>22}: {costs}", flush=True)
     return measurement
 
 
@@ -102,7 +108,7 @@ def compare(networks: list[str], baselines: list[str], trial: Trial) -> list[str
     """Print the table, and return the failures and the missed aims."""
     has_aims = trial.rounds >= Trial.rounds and trial == Trial(rounds=trial.rounds)
     problems = []
-    print(ROW.format("Network", "System", "Round", "Ratio", "Founder sends", "Others send at most", "Memory"))
+    print(HEADING)
     for network in networks:
         ideal = NETWORKS[network].ideal_seconds(trial.members, trial.model_bytes)
         cells = [f"{figure:.2f}" for figure in (1, trial.members - 1, 1)]
@@ -143,6 +149,7 @@ def parse_arguments() -> argparse.Namespace:
         help="the other systems to run (default: both)",
     )
     parser.add_argument("--members", type=int, default=Trial.members)
+    parser.add_argument("--hub", choices=get_args(Hub), default=Trial.hub, help="what runs on the first host")
     parser.add_argument("--mib", type=float, default=Trial.mib, help="the model's size in float32")
     parser.add_argument("--rounds", type=int, default=Trial.rounds, help=f"including {WARM_UP_ROUNDS} to warm up")
     encoding = parser.add_mutually_exclusive_group()
@@ -155,6 +162,8 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"unknown network {min(unknown)!r}. Choose from: {', '.join(NETWORKS)}.")
     if not 2 <= options.members <= MAX_HOSTS:
         parser.error(f"--members must be between 2 and {MAX_HOSTS}.")
+    if options.hub != "member" and "hivemind" in options.against:
+        parser.error("hivemind has no hub that does not train. Pass `--against flower` or `--against none`.")
     if not options.mib > 0:
         parser.error("--mib must be above 0.")
     if options.rounds <= WARM_UP_ROUNDS:
@@ -164,9 +173,8 @@ def parse_arguments() -> argparse.Namespace:
     return options
 
 
-def main() -> None:
-    options = parse_arguments()
-    baselines = [name for name in BASELINES if name in options.against]
+def prepare_machine(baselines: list[str]) -> None:
+    """Check that the other systems are installed, and restart this program in its own network namespace."""
     for name in baselines:
         program, installer = BASELINES[name]
         if not program.exists():
@@ -177,8 +185,15 @@ def main() -> None:
     )  # Without the clean-up, Flower's server would keep running.
     for variable in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[variable]  # The hosts can reach no proxy.
+
+
+def main() -> None:
+    options = parse_arguments()
+    baselines = [name for name in BASELINES if name in options.against]
+    prepare_machine(baselines)
     trial = Trial(
         members=options.members,
+        hub=options.hub,
         mib=options.mib,
         rounds=options.rounds,
         codec=options.codec,

@@ -17,12 +17,12 @@ from benchmarks.support.processes import WAIT_TIMEOUT
 
 
 def measure_flower(hosts: Hosts, trial: Trial) -> Measurement:
-    """Run the server on the founder's host, beside the founder's client. With any codec, Flower sends float16."""
+    """Run the server on the hub's host, beside a client if the hub trains. With any codec, Flower sends float16."""
     scenario = Scenario(
-        members=trial.members,
+        members=trial.trainers,
         mib=trial.mib,
         mbit=hosts.member_links[0].up,
-        server_mbit=None,
+        server_mbit=None if trial.hub == "member" else hosts.member_links[-1].up,
         rounds=trial.rounds,
         f=0,
         round_trip=2 * trial.delay,
@@ -30,7 +30,7 @@ def measure_flower(hosts: Hosts, trial: Trial) -> Measurement:
     )
     codec = "float32" if trial.codec is None else "float16"
     with tempfile.TemporaryDirectory(prefix="swarmp2p-bench-") as folder:
-        workload = Workload(folder, trial.members, trial.mib, trial.rounds)
+        workload = Workload(folder, trial.trainers, trial.mib, trial.rounds)
         workload.prepare()
         workload.pause(0)
         with closing(Flower(hosts, scenario, workload, codec, durable=False)) as flower:
@@ -42,6 +42,7 @@ def measure_flower(hosts: Hosts, trial: Trial) -> Measurement:
             ends = [wait_for_round(flower, number) for number in range(1, trial.rounds + 1)]
             bytes_sent = _sent_per_round(hosts, before, trial.rounds)
             verify_final_models(flower)
+    bytes_sent.insert(0, bytes_sent.pop(scenario.coordinator))
     return Measurement((ends[-1] - ends[WARM_UP_ROUNDS - 1]) / (trial.rounds - WARM_UP_ROUNDS), bytes_sent)
 
 

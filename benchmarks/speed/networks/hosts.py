@@ -1,4 +1,4 @@
-"""The benchmark's networks, and the emulated hosts on them. Host 0 is the founder's, and always has an open port."""
+"""The benchmark's networks, and the emulated hosts on them. The hub's host always has an open port."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -58,6 +58,7 @@ NETWORKS = {
     "nat": Network(Link(20, 20), KEEPS_PORTS),
     "strict-nat": Network(Link(20, 20), RANDOMIZES_PORTS),
     "cloud-founder": Network(Link(up=5, down=50), RANDOMIZES_PORTS, founder_link=Link(1000, 1000)),
+    "cloud-and-homes": Network(Link(up=5, down=50), KEEPS_PORTS, founder_link=Link(1000, 1000)),
     "one-slow-site": Network(Link(100, 100), last_link=Link(up=4, down=20)),
     "resets": Network(Link(20, 20), SENDS_RESETS),
 }
@@ -66,8 +67,9 @@ NETWORKS = {
 class Hosts(Links):
     """One host for each member of a swarm on `network`. Their links keep the network's rates, so do not call `rate`."""
 
-    def __init__(self, network: Network, members: int, distance: Distance | None) -> None:
+    def __init__(self, network: Network, members: int, distance: Distance | None, hub_index: int = 0) -> None:
         self.member_links = network.links(members)
+        self.member_links.insert(hub_index, self.member_links.pop(0))
         self.private_addresses: dict[int, str] = {}
         """The addresses of the hosts that are behind a router, by index."""
         super().__init__(members, network.link.up, distance)
@@ -75,7 +77,7 @@ class Hosts(Links):
             for index, link in enumerate(self.member_links):
                 run(*_limit_command(f"veth{index}", link.down))
                 run(*self.within(index), *_limit_command("eth0", link.up))
-                if index and network.router is not None:
+                if index != hub_index and network.router is not None:
                     self._put_behind_router(index, network.router)
         except BaseException:
             self.close()
@@ -86,8 +88,15 @@ class Hosts(Links):
 
     def bytes_sent(self) -> list[int]:
         """Return the bytes that each host has sent, including headers and retransmissions."""
-        tables = [Path(f"/proc/{holder.pid}/net/dev").read_text() for holder in self._holders[: len(self.member_links)]]
-        return [int(table.partition("eth0:")[2].split()[8]) for table in tables]
+        return [self.read_counters(index)["sent"] for index in range(len(self.member_links))]
+
+    def read_counters(self, index: int) -> dict[str, int]:
+        """Return the bytes and packets that a host has sent, and its established TCP connections to other hosts."""
+        folder = Path(f"/proc/{self._holders[index].pid}/net")
+        sent, packets = map(int, (folder / "dev").read_text().partition("eth0:")[2].split()[8:10])
+        rows = [line.split() for table in folder.glob("tcp*") for line in table.read_text().splitlines()]
+        sockets = sum(row[3] == "01" and row[1].split(":")[0] != row[2].split(":")[0] for row in rows)
+        return {"sent": sent, "packets": packets, "sockets": sockets}
 
     def _put_behind_router(self, index: int, router: Router) -> None:
         """Turn the namespace at the end of a link into a router, and give its index to a new host behind it."""

@@ -1,18 +1,21 @@
 """One member of the benchmark's swarm. Its argument is a JSON object, and it reports events as JSON lines.
 
-It also runs with `--revision`, so it uses only the API of release 0.3.0 and imports nothing from the benchmarks.
+It also runs with `--revision`, so it needs only the API of release 0.3.0 and imports nothing from the benchmarks.
 """
 
 import hashlib
+import importlib
 import json
 import sys
 import threading
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from safetensors.numpy import save_file
 
 from swarmp2p import BlockingSwarmPeer
 
@@ -59,25 +62,60 @@ class PeakMemory(threading.Thread):
             time.sleep(0.05)
 
 
+class MessageCounter:
+    """A count of the members' messages that this process validates. It stays 0 in a release with other internals."""
+
+    count = 0
+
+    def install(self) -> None:
+        with suppress(ImportError, AttributeError):
+            delivery = importlib.import_module("swarmp2p.peer.message_delivery").MessageDelivery
+            subscribe = delivery.subscribe
+
+            def subscribe_and_count(own: Any, topic: str, is_valid: Any, *args: Any, **kwargs: Any) -> Any:
+                def count(*message: Any) -> Any:
+                    self.count += 1
+                    return is_valid(*message)
+
+                return subscribe(own, topic, count, *args, **kwargs)
+
+            delivery.subscribe = subscribe_and_count
+
+
 def main() -> None:
     options = json.loads(sys.argv[1])
     learner = RandomWalk(options["seed"], options["mib"])
     memory = PeakMemory(daemon=True)
     memory.start()
     is_founder = "create" in options
+    messages = MessageCounter()
+    messages.install()
+    trains = options.get("trains", True)
+    if not trains:
+        options["create"]["initial_model"] = f"{options['home']}.safetensors"
+        save_file(learner.get_weights(), options["create"]["initial_model"])
     if is_founder:
-        opening = BlockingSwarmPeer.create(home=options["home"], learner=learner, **options["create"])
+        opening = BlockingSwarmPeer.create(
+            home=options["home"], learner=learner if trains else None, **options["create"]
+        )
     else:
         opening = BlockingSwarmPeer.join(options["ticket"], home=options["home"], learner=learner)
     with opening as peer:
         if is_founder:
-            others = range(1, options["create"]["members"])
+            others = range(trains, options["create"]["members"])
             report("tickets", tickets=[peer.ticket(f"member-{index}") for index in others])
         for round_ in peer.rounds():
             sent = read_number("/proc/net/dev", "eth0:", column=8)
-            report("round", number=round_.number, included=round_.included, at=time.monotonic(), sent=sent)
+            report(
+                "round",
+                number=round_.number,
+                included=round_.included,
+                at=time.monotonic(),
+                sent=sent,
+                messages=messages.count,
+            )
     peak_memory = memory.bytes - learner.get_weights()["values"].nbytes
-    model = hashlib.sha256(learner.get_weights()["values"]).hexdigest()[:16]
+    model = hashlib.sha256(learner.get_weights()["values"]).hexdigest()[:16] if trains else None
     report("end", model=model, peak_memory=peak_memory)
     sys.stdin.read()  # The benchmark treats an exit as a failure.
 

@@ -1,8 +1,11 @@
 """The conditions that all systems share, and what the benchmark measures of each."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Literal, NamedTuple
 
+Hub = Literal["member", "idle-founder", "relay"]
+"""What runs on the first host: a founder that trains, a founder without a learner, or a standalone relay."""
 WARM_UP_ROUNDS = 2
 """The rounds that are not timed, because they include the start and leave a system time to adapt."""
 
@@ -12,6 +15,8 @@ class Trial:
     """The size and settings of a run. The defaults are those for which the aims hold."""
 
     members: int = 6
+    """The number of hosts, including the hub."""
+    hub: Hub = "member"
     mib: float = 4
     rounds: int = 6
     codec: str | None = None
@@ -22,9 +27,28 @@ class Trial:
     """Another revision of swarmp2p to run instead of the checkout."""
 
     @property
+    def trainers(self) -> int:
+        return self.members - (self.hub != "member")
+
+    @property
     def model_bytes(self) -> float:
         """The size of the model in float32, which is the unit of traffic with every codec."""
         return self.mib * 2**20
+
+
+class Costs(NamedTuple):
+    """What one round costs a host."""
+
+    sockets: float
+    """The most established TCP connections to other hosts at the end of a round."""
+    messages: float
+    """The members' messages that it received, on all topics."""
+    packets: float
+    """The packets that it sent."""
+    cpu_seconds: float
+
+    def __str__(self) -> str:
+        return "{:.0f} sockets, {:.0f} messages, {:.0f} packets, {:.2f} CPU s".format(*self)
 
 
 @dataclass(frozen=True)
@@ -38,3 +62,5 @@ class Measurement:
     """The largest peak of a peer's anonymous memory without its learner's, in bytes."""
     irregularity: str | None = None
     """The reason why the rounds are not comparable with complete ones, if there is one."""
+    costs: dict[str, Costs] = field(default_factory=dict)
+    """Those of the "hub", and of the mean "member"."""

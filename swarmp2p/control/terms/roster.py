@@ -17,6 +17,7 @@ from swarmp2p.control.terms.roster_facts import (
     Completion,
     Entry,
     Fact,
+    HelpingFounder,
     Move,
     Origin,
     PrivateUpdates,
@@ -144,6 +145,14 @@ class Roster:
     @cached_property
     def renewing_contracts(self) -> frozenset[Address]:
         return frozenset(fact.contract for fact in self.facts(AutomaticRenewal))
+
+    def has_helping_founder(self, contract: Address) -> bool:
+        """Return whether a founder without a learner may be a swarm's hub. An experiment's first part decides that."""
+        origin = self.origin_of(contract)
+        while origin.source and not origin.start_from:
+            contract = origin.source
+            origin = self.origin_of(contract)
+        return HelpingFounder(contract) in self.facts(HelpingFounder)
 
     def namesakes(self, key: Address) -> list[Address]:
         """Return the other keys with the name of `key`, such as those of the devices that it has replaced."""

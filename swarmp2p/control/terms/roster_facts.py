@@ -71,6 +71,14 @@ class AutomaticRenewal(Fact):
 
 
 @dataclass(frozen=True, slots=True)
+class HelpingFounder(Fact):
+    """The founder of the experiment that began with this contract receives updates, even if it does not train."""
+
+    KIND = "helping-founder"
+    contract: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class Revocation(Fact):
     """A key is refused for good, and so is any key that has used a ticket. An unknown one of the two is empty."""
 
@@ -199,6 +207,7 @@ _FACT_TYPES: dict[str, type[Fact]] = {
         Admission,
         Renewal,
         AutomaticRenewal,
+        HelpingFounder,
         Revocation,
         Withdrawal,
         PrivateUpdates,

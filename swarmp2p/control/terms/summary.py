@@ -122,7 +122,10 @@ def describe_update_visibility(manifest: Manifest) -> str:
         visible = f"sums of {min_updates_per_masked_sum(manifest)} updates or more"
         text = f"With secure aggregation, members see only {visible}, as long as no more than {manifest.f} of them collude."
         return text + " They do see each site's trees and shared test results." * hides_only_sums(manifest.rule)
-    return "Members can read each other's model updates, which can reveal information about the training data."
+    return (
+        "Members can read each other's model updates, which can reveal information about the training data. So can a "
+        "founder that does not train."
+    )
 
 
 def describe_privacy_budget(manifest: Manifest) -> str:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import cbor2
 
 from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison
-from swarmp2p.core.capacity import MAX_RATE_CLASS, Capacity, CapacityAnnouncement
+from swarmp2p.core.capacity import MAX_RATE_CLASS, Capacity, CapacityAnnouncement, PlanAdvice
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
 from swarmp2p.core.progress import BUSY_PHASES, Progress, WorkPhase
@@ -324,6 +324,28 @@ def _read_capacity(fields: Sequence[object]) -> Capacity:
         _int_field_codec(limit).read(item) for limit, item in zip(limits, fields, strict=True)
     )
     return Capacity(rate - 1 if rate else None, paths, relay, bool(merges))
+
+
+def encode_plan_advice(advice: PlanAdvice) -> bytes:
+    """Encode the coordinator's advice on the merge plan."""
+    bitmaps = map(_BITMAP_CODEC.write, (advice.followers, advice.poor))
+    return encode_cbor_list(
+        ["plan", advice.round, *bitmaps, 0 if advice.hub is None else advice.hub + 1, advice.serial]
+    )
+
+
+def decode_plan_advice(data: bytes) -> PlanAdvice:
+    """Decode the coordinator's advice on the merge plan. Raise `MessageRefused` for any other data."""
+    match decode_cbor_list(data):
+        case ["plan", round_, followers, poor, hub, serial]:
+            return PlanAdvice(
+                _ROUND_NUMBER_CODEC.read(round_),
+                _BITMAP_CODEC.read(followers),
+                _BITMAP_CODEC.read(poor),
+                hub - 1 if _int_field_codec(256).read(hub) else None,
+                _int_field_codec(2**53 - 1).read(serial),
+            )
+    raise MessageRefused("The peer's message is not valid advice on the merge plan.")
 
 
 def encode_invitation_or_vote(body: Invite | Vote, signature: bytes) -> bytes:

@@ -25,6 +25,7 @@ from swarmp2p.control.terms.draft import Layer, changed_peer_settings
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
+from swarmp2p.control.terms.roster_facts import HelpingFounder
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
@@ -313,6 +314,8 @@ async def _found_and_invite_founder(
     records = FounderRecords(home.path, home.key)
 
     def write(founded: Founded) -> None:
+        if setup.options.learner is None:
+            records.sign(HelpingFounder(founded.manifest.contract))
         if departure is not None:
             _record_departure(records, departure, founded.manifest, current_experiment(home.path))
         write_file_readable_by_others(setup.manifest, render(founded.manifest))

@@ -17,7 +17,7 @@ from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase, iter_bits
 from swarmp2p.dataplane.content.exchange.delta import DeltaEncodingBaseFile
-from swarmp2p.dataplane.content.unixfs import HASH_SIZE, root
+from swarmp2p.dataplane.content.unixfs import HASH_SIZE, root, slice_digest
 from swarmp2p.peer.connectivity import explain_unreachable_members
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.model_files import (
@@ -121,6 +121,7 @@ class ModelAssembler:
         ctx, digest = self._ctx, action.digest
         layout = self._layouts.get(digest)
         if not ctx.content.has(digest) and not (action.round == 0 and await ctx.models.has_model(digest)):
+            layout = layout or await self._find_layout_of_streamed_head(digest)
             await (
                 self._fetch_whole(digest, action.round)
                 if layout is None
@@ -129,6 +130,29 @@ class ModelAssembler:
         ctx.record_outcome(peer_action_outcomes.record_file_stored, ctx.store, digest)
         ctx.emit("held", action.round, cid=ctx.cid(digest))
 
+    async def _find_layout_of_streamed_head(self, digest: Digest) -> _MergedModelLayout | None:
+        """Return the head's layout if some of its chunks have arrived, although the round ended before its claims did."""
+        ctx = self._ctx
+        current = ctx.store.round
+        if current is None or (current.round, digest) != (ctx.view.head_round, ctx.view.head):
+            return None
+        excluded = current.submitted & ~ctx.view.included
+        name = incomplete_merged_model_name(current, excluded)
+        if name not in await ctx.run_in_thread(ctx.content.assemblies):
+            return None
+        try:
+            leaves = await ctx.fetcher.fetch_leaf_list(
+                digest, ctx.config.size, prefer=self._preferred_sources(digest), awaits_hub=True
+            )
+        except ContentUnavailable as error:
+            raise self._unavailable_error(digest) from error
+        slices = []
+        for slice_ in range(current.k):
+            chunks = self._assemblies.slice_chunks(slice_, current.k)
+            leaf_list = leaves[chunks.start * HASH_SIZE : chunks.stop * HASH_SIZE]
+            slices.append((chunks.start, leaf_list, slice_digest(leaf_list)))
+        return _MergedModelLayout(name, current.head, current.inputs, excluded, tuple(slices))
+
     async def _fetch_whole(self, digest: Digest, round_: int) -> None:
         ctx, delta_base = self._ctx, await self._delta_base_of_round(round_)
         try:
@@ -136,9 +160,12 @@ class ModelAssembler:
                 digest, ctx.config.size, prefer=self._preferred_sources(digest), delta_base=delta_base
             )
         except ContentUnavailable as error:
-            raise ContentUnavailable(
-                f"No connected member has the model {self._ctx.cid(digest)}.", self._unavailable_hint(digest)
-            ) from error
+            raise self._unavailable_error(digest) from error
+
+    def _unavailable_error(self, digest: Digest) -> ContentUnavailable:
+        return ContentUnavailable(
+            f"No connected member has the model {self._ctx.cid(digest)}.", self._unavailable_hint(digest)
+        )
 
     async def _delta_base_of_round(self, round_: int) -> DeltaEncodingBaseFile | None:
         """Return the model from which a round was trained, if the round's result can be received as a difference from it."""
@@ -153,20 +180,22 @@ class ModelAssembler:
         return ctx.delta_base(parent, 0)
 
     def _preferred_sources(self, digest: Digest) -> list[Address]:
-        """Pick a member that probably received a model early, for the first request for it in a large swarm.
+        """Pick the hub, or in a sparse swarm a member that probably received a model early.
 
-        In a large swarm, not all members are asked for a model.
+        A further request asks any member, because a sparse swarm's neighbors may all lack the model.
         """
         ctx, current = self._ctx, self._ctx.store.round
-        if not ctx.is_large_swarm or (digest == self._last_requested and ctx.view.sealed_rounds):
-            return []
+        hub = [*filter(None, [ctx.other_hub()])]
+        is_repeated = digest == self._last_requested and ctx.view.sealed_rounds
         self._last_requested = digest
+        if not ctx.avoids_probing() or (hub and not is_repeated):
+            return hub
+        holders = ctx.online_members() - {ctx.store.me}
         if digest == ctx.config.genesis and not ctx.view.sealed_rounds:
-            holders = {member.address for member in ctx.view.members if member.owner in ctx.config.founders}
-        else:
-            holders = set(() if current is None else current.signed)
-        connected = sorted(holders & ctx.host.connected())
-        return [random.SystemRandom().choice(connected)] if connected else []
+            holders &= {member.address for member in ctx.view.members if member.owner in ctx.config.founders}
+        elif not is_repeated:
+            holders &= set(() if current is None else current.signed)
+        return [*hub, random.SystemRandom().choice(sorted(holders))] if holders else hub
 
     def _unavailable_hint(self, digest: Digest) -> str:
         """Explain to the user when a model that no connected member has will become available."""
@@ -182,7 +211,7 @@ class ModelAssembler:
             explanation = "The swarm has stopped, so this peer waits until a member that has the model is running again"
         else:
             return "The download resumes when a member that has the model connects."
-        disconnected = [member.address for member in holders if member.address not in network.connected]
+        disconnected = [member.address for member in holders if member.address not in self._ctx.online_members()]
         if not disconnected:
             return f"{explanation}."
         # `IsolationMonitor` already reports this case, with all possible remedies.
@@ -204,7 +233,7 @@ class ModelAssembler:
             await self._wait_until_idle((layout.inputs, layout.excluded, slice_))
             target = await ctx.run_in_thread(partial(part.target, first, leaf_list, slice_digest))
             is_uneven = bool(self._poorly_connected())
-            prefer = self._claimants(layout, slice_, slice_digest) if ctx.is_large_swarm or is_uneven else []
+            prefer = self._claimants(layout, slice_, slice_digest) if ctx.is_sparse_swarm or is_uneven else []
             try:
                 await ctx.fetcher.fetch_chunks(target, prefer=prefer, delta_base=ctx.delta_base(layout.head, first))
             except ContentUnavailable:
@@ -230,13 +259,17 @@ class ModelAssembler:
     def _sorted_claimants(
         self, current: RoundMergeState, excluded: Bitmap, slice_: int, digest: Digest
     ) -> list[Address]:
-        """Return the members that signed a slice's digest, with the poorly connected ones last."""
+        """Return the hub and the members that signed a slice's digest, with the poorly connected ones last."""
         poor = self._poorly_connected()
-        return sorted(current.claims(excluded, slice_).get(digest, ()), key=lambda address: (address in poor, address))
+        claimants = {*current.claims(excluded, slice_).get(digest, ())} - {self._ctx.store.me}
+        return [
+            *filter(None, [self._ctx.other_hub()]),
+            *sorted(claimants, key=lambda address: (address in poor, address)),
+        ]
 
     def _poorly_connected(self) -> tuple[Address, ...]:
         ctx = self._ctx
-        return ctx.addresses(iter_bits(ctx.expected_plan().forwarded)) if ctx.store.capacities else ()
+        return ctx.addresses(iter_bits(ctx.forwarded_members()))
 
     def forget_dropped(self) -> None:
         """Forget how a partly downloaded model is divided into slices (ranges of chunks), for each such model that the

@@ -46,7 +46,7 @@ class ModelUpdateFetcher:
         if stored is not None:
             return stored
         with self._track_availability(current, member):
-            leaf_list = await ctx.fetcher.fetch_leaf_list(member.digest, size, prefer=[member.address])
+            leaf_list = await ctx.fetcher.fetch_leaf_list(member.digest, size, prefer=[member.address], awaits_hub=True)
         await ctx.run_in_thread(lambda: ctx.content.begin(member.digest, size, leaf_list))
         return leaf_list
 

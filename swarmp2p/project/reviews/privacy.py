@@ -303,7 +303,7 @@ def _privacy_guarantee_rows(
         "The script runs in a sandbox." if sandboxed else "The sandbox is turned off at this site.",
     )
     yield (
-        "Only members receive model updates.",
+        "Only members receive model updates. That includes a founder that does not train.",
         _ENFORCED_GUARANTEE_LABEL,
         "The node checks each connection against the contract's member list.",
     )

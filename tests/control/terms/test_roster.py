@@ -1,5 +1,6 @@
 """The roster's facts, their union, and the standing that follows from them."""
 
+import json
 import random
 from dataclasses import replace
 from functools import reduce
@@ -16,6 +17,7 @@ from swarmp2p.control.terms.roster_facts import (
     AutomaticRenewal,
     Completion,
     Entry,
+    Origin,
     Renewal,
     Revocation,
     VoteOrder,
@@ -148,3 +150,17 @@ def test_the_archived_roster_opens_and_its_signatures_hold():
     roster = RosterFile(ARCHIVE, FOUNDER.address).current
     assert_says_everything(Roster(Entry.parse(entry.to_json(), FOUNDER.address) for entry in roster.entries.values()))
     assert roster.reported == {CONTRACT}
+
+
+def test_an_experiments_first_part_decides_whether_its_founder_helps():
+    archived = Entry.parse(json.loads((ARCHIVE / "helping_founder.json").read_text()), FOUNDER.address)
+    other = bytes(20)
+
+    def helps(contract, *facts):
+        return roster_of([archived.fact, *facts]).has_helping_founder(contract)
+
+    assert helps(CONTRACT)
+    assert not helps(other)
+    assert helps(other, Origin(other, CONTRACT, 3))
+    assert not helps(CONTRACT, Origin(CONTRACT, other, 3))
+    assert helps(CONTRACT, Origin(CONTRACT, other, 3, start_from="default"))

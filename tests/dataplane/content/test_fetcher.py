@@ -88,6 +88,30 @@ async def test_large_swarm_fetch_does_not_hedge_a_slightly_slow_origin(
     assert set(carrier.opened) == {ORIGIN}
 
 
+@pytest.mark.parametrize("origin_has_it", [True, False])
+async def test_overloaded_source_causes_no_probe_and_the_hub_is_its_only_substitute(
+    make: Make, nursery: trio.Nursery, autojump_clock: MockClock, origin_has_it: bool
+) -> None:
+    full = make("full")
+    file = full.put(DATA)
+
+    def slowly(store: ContentStore) -> Serve:
+        async def serve(stream: Stream, peer: Address) -> None:
+            await trio.sleep(0.9 * FetchLimits().stall_timeout)
+            await ContentServer(store, offload=run_in_trio_thread).serve(stream, peer)
+
+        return serve
+
+    origin = slowly(full if origin_has_it else make("empty"))
+    carrier = Memory(nursery, {OTHER: slowly(full), THIRD: slowly(full), ORIGIN: origin})
+    fetcher = Fetcher(make("mine"), carrier, offload=run_in_trio_thread)
+    fetcher.avoids_probing = lambda: True
+    fetcher.find_hub = lambda: THIRD
+    await fetcher.fetch_file(file.digest, file.size, prefer=[ORIGIN])
+    assert set(carrier.opened) == ({ORIGIN} if origin_has_it else {ORIGIN, THIRD})
+    assert sum(fetcher.received.values()) == len(DATA)
+
+
 async def test_concurrent_fetches_share_one_download(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     mine, carrier = make("mine"), Memory(nursery, {ORIGIN: serve})

@@ -7,7 +7,7 @@ import trio
 
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.exchange import ArrivalTracker, Fetcher, FetchLimits, LiveObject, client
-from swarmp2p.dataplane.content.exchange.forwarding import ArrivingFile, forwarded_file_id
+from swarmp2p.dataplane.content.exchange.forwarding import ArrivingFile, ForwarderQueue, forwarded_file_id
 from tests.dataplane.content.stored_file import DATA, FILE, chunk
 from tests.dataplane.content.tls import Nowhere
 
@@ -59,3 +59,20 @@ async def test_receiver_gives_up_on_a_forwarder_that_withholds(pair):
     hub.live.publish(forwarded_file_id(FILE.digest), Withheld(FILE.size, lambda run: None))
     assert not await fetcher.fetch_forwarded(begin(member), 0, TOTAL, hub.address)
     assert not fetcher.banned_peers()
+
+
+async def test_three_requests_wait_at_a_forwarder_and_earlier_chunks_go_first(autojump_clock):
+    queue = ForwarderQueue()
+    started = {}
+
+    async def request(index, patience):
+        with trio.move_on_after(patience):
+            async with queue.turn(index):
+                started[index] = trio.current_time()
+                await trio.sleep(10)
+
+    async with trio.open_nursery() as nursery:
+        for index, patience in [(9, 99), (8, 99), (7, 99), (6, 99), (0, 1), (5, 99)]:
+            nursery.start_soon(request, index, patience)
+            await trio.sleep(1)
+    assert started == {9: 0, 8: 1, 7: 2, 5: 10, 6: 11}

@@ -1,50 +1,77 @@
-"""The measurement of the upload rate from acknowledged bytes."""
+"""The measurement of the upload rate from transfers that their receivers confirm."""
 
-import socket
+import queue
+from contextlib import closing
 
 import pytest
+import trio
 
-from swarmp2p.dataplane.content.exchange.upload_meter import CAN_MEASURE, MIN_WINDOW_BYTES, UploadMeter
+from swarmp2p.dataplane.content.exchange import Fetcher, tls_server
+from swarmp2p.dataplane.content.exchange.messages import OutgoingRequest, RequestKind
+from swarmp2p.dataplane.content.exchange.upload_meter import Transfer, UploadMeter, is_on_local_network
+from tests.dataplane.content.stored_file import DATA
+from tests.dataplane.content.tls import Nowhere
+
+MB = 1_000_000
 
 
-def measure(bytes_per_sample):
+def measure(distant=(), local=(), meter=None, size=MB):
+    meter = meter or UploadMeter()
+    for number, times in enumerate([*local, *distant]):
+        meter.record(bytes([number]) * 20, Transfer(*times, size), is_local=number < len(local))
+    return meter.take_rate()
+
+
+def test_simultaneous_transfers_add_up_and_pauses_do_not_count():
+    assert measure([(0, 4)] * 4) == measure([(0, 1), (10, 11), (20, 21)]) == MB
+
+
+def test_neither_one_fast_nor_one_slow_receiver_decides():
+    assert measure([(0, 0.01), (0, 2), (0, 10)]) == MB
+
+
+def test_local_receivers_count_only_in_a_swarm_without_others():
     meter = UploadMeter()
-    for index, count in enumerate(bytes_per_sample):
-        meter.record(count, index / 16)
-    return meter.take_peak()
+    assert measure(local=[(0, 0.25)], meter=meter) == 4 * MB
+    assert measure([(0, 1)], local=[(0, 0.01)] * 3, meter=meter) == MB
+    assert measure(local=[(0, 0.01)], meter=meter) is None
+    assert all(map(is_on_local_network, ["192.168.1.3", "::ffff:10.0.0.1", "fe80::1%eth0"]))
+    assert not is_on_local_network("198.51.100.1")
 
 
-def test_peak_is_that_of_the_busiest_period():
-    assert measure([0, *[50_000] * 30, *[500_000] * 5, *[10_000] * 30]) == 8e6
+def test_a_burst_is_no_measurement():
+    assert measure([(0, 0.001)], size=100_000) is None
 
 
-def test_burst_through_a_buffer_is_not_taken_for_the_links_rate():
-    assert 800_000 <= measure([0, 128_000, *[50_000] * 30]) < 1e6
+@pytest.fixture
+def served(join, monkeypatch):
+    monkeypatch.setattr(tls_server, "is_remote_connection", lambda sock: True)
+    source, receiver = join("source"), join("receiver")
+    with closing(receiver.links_to(source)) as links:
+        yield source, receiver, links
 
 
-def test_small_upload_and_earlier_traffic_give_no_measurement():
-    assert measure([10**9, 100_000, 100_000]) is None
+@pytest.mark.parametrize("compresses", [False, True])
+async def test_receiver_confirms_each_whole_transfer(served, compresses):
+    source, receiver, links = served
+    transfers = queue.SimpleQueue()
+    source.listener.upload_meter.record = lambda member, transfer, is_local: transfers.put(transfer)
+    fetcher = Fetcher(receiver.store, Nowhere(source), direct=links)
+    fetcher.should_compress = lambda: compresses
+    for file in map(source.put, (DATA, DATA[::-1])):
+        await fetcher.fetch_file(file.digest, file.size)
+        transfer = await trio.to_thread.run_sync(transfers.get, abandon_on_cancel=True)
+        assert 0 < transfer.size < len(DATA) if compresses else transfer.size == len(DATA)
 
 
-def test_sampling_ends_when_only_messages_are_sent():
-    meter = UploadMeter()
-    assert [meter.record(count, now) for count, now in [(0, 0), (50_000, 0.5), (200, 1.0), (200, 1.5)]] == [
-        True
-    ] * 3 + [False]
+async def test_client_of_an_earlier_release_gets_no_unknown_header(served):
+    source, _, links = served
+    request = OutgoingRequest(source.put(DATA).digest, RequestKind.CHUNKS, range(1))
 
+    async def ask(pipe):
+        await pipe.send(request.head, 60)
+        return await pipe.read_head(2048, 60)
 
-@pytest.mark.skipif(not CAN_MEASURE, reason="needs Linux")
-def test_kernel_reports_the_bytes_that_the_receiver_has_taken():
-    meter = UploadMeter()
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        sender = socket.create_connection(server.getsockname())
-        with sender, server.accept()[0] as receiver:
-            meter.sample([sender], 0.0)
-            for _ in range(MIN_WINDOW_BYTES // 4096):
-                sender.sendall(bytes(4096))
-                receiver.recv(4096, socket.MSG_WAITALL)
-            receiver.sendall(b"!")  # This reply carries the last acknowledgment.
-            sender.recv(1)
-            meter.sample([sender], 0.5)
-    assert meter.take_peak() == 2 * MIN_WINDOW_BYTES
-    assert meter.take_peak() is None
+    connection = await links.connect(source.address)
+    assert (await connection.run(ask)).endswith(b"Content-Range: chunks 0-0/5\r\n\r\n")
+    await connection.release(reusable=False)

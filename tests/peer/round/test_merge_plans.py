@@ -12,11 +12,13 @@ import numpy as np
 import pytest
 import trio
 
+from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.capacity import Capacity
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.exchange import Fetcher
 from swarmp2p.peer.capacity_exchange import CapacityExchange
+from swarmp2p.peer.context import Context
 from swarmp2p.peer.model_files import in_progress_merge_slice_id
 from swarmp2p.peer.prefetch import ModelSliceStreamer
 from swarmp2p.peer.round.merge import ModelSliceMerger
@@ -81,7 +83,9 @@ class Run:
 
         settings = replace(self.swarm.manifest.settings, merge=name not in self.only_training)
         try:
-            async with self.swarm.peer(name, Noisy(name), on_step=on_step, settings=settings) as peer:
+            async with self.swarm.peer(
+                name, Noisy(name) if name in NAMES else None, on_step=on_step, settings=settings
+            ) as peer:
                 self.peers[name] = peer
                 received = peer._ctx.fetcher.received
                 after_first_round = None
@@ -95,7 +99,7 @@ class Run:
     async def finish(self, crashes: Callable[[str, str, int], bool] = lambda *_: False) -> str:
         """Run all members until the swarm stops, and return the CID on which the survivors agree."""
         async with trio.open_nursery() as nursery:
-            for name in NAMES:
+            for name in self.swarm.keys:
                 nursery.start_soon(self.run_member, name, crashes)
         (head,) = set(self.heads.values())
         return head
@@ -108,12 +112,20 @@ async def open_run(
     only_training: Collection[str] = (),
     settings: PeerSettings = NO_FAILOVER,
     rounds: int = ROUNDS,
+    observers: tuple[str, ...] = (),
     **overrides: Any,
 ) -> AsyncIterator[Run]:
     start = {"mean": np.zeros(SIZE, np.float32)}
     overrides |= {"f": 1, "min_updates": len(NAMES), "merge_timeout": 3600, "collect_timeout": 3600}
     async with open_quick_swarm(
-        start, NAMES, rounds=rounds, folder=folder, real_layers=True, settings=settings, **overrides
+        start,
+        (*observers, *NAMES),
+        observers=observers,
+        rounds=rounds,
+        folder=folder,
+        real_layers=True,
+        settings=settings,
+        **overrides,
     ) as swarm:
         names = {key.address: name for name, key in swarm.keys.items()}
 
@@ -143,6 +155,46 @@ async def test_every_plan_gives_the_same_model(tmp_path: Path) -> None:
 
     assert uploaded_models_per_round(slow, "dee") < 1.25 < uploaded_models_per_round(elected, "dee")
     assert max(uploaded_models_per_round(hub, name) for name in NAMES if name != "bob") < 1.25
+
+
+@pytest.mark.parametrize(
+    "rule",
+    ["weighted_mean;wire=int8", pytest.param("weighted_mean;range=8.0;top=10;wire=masked", marks=pytest.mark.long)],
+)
+async def test_founder_without_a_learner_helps_only_in_a_swarm_that_began_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rule: str
+) -> None:
+    rates = dict.fromkeys(NAMES, 20) | {"hub": 30}
+    mergers = []
+    original = ModelSliceMerger.merge
+
+    async def merge(self: ModelSliceMerger, action: Any) -> None:
+        mergers.append(self._ctx.store.me)
+        await original(self, action)
+
+    monkeypatch.setattr(ModelSliceMerger, "merge", merge)
+    async with open_run(tmp_path / "earlier", rates, rounds=2, observers=("hub",), rule=rule) as earlier:
+        head = await earlier.finish()
+    founder = earlier.swarm.keys["hub"].address
+    assert founder not in mergers
+    assert earlier.peers["hub"]._ctx.store.advice.hub is None
+
+    monkeypatch.setattr(Roster, "has_helping_founder", lambda self, contract: True)
+    async with open_run(tmp_path / "new", rates, rounds=2, observers=("hub",), rule=rule) as new:
+        assert await new.finish() == head
+    assert founder in mergers
+    assert +new.claimed[new.swarm.chain.model.head_round] == dict.fromkeys(NAMES, 2)
+    assert new.later_bytes[founder] > new.later_bytes.total() / 2
+
+
+async def test_sparse_swarm_follows_its_coordinator_without_announcements(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Context, "is_sparse_swarm", True)
+    async with open_run(tmp_path, HUB) as run:
+        await run.finish()
+    assert run.claimed[ROUNDS]["bob"] == len(NAMES)
+    assert not any(peer._ctx.store.capacities for peer in run.peers.values())
 
 
 async def test_secure_aggregation_gives_the_same_model_through_a_hub(tmp_path: Path) -> None:

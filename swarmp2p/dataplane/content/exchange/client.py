@@ -27,6 +27,7 @@ from swarmp2p.dataplane.content.exchange.io import (
     close_stream,
 )
 from swarmp2p.dataplane.content.exchange.messages import (
+    CONFIRMATION,
     MAX_CHUNKS_PER_FILE,
     MAX_HTTP_HEAD_BYTES,
     MAX_LONG_POLL_SECONDS,
@@ -516,6 +517,7 @@ class SingleSourceDownloader:
         self._available = set(available or ())
         self._requests: deque[OutgoingRequest] = deque()
         self._in_flight: set[int] = set()
+        self._owes_confirmation = False
         self.bytes_received = 0
         """The total size of the chunks that were received and verified."""
 
@@ -587,6 +589,7 @@ class SingleSourceDownloader:
                     run,
                     base_ref=base_ref,
                     accept_encoding=self._scheduler.accept_encoding,
+                    can_confirm=True,
                 )
             )
             await pipe.send(self._requests[-1].head, self._limits.stall_timeout)
@@ -607,6 +610,10 @@ class SingleSourceDownloader:
             self._in_flight.discard(index)
             self._available.discard(index)
             self._scheduler.release(index)
+        self._owes_confirmation |= response.wants_confirmation
+        if self._owes_confirmation and not self._requests:
+            self._owes_confirmation = False
+            await pipe.send(CONFIRMATION, self._limits.stall_timeout)
 
     async def _store_chunks(self, pipe: HttpByteStream, request: OutgoingRequest, first: int, data: memoryview) -> None:
         """Verify received chunks and write them to the destination file. One that fails is requested once more."""

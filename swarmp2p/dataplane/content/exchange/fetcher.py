@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.retries import RetryPolicy
+from swarmp2p.common.retries import Backoff, RetryPolicy
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, NobodyAnswers, PeerUnreachable, SwarmError
@@ -29,7 +29,7 @@ from swarmp2p.dataplane.content.exchange.client import (
 )
 from swarmp2p.dataplane.content.exchange.compression import ZSTD_ENCODING, ZSTD_ZEROS_ONLY_ENCODING
 from swarmp2p.dataplane.content.exchange.delta import DeltaEncodingBaseFile
-from swarmp2p.dataplane.content.exchange.forwarding import forwarded_file_id
+from swarmp2p.dataplane.content.exchange.forwarding import MAX_REQUESTS_PER_FORWARDER, ForwarderQueue, forwarded_file_id
 from swarmp2p.dataplane.content.exchange.io import (
     CONNECTION_ERRORS,
     BadMessage,
@@ -37,6 +37,7 @@ from swarmp2p.dataplane.content.exchange.io import (
     format_member_address,
     make_worker_thread_runner,
 )
+from swarmp2p.dataplane.content.exchange.messages import MAX_REQUEST_CHUNKS
 from swarmp2p.dataplane.content.exchange.server import ArrivalTracker
 from swarmp2p.dataplane.content.exchange.tls_client import TlsConnection, TlsConnectionPool
 from swarmp2p.dataplane.content.interface import Carrier, ContentStore, Target
@@ -93,11 +94,15 @@ _SOURCE_FAILURE_LABELS = _SOURCE_LACKS_CONTENT_LABEL, _SOURCE_HAS_SOME_CHUNKS_LA
 )
 """The possible outcomes for a source that responded, as shown in error messages."""
 MAX_FALLBACK_SOURCES = 2
-"""The number of members that a large swarm tries after the preferred sources. Others rarely have what those lack."""
+"""The number of members that a sparse swarm tries after the preferred sources. Others rarely have what those lack."""
 MIN_INTERVALS_LEFT_TO_ADD_SOURCES = 5
 """The estimated remaining time, in multiples of `FetchLimits.fan_out_interval`, above which more sources are added."""
 MAX_UNANSWERED_FORWARDING_REQUESTS = 3
 """The number of consecutive requests during which a forwarder may send nothing at all. Each waits for a chunk."""
+STALL_TIMEOUTS_PER_CHUNK = 4
+"""The stall timeouts without a whole chunk after which a planned source that trickles gets company."""
+MIN_HUB_POLL_INTERVAL, MAX_HUB_POLL_INTERVAL = 0.05, 1.0
+"""The range of seconds between two requests for a leaf list that the hub is about to have."""
 
 
 class Fetcher:
@@ -107,7 +112,7 @@ class Fetcher:
     be canceled at any point without losing the chunks that have arrived.
 
     Each call makes one pass over the possible sources: first `prefer` in order, who are expected to have everything,
-    then the reachable peers, or a random sample of them in a large swarm. If these do not have the content together,
+    then the reachable peers, or a random sample of them in a sparse swarm. If these do not have the content together,
     the call raises `ContentUnavailable` with the outcome for each source, and retrying is up to the caller. Any fetch
     may also raise `QuotaExceeded`.
 
@@ -146,6 +151,12 @@ class Fetcher:
         """The total size in bytes of the verified chunks from each source."""
         self.should_compress: Callable[[], bool] = lambda: False
         """A function that returns whether the links are slow enough to make compressing every chunk worthwhile."""
+        self.find_hub: Callable[[], Address | None] = lambda: None
+        """A function that returns another member through which all content passes. It follows the preferred sources."""
+        self.avoids_probing: Callable[[], bool] = lambda: False
+        """A function that returns whether a slow source is awaited, because asking further members only adds load."""
+        self._forwarders: defaultdict[Address, ForwarderQueue] = defaultdict(ForwarderQueue)
+        self._hub_requests = trio.CapacityLimiter(MAX_REQUESTS_PER_FORWARDER)
 
     def banned_peers(self) -> set[Address]:
         """Return the peers that are not used at present because they recently sent invalid data."""
@@ -154,7 +165,9 @@ class Fetcher:
 
     # Public interface
 
-    async def fetch_leaf_list(self, name: Digest, size: int | None = None, *, prefer: Sequence[Address] = ()) -> bytes:
+    async def fetch_leaf_list(
+        self, name: Digest, size: int | None = None, *, prefer: Sequence[Address] = (), awaits_hub: bool = False
+    ) -> bytes:
         """Fetch and verify the chunk hashes of a file or model slice (its leaf list), 32 bytes per chunk.
 
         A file's leaf list is stored and served from then on. A slice's is stored once it is passed to `Part.target`.
@@ -163,6 +176,7 @@ class Fetcher:
             name: The digest of the file or slice.
             size: The file's size in bytes, or None for a slice.
             prefer: The members to try first.
+            awaits_hub: Whether the hub, if there is one, is getting the file right now, and is worth a short wait.
         """
 
         def digest_of(leaves: bytes) -> Digest:
@@ -176,7 +190,7 @@ class Fetcher:
             leaf_list = self._store.leaf_list(name)
             if leaf_list is None:
                 leaf_list = await self._request_leaf_list(
-                    name, None if size is None else chunk_count(size), digest_of, prefer
+                    name, None if size is None else chunk_count(size), digest_of, prefer, awaits_hub=awaits_hub
                 )
                 if size is not None:
                     await self._offload(self._store.begin, name, size, leaf_list)
@@ -244,7 +258,11 @@ class Fetcher:
                     delta_base,
                     accept_encoding=self._accept_encoding(delta_base, padded=padded),
                 )
-                if get_share is not None and self._speeds.is_slow(prefer[0], len(indexes) * CHUNK_SIZE):
+                if (
+                    get_share is not None
+                    and not self.avoids_probing()
+                    and self._speeds.is_slow(prefer[0], len(indexes) * CHUNK_SIZE)
+                ):
                     await self._download_cooperatively(scheduler, prefer[0], await get_share())
                 if not scheduler.finished:
                     await self._download(scheduler, prefer)
@@ -266,19 +284,36 @@ class Fetcher:
             self.received[forwarder] += len(data)
             self.arrivals.mark_arrived(target.object, range(index, index + chunk_count(len(data))))
 
-        unanswered = 0
+        queue = self._forwarders[forwarder]
+        received = -1
+        own_unanswered = unanswered_before = 0
+
+        def is_silent() -> bool:
+            nonlocal received, own_unanswered, unanswered_before
+            if (
+                self.received[forwarder] > received
+            ):  # A forwarder that is sending other chunks has not reached these yet.
+                received = self.received[forwarder]
+                own_unanswered = 0
+                unanswered_before = queue.unanswered
+            shared = (queue.unanswered - unanswered_before) // MAX_REQUESTS_PER_FORWARDER
+            return max(own_unanswered, shared) >= MAX_UNANSWERED_FORWARDING_REQUESTS
+
         while missing := target.missing(first, end):
-            if unanswered >= MAX_UNANSWERED_FORWARDING_REQUESTS or forwarder in self.banned_peers():
+            if is_silent() or forwarder in self.banned_peers():
                 return False
             unclaimed = [index for index in missing if (target.object, index) not in self._in_flight]
             if not unclaimed:
                 await self._in_flight[target.object, missing[0]].wait()
                 continue
-            wanted, received_before = range(*next(contiguous_ranges(unclaimed))), self.received[forwarder]
+            wanted = range(*next(contiguous_ranges(unclaimed)))[: self._limits.chunks_per_request]
             with self._claim_chunks([(target.object, index) for index in wanted]):
-                await self.stream_live(name, total, forwarder, write_chunks, wanted, padded=padded)
-            # A forwarder that is sending other chunks has not reached these yet.
-            unanswered = 0 if self.received[forwarder] > received_before else unanswered + 1
+                async with queue.turn(wanted.start):
+                    if is_silent():
+                        return False
+                    await self.stream_live(name, total, forwarder, write_chunks, wanted, padded=padded)
+                    own_unanswered += 1
+                    queue.unanswered += self.received[forwarder] == received
         return True
 
     @contextmanager
@@ -344,7 +379,7 @@ class Fetcher:
                 count_bytes=self.arrivals.count_bytes,
             )
             reached = await connection.run(lambda pipe: stream(pipe, name, total, write_and_advance, wanted, timeout))
-            return reached, reached == wanted.stop
+            return reached, wanted.stop - reached <= MAX_REQUEST_CHUNKS  # No further request is then pending.
 
         await self._with_connection(peer, receive, direct=True)
         return next_index
@@ -355,18 +390,24 @@ class Fetcher:
         """List the preferred and then the reachable peers, with stalled peers last and banned peers omitted."""
         banned, now = self.banned_peers(), trio.current_time()
         others = [peer for peer in self._carrier.reachable() if self._policies[peer].ready_at <= now]
-        if len(others) > MAX_PEERS_FOR_FULL_MESH:
-            others = random.SystemRandom().sample(others, MAX_FALLBACK_SOURCES if prefer else MAX_PEERS_FOR_FULL_MESH)
+        if (hub := self.find_hub()) is not None:
+            prefer = [*prefer, hub]
+        others = [peer for peer in others if peer not in prefer]
+        limit = MAX_FALLBACK_SOURCES if prefer and self._is_frugal() else MAX_PEERS_FOR_FULL_MESH
+        if len(others) > limit:
+            others = random.SystemRandom().sample(others, limit)
         order = [peer for peer in dict.fromkeys((*prefer, *others)) if peer not in banned]
         return sorted(order, key=self._stalled.__contains__)
 
     def _fan_out_delay(self, small_swarm_delay: float) -> float:
         """Return the seconds to wait for one source before also trying others.
 
-        The wait is longer in a large swarm, where most members lack the content and have no content connection yet.
+        The wait is longer in a sparse swarm, where most members lack the content and have no content connection yet.
         """
-        is_small_swarm = len(self._carrier.reachable()) <= MAX_PEERS_FOR_FULL_MESH
-        return timeouts.scale_for_load(small_swarm_delay if is_small_swarm else self._limits.stall_timeout)
+        return timeouts.scale_for_load(self._limits.stall_timeout if self._is_frugal() else small_swarm_delay)
+
+    def _is_frugal(self) -> bool:
+        return self.avoids_probing() or len(self._carrier.reachable()) > MAX_PEERS_FOR_FULL_MESH
 
     async def _connect(self, peer: Address, *, direct: bool) -> ContentExchangeConnection:
         """Connect to a member over TLS if possible, or else over a libp2p stream unless `direct` is set.
@@ -434,7 +475,13 @@ class Fetcher:
                 await connection.release(reusable=reusable)
 
     async def _request_leaf_list(
-        self, name: Digest, chunks: int | None, digest_of: Callable[[bytes], Digest], prefer: Sequence[Address]
+        self,
+        name: Digest,
+        chunks: int | None,
+        digest_of: Callable[[bytes], Digest],
+        prefer: Sequence[Address],
+        *,
+        awaits_hub: bool,
     ) -> bytes:
         """Request the chunk hashes of a file or model slice from one source after another.
 
@@ -455,6 +502,19 @@ class Fetcher:
             else:
                 outcomes[peer] = result or _SOURCE_LACKS_CONTENT_LABEL
             done.set()
+
+        if awaits_hub and (hub := self.find_hub()) is not None and hub not in self.banned_peers():
+            deadline = trio.current_time() + timeouts.scale_for_load(self._limits.stall_timeout)
+            delays = Backoff(MIN_HUB_POLL_INTERVAL, MAX_HUB_POLL_INTERVAL)
+            answer: bytes | str | None = None
+            while answer is None and trio.current_time() < deadline:
+                async with self._hub_requests:
+                    if hub in self._stalled:
+                        break
+                    answer = await self._with_connection(hub, read, is_preferred=True)
+                if isinstance(answer, bytes):
+                    return answer
+                await trio.sleep(delays.next_delay())
 
         async with trio.open_nursery() as nursery:
             for peer in self._rank_sources(prefer):
@@ -491,7 +551,8 @@ class Fetcher:
                     if result
                     else _SOURCE_LACKS_CONTENT_LABEL
                 )
-                source_done.set()
+                if not self.avoids_probing():
+                    source_done.set()
                 if scheduler.finished:
                     # A worker without pending requests ends by itself and keeps its connection.
                     scope.deadline = min(scope.deadline, trio.current_time() + CONNECTION_DRAIN_TIMEOUT)
@@ -514,6 +575,13 @@ class Fetcher:
         """Wait until more download sources are needed: the first has no more chunks, or would take too long for the
         rest.
         """
+        if self.avoids_probing():  # The first worker turns to the next source by itself if one fails.
+            remaining = scheduler.remaining + 1
+            while not source_done.is_set() and scheduler.remaining < remaining:
+                remaining = scheduler.remaining
+                with trio.move_on_after(STALL_TIMEOUTS_PER_CHUNK * timeouts.scale_for_load(self._limits.stall_timeout)):
+                    await source_done.wait()
+            return
         while not source_done.is_set():
             before = scheduler.remaining
             with trio.move_on_after(self._fan_out_delay(self._limits.fan_out_interval)):

@@ -27,6 +27,14 @@ CONTENT_PROTOCOL = "/http/1.1"
 MAX_HTTP_HEAD_BYTES = 2048
 CHUNK_COUNT_HTTP_HEADER = "Swarmp2p-Chunks"
 DELTA_BASE_HEADER = "Swarmp2p-Earlier"
+CONFIRM_HEADER = "Swarmp2p-Confirm", "1"
+"""The last header of a response whose server times the transfer.
+
+Release 0.4.0 cannot parse it, so it answers only requests with `Prefer: wait=0`, which that release accepts but never sends.
+"""
+CONFIRMATION = b"\r\n\r\n"
+"""The empty lines with which a client then reports that all its requests are answered."""
+_CONFIRM_HEAD_SUFFIX = f"\r\n{': '.join(CONFIRM_HEADER)}\r\n\r\n".encode()
 MAX_CHUNKS_PER_FILE = 1 << 20
 """The maximum number of chunks in an object. This corresponds to 256 GiB and a leaf list of 32 MiB."""
 MAX_REQUEST_CHUNKS = 64
@@ -85,6 +93,8 @@ class ContentExchangeRequest:
     """The topic of a `MESSAGE` request."""
     body_length: int = 0
     """The number of bytes that follow the head. Only a `MESSAGE` request has a body."""
+    can_confirm: bool = False
+    """Whether the client understands `CONFIRM_HEADER`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +114,7 @@ class ResponseHead:
     """Whether the body contains deltas instead of full chunks."""
     is_compressed: bool = False
     """Whether the body is compressed, in which case its length is not stated."""
+    wants_confirmation: bool = False
 
 
 def parse_get_content_request(
@@ -133,7 +144,19 @@ def parse_get_content_request(
     if not first <= last < min(MAX_CHUNKS_PER_FILE, first + MAX_REQUEST_CHUNKS):
         return None
     base_ref = DeltaBaseRef.parse(base_header)
-    return ContentExchangeRequest(kind, name, None, first, last, head_only, wait, recheck, base_ref, accept_encoding)
+    return ContentExchangeRequest(
+        kind,
+        name,
+        None,
+        first,
+        last,
+        head_only,
+        wait,
+        recheck,
+        base_ref,
+        accept_encoding,
+        can_confirm=prefer == "wait=0",
+    )
 
 
 def parse_post_message_request(topic: str, length: str) -> ContentExchangeRequest | None:
@@ -195,6 +218,14 @@ def _format_http_head(first_line: str, fields: Sequence[tuple[str, str]]) -> byt
 
 def parse_response_head(head: bytes) -> ResponseHead:
     """Parse the head of an HTTP response. Raise `BadMessage` if it violates the content exchange protocol."""
+    if head.endswith(_CONFIRM_HEAD_SUFFIX):
+        return replace(
+            _parse_plain_head(head.removesuffix(_CONFIRM_HEAD_SUFFIX) + b"\r\n\r\n"), wants_confirmation=True
+        )
+    return _parse_plain_head(head)
+
+
+def _parse_plain_head(head: bytes) -> ResponseHead:
     if match := _RESPONSE_PATTERN.fullmatch(head.decode("latin-1")):
         status, *header_values = match.groups("")
         return build_response_head(int(status), *header_values)
@@ -230,11 +261,12 @@ class OutgoingRequest:
         base_ref: DeltaBaseRef | None = None,
         recheck: bool = False,
         accept_encoding: str = "",
+        can_confirm: bool = False,
     ) -> None:
         fields = [("Host", "swarmp2p")]
         if kind is RequestKind.CHUNKS:
             fields.append(("Range", f"chunks={run.start}-{run.stop - 1}"))
-        if wait:
+        if wait or can_confirm:
             fields.append(("Prefer", f"wait={wait}"))
         if base_ref is not None:
             fields.append((DELTA_BASE_HEADER, str(base_ref)))

@@ -32,12 +32,15 @@ from swarmp2p.dataplane.content.exchange.io import (
 from swarmp2p.dataplane.content.exchange.messages import (
     CHUNK_COUNT_HTTP_HEADER,
     COMPRESSION_HEADERS,
+    CONFIRM_HEADER,
+    CONFIRMATION,
     DELTA_BASE_HEADER,
     MAX_HTTP_HEAD_BYTES,
     ContentExchangeRequest,
     IncomingRequest,
     RequestKind,
 )
+from swarmp2p.dataplane.content.exchange.upload_meter import TransferTimer
 from swarmp2p.dataplane.content.gateway import BytesOrLazyBodyPart, Gateway, GatewayHttpResponse
 from swarmp2p.dataplane.content.interface import ContentStore, Stream, store_with_fallback_methods
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, chunk_count, chunk_range_size_in_bytes
@@ -398,7 +401,7 @@ class ServerLimits:
     connections_per_peer: int = 32
     """The maximum number of simultaneous connections from one peer. Further ones are closed immediately."""
     connections: int = 512
-    """The maximum number of simultaneous connections from all peers together."""
+    """The maximum number of simultaneous connections from all peers together, besides a few for each member."""
 
 
 async def serve_requests(
@@ -408,6 +411,7 @@ async def serve_requests(
     *,
     allow_wait: bool,
     on_message: Callable[[str, bytes], bool] | None = None,
+    timer: TransferTimer | None = None,
 ) -> None:
     """Respond to requests on a connection until the client closes it.
 
@@ -418,6 +422,7 @@ async def serve_requests(
         allow_wait: Whether a response may be delayed until a chunk is produced, which occupies a thread.
         on_message: A blocking function that receives the topic and body of a posted message and returns whether it is
             accepted. If None, messages are rejected.
+        timer: Times the transfers of stored chunks. Those that are still being produced say nothing about the link.
 
     Raises:
         BadMessage: The client sent something other than HTTP.
@@ -428,6 +433,9 @@ async def serve_requests(
         head = await pipe.read_head(MAX_HTTP_HEAD_BYTES, limits.idle_timeout)
         if not head:
             return
+        if timer is not None and head == CONFIRMATION:
+            timer.confirm()
+            continue
         incoming = IncomingRequest(head)
         request = incoming.request
         if request is not None and request.wait and not allow_wait:
@@ -437,11 +445,13 @@ async def serve_requests(
         else:
             response = BAD_REQUEST if request is None else await pipe.run_blocking(responder.respond, request)
         has_body = response.length != 0 and not (request is not None and request.head_only)
-        response_head = incoming.format_response_head(response.status, response.length, response.headers)
+        is_timed = timer is not None and has_body and request is not None and request.can_confirm
+        headers = (*response.headers, CONFIRM_HEADER) if is_timed else response.headers
+        response_head = incoming.format_response_head(response.status, response.length, headers)
         await pipe.send(response_head, limits.send_timeout, more=has_body and not response.low_priority)
         if has_body:
             with nullcontext() if response.low_priority else responder.priority_gate.high_priority():
-                await _send_body(pipe, incoming, response, responder, limits.send_timeout)
+                await _send_body(pipe, incoming, response, responder, limits.send_timeout, timer if is_timed else None)
         if not incoming.keep_alive:
             return
 
@@ -452,12 +462,15 @@ async def _send_body(
     response: GatewayHttpResponse,
     responder: ContentResponseBuilder,
     timeout: float,
+    timer: TransferTimer | None,
 ) -> None:
     sent = 0
     for piece in response.body:
         data = piece if isinstance(piece, bytes) else await pipe.run_blocking(piece)
         if response.low_priority:
             await pipe.run_blocking(responder.priority_gate.wait_until_clear, MAX_LOW_PRIORITY_SEND_DELAY)
+        if timer is not None:
+            timer.count(len(data))
         if response.length is None:
             await pipe.send(incoming.format_body_piece(data), timeout, more=not response.low_priority)
         else:

@@ -3,7 +3,6 @@
 import logging
 import socket
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 
@@ -30,15 +29,15 @@ from swarmp2p.dataplane.content.exchange.tls import (
     set_send_buffers,
     tune_socket,
 )
-from swarmp2p.dataplane.content.exchange.upload_meter import CAN_MEASURE, SAMPLE_INTERVAL, UploadMeter
+from swarmp2p.dataplane.content.exchange.upload_meter import TransferTimer, UploadMeter, is_on_local_network
 from swarmp2p.dataplane.content.interface import ContentStore
 
 _log = logging.getLogger(__name__)
 
 FAST_LINK_CHUNKS_PER_SEND = 2
 """The number of chunks read and sent at once on fast links. Larger batches need new memory from the OS each time."""
-MIN_METERED_SEND_BYTES = 16 * 1024
-"""The size of a send from which the upload rate is measured. Lists of hashes and bitmaps are smaller."""
+CONNECTIONS_PER_MEMBER = 8
+"""The connections by which each member raises the server's limit, because all of them download from a hub at once."""
 BASE_CONCURRENT_HANDSHAKE_LIMIT = 32
 """The base limit on simultaneous TLS handshakes.
 
@@ -80,8 +79,6 @@ class TlsServer:
         self.has_remote_client = False
         """Whether a member has ever connected from another machine."""
         self.upload_meter = UploadMeter()
-        self._metering = threading.Lock()
-        """A lock that is held while a thread samples for `upload_meter`."""
 
     def start(
         self, store: ContentStore, live: LiveRegistry | None = None, on_message: MemberMessageHandler | None = None
@@ -93,24 +90,6 @@ class TlsServer:
         self._on_message = on_message
         live = live or LiveRegistry()
         self._responder = ContentResponseBuilder(store, live, 1 if self._links_slow else FAST_LINK_CHUNKS_PER_SEND)
-        self._responder.count_sent = partial(self._count_sent, live)
-
-    def _count_sent(self, live: LiveRegistry, size: int) -> None:
-        live.count_sent(size)
-        should_measure = CAN_MEASURE and self.has_remote_client and size >= MIN_METERED_SEND_BYTES
-        if should_measure and self._metering.acquire(blocking=False) and not self._spawn(self._sample_uploads):
-            self._metering.release()
-
-    def _sample_uploads(self) -> None:
-        try:
-            while not self._closing:
-                with self._lock:
-                    sockets = [sock for sock, member in self._sockets.items() if member is not None]
-                if not self.upload_meter.sample(sockets, time.monotonic()):
-                    return
-                time.sleep(SAMPLE_INTERVAL)
-        finally:
-            self._metering.release()
 
     def handle_connection(self, sock: socket.socket, *, relayed: bool = False) -> None:
         """Take ownership of a socket whose client is starting a TLS handshake, and serve it in a new thread.
@@ -141,7 +120,7 @@ class TlsServer:
         if self._responder is None and self.on_other_protocol is None:
             return False
         with self._lock:
-            if len(self._sockets) >= self._limits.connections:
+            if len(self._sockets) >= self._limits.connections + CONNECTIONS_PER_MEMBER * self._member_count:
                 return False
             self._sockets[sock] = None
             return True
@@ -216,7 +195,7 @@ class TlsServer:
                     if self.connection_rate is not None:
                         self.connection_rate.refund(secure.source)
                     self.on_admitted(member, raw)
-                    self._serve_member(member, secure, responder)
+                    self._serve_member(member, secure, responder, self._make_timer(member, raw, relayed=relayed))
         except OSError as error:
             _log.debug("An incoming TLS connection failed: %s", error)
         finally:
@@ -238,11 +217,21 @@ class TlsServer:
                 set_send_buffers(self._sockets_of(member), small=True, peer_count=self._member_count - 1)
             return member
 
-    def _serve_member(self, member: Address, secure: SecureSocket, responder: ContentResponseBuilder) -> None:
+    def _make_timer(self, member: Address, raw: socket.socket, *, relayed: bool) -> TransferTimer | None:
+        if not is_remote_connection(raw):
+            return None
+        is_local = not relayed and is_on_local_network(raw.getpeername()[0])
+        return TransferTimer(partial(self.upload_meter.record, member, is_local=is_local))
+
+    def _serve_member(
+        self, member: Address, secure: SecureSocket, responder: ContentResponseBuilder, timer: TransferTimer | None
+    ) -> None:
         on_message = None if self._on_message is None else partial(self._on_message, member)
         try:
             BlockingTlsByteStream(secure).run(
-                lambda pipe: serve_requests(pipe, responder, self._limits, allow_wait=True, on_message=on_message)
+                lambda pipe: serve_requests(
+                    pipe, responder, self._limits, allow_wait=True, on_message=on_message, timer=timer
+                )
             )
         except BadMessage as error:
             _log.warning("Refused a TLS connection from member %s: %s", format_member_address(member), error)

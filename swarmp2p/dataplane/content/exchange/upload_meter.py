@@ -1,86 +1,103 @@
 """Measurement of this peer's upload rate from the transfers that it serves anyway.
 
-A write returns as soon as the kernel has buffered it, so the meter counts the bytes that the receivers have acknowledged.
+A transfer lasts from its first byte until its receiver confirms the last, so no buffer or proxy can shorten it. The bytes
+of any set of transfers, divided by the time during which one of them ran, are a lower bound on the link's rate. The meter
+takes the better of two such sets: all receivers, and their faster majority. One slow receiver then does not make the link
+look slow, and one neighbor does not make it look fast.
+
+For example, three receivers ask for 1 MB each at once, and confirm after 0.01, 2 and 10 seconds. The rate is 1 MB/s.
 """
 
-import socket
-import struct
-import sys
+import math
 import threading
-from collections import deque
-from collections.abc import Iterable
-from weakref import WeakKeyDictionary
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
+from ipaddress import ip_address, ip_network
+from itertools import chain
+from typing import NamedTuple
 
-from swarmp2p.core.types import CHUNK_SIZE
+from swarmp2p.core.types import CHUNK_SIZE, Address
 
-CAN_MEASURE = sys.platform == "linux"
-"""Whether the kernel reports acknowledged bytes in the form that this module reads."""
-SAMPLE_INTERVAL = 0.05
-"""Seconds between samples while this peer is uploading."""
-IDLE_AFTER = 1.0
-"""Seconds without an acknowledged byte after which sampling ends."""
-MIN_WINDOW_BYTES = 2 * CHUNK_SIZE
-"""The least data over which a rate is computed. Buffers along the route let a smaller burst through at any speed."""
-MIN_WINDOW_SECONDS = 0.1
-"""The shortest time over which a rate is computed. A retransmission acknowledges much data at once."""
-MIN_BYTES_PER_UPLOAD_SAMPLE = 1024
-"""The acknowledged bytes in one sample that count as an upload in progress, rather than as small messages."""
-_TCP_INFO_BYTES_ACKED_OFFSET = 120
+MIN_MEASURED_BYTES = 2 * CHUNK_SIZE
+"""The least data over which a rate is computed. A traffic shaper lets a smaller burst through at any speed."""
+MAX_TRANSFERS = 4096
+_LOCAL_NETWORKS = [
+    *map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16", "fc00::/7", "fe80::/10"))
+]
+
+
+class Transfer(NamedTuple):
+    start: float
+    end: float
+    size: int
+
+
+def is_on_local_network(host: str) -> bool:
+    address = ip_address(host)
+    address = getattr(address, "ipv4_mapped", None) or address
+    return any(address in network for network in _LOCAL_NETWORKS)
 
 
 class UploadMeter:
-    """The peak rate at which the receivers of all connections together have acknowledged data. Thread-safe."""
+    """The rate at which this peer's uploads have arrived. Thread-safe.
+
+    Receivers on the local network count only as long as there has never been another, as in a swarm within one VPN.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._acknowledged: WeakKeyDictionary[socket.socket, int] = WeakKeyDictionary()
-        self._samples: deque[tuple[float, int]] = deque()
-        """The times and running totals of the current upload, as far back as a window needs them."""
-        self._active_at = 0.0
-        self._peak: float | None = None
+        self._transfers: deque[tuple[Address, Transfer]] = deque(maxlen=MAX_TRANSFERS)
+        self._has_distant_receiver = False
 
-    def sample(self, sockets: Iterable[socket.socket], now: float) -> bool:
-        """Read the connections' counters, and return whether to sample again."""
-        new_bytes = 0
-        for sock in sockets:
-            if (total := _read_acknowledged_bytes(sock)) is not None:
-                new_bytes += total - self._acknowledged.get(sock, 0)
-                self._acknowledged[sock] = total
-        return self.record(new_bytes, now)
-
-    def record(self, new_bytes: int, now: float) -> bool:
-        """Add the bytes that were acknowledged since the last sample, and return whether to sample again."""
-        samples = self._samples
-        if not samples or new_bytes >= MIN_BYTES_PER_UPLOAD_SAMPLE:
-            self._active_at = now
-        elif now - self._active_at >= IDLE_AFTER:
-            samples.clear()
-            return False
-        total = samples[-1][1] + new_bytes if samples else 0
-        samples.append((now, total))
-
-        def is_window(start: tuple[float, int]) -> bool:
-            return total - start[1] >= MIN_WINDOW_BYTES and now - start[0] >= MIN_WINDOW_SECONDS
-
-        while len(samples) > 1 and is_window(samples[1]):
-            samples.popleft()
-        if is_window(samples[0]):
-            rate = (total - samples[0][1]) / (now - samples[0][0])
-            with self._lock:
-                self._peak = max(self._peak or 0.0, rate)
-        return True
-
-    def take_peak(self) -> float | None:
-        """Return the peak rate in bytes per second since the last call, or None if too little was uploaded."""
+    def record(self, receiver: Address, transfer: Transfer, *, is_local: bool) -> None:
         with self._lock:
-            peak = self._peak
-            self._peak = None
-        return peak
+            if not (is_local or self._has_distant_receiver):
+                self._has_distant_receiver = True
+                self._transfers.clear()
+            if not (is_local and self._has_distant_receiver):
+                self._transfers.append((receiver, transfer))
+
+    def take_rate(self) -> float | None:
+        """Return the rate in bytes per second since the last call, or None if too little was uploaded."""
+        by_receiver: defaultdict[Address, list[Transfer]] = defaultdict(list)
+        with self._lock:
+            for receiver, transfer in self._transfers:
+                by_receiver[receiver].append(transfer)
+            self._transfers.clear()
+        ranked = sorted(by_receiver.values(), key=_rate, reverse=True)
+        sets = [[*chain(*ranked[:count])] for count in (len(ranked) // 2 + 1, len(ranked))]
+        return max(
+            (_rate(each) for each in sets if sum(item.size for item in each) >= MIN_MEASURED_BYTES), default=None
+        )
 
 
-def _read_acknowledged_bytes(sock: socket.socket) -> int | None:
-    try:
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES_ACKED_OFFSET + 8)
-        return int(struct.unpack_from("Q", info, _TCP_INFO_BYTES_ACKED_OFFSET)[0])
-    except (OSError, struct.error):  # The connection has ended, or the kernel's `tcp_info` lacks this field.
-        return None
+def _rate(transfers: Iterable[Transfer]) -> float:
+    size = 0
+    seconds = 0.0
+    busy_until = -math.inf
+    for transfer in sorted(transfers):
+        size += transfer.size
+        seconds += max(0.0, transfer.end - max(transfer.start, busy_until))
+        busy_until = max(busy_until, transfer.end)
+    return size / max(seconds, 1e-6)
+
+
+class TransferTimer:
+    """The responses on one connection that await their receiver's confirmation."""
+
+    def __init__(self, record: Callable[[Transfer], None]) -> None:
+        self._record = record
+        self._start = 0.0
+        self._size = 0
+
+    def count(self, size: int) -> None:
+        """Add bytes that are about to be sent."""
+        if not self._size:
+            self._start = time.monotonic()
+        self._size += size
+
+    def confirm(self) -> None:
+        if self._size:
+            self._record(Transfer(self._start, time.monotonic(), self._size))
+        self._size = 0
