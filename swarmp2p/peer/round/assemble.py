@@ -192,7 +192,8 @@ class ModelAssembler:
             return hub
         holders = ctx.online_members() - {ctx.store.me}
         if digest == ctx.config.genesis and not ctx.view.sealed_rounds:
-            holders &= {member.address for member in ctx.view.members if member.owner in ctx.config.founders}
+            founders = {member.address for member in ctx.view.members if member.owner in ctx.config.founders}
+            holders = holders & founders or frozenset(founders) - {ctx.store.me}
         elif not is_repeated:
             holders &= set(() if current is None else current.signed)
         return [*hub, random.SystemRandom().choice(sorted(holders))] if holders else hub
