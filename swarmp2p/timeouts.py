@@ -15,7 +15,7 @@ Example:
     ```
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from swarmp2p.cpu_load import LoadMeter
@@ -23,6 +23,10 @@ from swarmp2p.cpu_load import LoadMeter
 NEAR = 0.25
 """The longest round-trip time, in seconds, for which timeouts are not lengthened."""
 
+QUEUE_FACTOR = 6
+"""The factor by which connecting may take longer in a swarm of eight or more, whose members all queue at one hub."""
+
+_queue_conditions: list[Callable[[], bool]] = []
 _assumed_round_trip_times: list[float] = []
 _load_meter = LoadMeter()
 
@@ -72,6 +76,29 @@ def scale_for_load(seconds: float) -> float:
 def adapt(seconds: float) -> float:
     """Lengthen a network timeout for the round-trip time or for the current load, whichever needs more."""
     return max(scale_for_latency(seconds), scale_for_load(seconds))
+
+
+@contextmanager
+def assume_queues(condition: Callable[[], bool]) -> Iterator[None]:
+    """Make `allow_for_queues` lengthen this process's timeouts whenever `condition` holds, within the `with` block."""
+    _queue_conditions.append(condition)
+    try:
+        yield
+    finally:
+        _queue_conditions.remove(condition)
+
+
+def expects_queues() -> bool:
+    """Return whether the condition of an active `assume_queues` block holds."""
+    return any(condition() for condition in _queue_conditions.copy())
+
+
+def allow_for_queues(seconds: float) -> float:
+    """Lengthen the timeout of a handshake like `adapt`, and further if it may wait behind those of many other members.
+
+    A peer cannot measure the hub's load. If it gave up and tried again, it would waste the hub's work and add more.
+    """
+    return adapt(seconds) * (QUEUE_FACTOR if expects_queues() else 1)
 
 
 # Other members

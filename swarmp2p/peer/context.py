@@ -358,7 +358,7 @@ class Context:
     @property
     def is_sparse_swarm(self) -> bool:
         """Whether a member keeps only a few connections, and opens others only for work."""
-        return len(self.view.members) > MAX_FULLY_CONNECTED_MEMBERS
+        return max(len(self.view.members), self.manifest.initial_members) > MAX_FULLY_CONNECTED_MEMBERS
 
     @property
     def is_large_swarm(self) -> bool:

@@ -26,8 +26,10 @@ from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.dialing.relay_listener import RelayListener
 from swarmp2p.dataplane.network.addresses import host_and_port
+from swarmp2p.dataplane.network.bootstrap import MAX_CONCURRENT_DIALS
 from swarmp2p.dataplane.network.host import Libp2pHost
 from swarmp2p.dataplane.network.interface import Host, Stream
+from swarmp2p.dataplane.network.libp2p_stream import ProtocolRefusedError
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate
 from swarmp2p.dataplane.network.tcp import resolve_hosts
 from swarmp2p.dataplane.network.tls_endpoint_info import (
@@ -163,24 +165,23 @@ class TlsConnectionManager:
         return self._certificate, tuple(dict.fromkeys(addresses))
 
     def _needs_no_greeting(self, member: Address) -> bool:
-        neighborhood = self.host.neighborhood
-        return member in neighborhood.order and (member in neighborhood.notices or member not in self.host.connected())
+        return member in self.host.neighborhood.order and not self.host.notices.is_older_client(member)
 
     async def _exchange_greetings(self, peer: Address) -> Endpoint | None:
         if (
             peer not in self.host.connected()
         ):  # TLS has failed. A session may work, and its streams can carry content too.
-            if peer in self.host.neighborhood.listed:
+            neighborhood = self.host.neighborhood
+            unmet = sum(map(neighborhood.wants, neighborhood.listed - self.host.connected()))
+            if peer in neighborhood.listed and unmet < MAX_CONCURRENT_DIALS:
                 self.host.request_session(peer)
             return None
         try:
-            with trio.fail_after(timeouts.adapt(timeouts.HANDSHAKE)):
+            with trio.fail_after(timeouts.allow_for_queues(timeouts.HANDSHAKE)):
                 protocol = TLS_HOSTNAMES_PROTOCOL_ID
                 try:
                     stream = await self.host.open_stream(peer, protocol)
-                except PeerUnreachable as error:
-                    if isinstance(error.__cause__, trio.TooSlowError):
-                        raise
+                except ProtocolRefusedError:
                     protocol = TLS_ENDPOINT_PROTOCOL_ID
                     stream = await self.host.open_stream(peer, protocol)
                 try:
@@ -197,7 +198,7 @@ class TlsConnectionManager:
         return Endpoint(certificate, addresses)
 
     async def _handle_greeting(self, protocol: str, stream: Stream, peer: Address) -> None:
-        with trio.fail_after(timeouts.adapt(timeouts.HANDSHAKE)):
+        with trio.fail_after(timeouts.allow_for_queues(timeouts.HANDSHAKE)):
             try:
                 certificate, addresses = await receive_tls_endpoint_info(stream, peer)
             except MessageRefused as refusal:

@@ -9,7 +9,7 @@ import math
 import socket
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, Protocol, TypeAlias, TypeVar
@@ -36,6 +36,7 @@ from swarmp2p.dataplane.content.exchange.tls import (
     tune_socket,
 )
 from swarmp2p.dataplane.dialing.address_book import AddressBook
+from swarmp2p.dataplane.dialing.call_queue import CallQueue
 from swarmp2p.dataplane.dialing.hole_punching import HolePuncher, parse_public_endpoint
 from swarmp2p.dataplane.dialing.key_state import Absence, KeyState, Path
 from swarmp2p.dataplane.dialing.key_state import Relay as Relay
@@ -195,6 +196,7 @@ class Dialer:
         self._threads = trio.CapacityLimiter(64)
         self._answers = trio.CapacityLimiter(MAX_ANSWERED_CALLS)
         self._probes = trio.CapacityLimiter(MAX_CONCURRENT_PROBES)
+        self._calls = CallQueue()
         self._states: dict[Address, KeyState] = {}
         self._cannot_relay_until: dict[Address, float] = {}
         self._punched: WeakSet[socket.socket] = WeakSet()
@@ -362,7 +364,9 @@ class Dialer:
 
     async def _race_tls(self, routes: Sequence[Route], key: Address, protocol: bytes) -> tuple[Route, SecureSocket]:
         prove = partial(self._prove, key, protocol)
-        return await _race(routes, prove, SecureSocket.close, timeouts.adapt(HANDSHAKE_WAIT_BEFORE_NEXT_DIAL))
+        return await _race(
+            routes, prove, SecureSocket.close, timeouts.allow_for_queues(HANDSHAKE_WAIT_BEFORE_NEXT_DIAL)
+        )
 
     async def _prove(self, key: Address, protocol: bytes, route: Route, opened: socket.socket | _Call) -> SecureSocket:
         """Start TLS with a key. A relayed connection is given up only once the key has answered on a direct one."""
@@ -388,7 +392,9 @@ class Dialer:
             try:
                 if protocol == ALPN_CONTENT:
                     tune_socket(raw)
-                    secure = self.pins.wrap_socket(raw, server=False, timeout=timeouts.adapt(timeouts.HANDSHAKE))
+                    secure = self.pins.wrap_socket(
+                        raw, server=False, timeout=timeouts.allow_for_queues(timeouts.HANDSHAKE)
+                    )
                     remote = self.pins.member_of(secure.certificate)
                 else:
                     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -615,7 +621,7 @@ class Dialer:
             if isinstance(relay, RelayPass):
                 await _present_pass(stream, relay, CALL)
             try:
-                with trio.fail_after(timeouts.adapt(RELAY_CONNECT_TIMEOUT)):
+                with trio.fail_after(timeouts.allow_for_queues(RELAY_CONNECT_TIMEOUT)):
                     headers = await send_connect_request(stream, target, offers_direct=offers_direct)
                     sock = await stream.unwrap()
             except trio.TooSlowError:
@@ -646,10 +652,11 @@ class Dialer:
         if absence and absence.rules_out_call(for_session=for_session, is_idle=self.activity.is_idle):
             raise PeerUnreachable(absence.message)
         is_due = self.puncher.is_enabled and state.punches.is_due() and purpose != "probe"
-        timeout = timeouts.adapt(timeouts.DIAL) if for_session else math.inf
+        timeout = timeouts.allow_for_queues(timeouts.DIAL) if for_session else math.inf
         try:
             with trio.fail_after(timeout):
-                call = await self._request_call(relay, f"0x{key.hex()}", is_due)
+                async with self._calls.turn() if purpose == "request" and timeouts.expects_queues() else nullcontext():
+                    call = await self._request_call(relay, f"0x{key.hex()}", is_due)
         except trio.TooSlowError:
             raise TimeoutError(f"no answer within {timeout:.0f} seconds") from None
         except MemberOfflineError as error:
@@ -766,7 +773,7 @@ async def _race(
 
 async def _present_pass(stream: SecureStream, relay: RelayPass, purpose: bytes) -> SecureStream:
     try:
-        with trio.fail_after(timeouts.adapt(RELAY_CONNECT_TIMEOUT)):
+        with trio.fail_after(timeouts.allow_for_queues(RELAY_CONNECT_TIMEOUT)):
             await stream.send_all(relay.founder + relay.token + purpose)
             if await receive_exactly(stream, 1) != ACCEPTED:
                 raise ConnectionError("the relay refuses this swarm's pass, or has too many of its connections")

@@ -104,7 +104,7 @@ def start_tls(pins: PinnedCertificates, raw: socket.socket, protocol: bytes, hos
     """
     name = "" if _is_ip_address(host) else host
     secure = pins.wrap_socket(
-        raw, server=False, timeout=timeouts.adapt(timeouts.HANDSHAKE), protocol=protocol, name=name
+        raw, server=False, timeout=timeouts.allow_for_queues(timeouts.HANDSHAKE), protocol=protocol, name=name
     )
     if interception := describe_tls_interception(secure.certificate or b""):
         secure.close()

@@ -155,6 +155,9 @@ class Bootstrap:
         """Return the connected nodes that were reached at their own addresses, directly or through a proxy."""
         return [t.address for t in self._targets.values() if t.is_dialable and self._is_connected(t.peer_id)]
 
+    def handshaking_nodes(self) -> list[Address]:
+        return [t.address for t in self._targets.values() if not all(done.is_set() for done in t.handshakes)]
+
     def _is_connected(self, peer_id: ID) -> bool:
         return bool(self._network.get_connections(peer_id))
 
@@ -210,7 +213,10 @@ class Bootstrap:
             done.set()
 
     async def _open_session(self, target: "_DialState", handshake_time: float) -> bool:
-        handshake = partial(self._handshake, target, HANDSHAKE_TIMEOUT_TO_SLOT_TIME_RATIO * handshake_time)
+        timeout = max(
+            HANDSHAKE_TIMEOUT_TO_SLOT_TIME_RATIO * handshake_time, timeouts.allow_for_queues(timeouts.HANDSHAKE)
+        )
+        handshake = partial(self._handshake, target, timeout)
         if self.connector is not None:
             return await self.connector.open_session(SessionRequest(target.address, handshake, handshake_time))
         endpoint = host_and_port(target.multiaddrs[-1 - target.attempts % len(target.multiaddrs)])

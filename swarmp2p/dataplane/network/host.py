@@ -72,7 +72,7 @@ from swarmp2p.dataplane.network.libp2p_patches import (
     scale_libp2p_timeouts,
     use_private_random_numbers,
 )
-from swarmp2p.dataplane.network.libp2p_stream import Libp2pStream
+from swarmp2p.dataplane.network.libp2p_stream import Libp2pStream, ProtocolRefusedError
 from swarmp2p.dataplane.network.limits import (
     limit_inbound_handshakes,
     limit_non_member_connections,
@@ -141,10 +141,12 @@ class Libp2pNonMemberConnections:
 
 async def _open_stream(host: IHost, peer_id: ID, protocol: str, display_name: str) -> Libp2pStream:
     try:
-        with trio.fail_after(timeouts.adapt(timeouts.STREAM)):
+        with trio.fail_after(timeouts.allow_for_queues(timeouts.STREAM)):
             return Libp2pStream(await host.new_stream(peer_id, [TProtocol(protocol)]))  # type: ignore[arg-type]
     except (BaseLibp2pError, OSError, trio.TooSlowError, EOFError, RuntimeError) as error:
-        raise PeerUnreachable(f"Could not open a {protocol} stream to {display_name}: {error!r}.") from error
+        is_refused = "not supported" in str(error.__cause__)  # py-libp2p has no exception type for this.
+        error_type = ProtocolRefusedError if is_refused else PeerUnreachable
+        raise error_type(f"Could not open a {protocol} stream to {display_name}: {error!r}.") from error
 
 
 def _set_stream_handler(host: IHost, protocol: str, handler: Callable[[Libp2pStream, ID], Awaitable[None]]) -> None:
@@ -291,7 +293,8 @@ class Libp2pHost:
     def describe_links(self, sessions: Mapping[Address, int]) -> Links:
         dialable = self.bootstrap.dialable_nodes()
         callers = {*filter(None, map(account_address_from_peer_id, self._gate.inbound_peers))}
-        return Links(sessions, dialable, callers, self.has_standalone_relay() or not all(map(self.is_member, dialable)))
+        has_relay = self.has_standalone_relay() or not all(map(self.is_member, dialable))
+        return Links(sessions, dialable, callers, has_relay, self.bootstrap.handshaking_nodes())
 
     def dial_wanted(self) -> None:
         self.bootstrap.dial_wanted()
@@ -464,7 +467,8 @@ class Libp2pHost:
                 await self._nursery.start(self.bootstrap.run)
                 self._nursery.start_soon(self.notices.run)
                 self._nursery.start_soon(self._gossip.router.send_batches)
-                yield
+                with timeouts.assume_queues(lambda: self.neighborhood.is_sparse):
+                    yield
         finally:
             self._gossip.pubsub.seen_messages.stop()  # py-libp2p never ends this cache's thread.
 

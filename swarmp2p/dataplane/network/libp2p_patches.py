@@ -330,6 +330,8 @@ def scale_libp2p_timeouts(host: Any) -> None:
             f"{direction}_{step}_timeout",
             timeouts.scale_for_latency(getattr(limits, f"{direction}_{step}_timeout")),
         )
+    limits.inbound_stream_protocol_negotiation_timeout *= timeouts.QUEUE_FACTOR
+    limits.outbound_stream_protocol_negotiation_timeout *= timeouts.QUEUE_FACTOR
     negotiation = timeouts.scale_for_latency(host.negotiate_timeout)
     host.negotiate_timeout = upgrader.muxer_multistream.negotiate_timeout = negotiation
     security = upgrader.security_multistream._selector

@@ -18,6 +18,7 @@ from swarmp2p.common.retries import Backoff
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
+from swarmp2p.dataplane.network.libp2p_stream import ProtocolRefusedError
 from swarmp2p.dataplane.network.messages import decode_cbor_list, encode_cbor_list, receive_frame, send_frame
 from swarmp2p.dataplane.network.neighborhood import NEEDS_ALL_SESSIONS, Links, Neighborhood, Notice
 
@@ -29,9 +30,7 @@ MIN_FRAME_INTERVAL = 0.25
 CHECK_INTERVAL = 2.0
 SURPLUS_SESSION_SECONDS = 10.0
 """Seconds after which a session that neither side needs is closed."""
-REFUSALS_OF_OLDER_CLIENT = 2
-"""The refused streams after which a client is taken to lack the protocol. One refusal can come from a closing session."""
-MAX_RETRY_DELAY = 3600.0
+MAX_RETRY_DELAY = 60.0
 MAX_LISTED_SESSIONS = 512
 """Twice the largest swarm, which leaves room for former members whose validators are still needed."""
 
@@ -75,6 +74,7 @@ class NoticeExchange:
     """The service that keeps a host's `Neighborhood` up to date, and applies its choices.
 
     Attributes:
+        sessions: The session number of each connected member.
         forwards_calls: Whether this host relays connections.
         on_changed: Functions that receive a member without a session that has come, gone or reconnected, and whether
             it was online before.
@@ -86,7 +86,7 @@ class NoticeExchange:
         self._host = host
         self._neighborhood = neighborhood
         self._next_number = itertools.count(NEEDS_ALL_SESSIONS + 1)
-        self._sessions: dict[Address, int] = {}
+        self.sessions: dict[Address, int] = {}
         self._senders: dict[Address, trio.CancelScope] = {}
         self._receivers: dict[Address, trio.CancelScope] = {}
         self._surplus_since: dict[Address, float] = {}
@@ -98,10 +98,13 @@ class NoticeExchange:
     def record_session_change(self, member: Address, *, has_begun: bool) -> None:
         """Start over with a member, because the stream to it may have been in a session that has ended or is dead."""
         if has_begun:
-            self._sessions.pop(member, None)
+            self.sessions.pop(member, None)
         if (sender := self._senders.pop(member, None)) is not None:
             sender.cancel()
         self.update()
+
+    def is_older_client(self, member: Address) -> bool:
+        return self.sessions.get(member) == NEEDS_ALL_SESSIONS
 
     def update(self) -> None:
         """Apply a change of the members, of the connections or of a notice."""
@@ -110,10 +113,10 @@ class NoticeExchange:
 
     def _choose_sessions(self) -> None:
         neighborhood = self._neighborhood
-        self._sessions = {
-            member: self._sessions.get(member) or next(self._next_number) for member in self._host.connected()
+        self.sessions = {
+            member: self.sessions.get(member) or next(self._next_number) for member in self._host.connected()
         }
-        neighborhood.update(self._host.describe_links(self._sessions), trio.current_time())
+        neighborhood.update(self._host.describe_links(self.sessions), trio.current_time())
         self._host.dial_wanted()
         if neighborhood.hub is not None:
             self._report_changes(neighborhood.notices[neighborhood.hub].sessions)
@@ -123,7 +126,7 @@ class NoticeExchange:
         self._hub_sessions = current
         own_address = self._host.address
         has_reconnected = previous.get(own_address) != current.get(own_address)  # This host may be on another network.
-        for member in {*previous, *current} & {*self._neighborhood.order} - {*self._sessions, own_address}:
+        for member in {*previous, *current} & {*self._neighborhood.order} - {*self.sessions, own_address}:
             if has_reconnected or previous.get(member) != current.get(member):
                 for listener in self.on_changed:
                     listener(member, member in previous)
@@ -139,10 +142,10 @@ class NoticeExchange:
                     await self._update_due.wait()
                 self._update_due = trio.Event()
                 self._choose_sessions()
-                for member in self._senders.keys() - self._sessions.keys():
+                for member in self._senders.keys() - self.sessions.keys():
                     self._senders.pop(member).cancel()
                 if neighborhood.is_sparse:
-                    for member in self._sessions.keys() - self._senders.keys():
+                    for member in self.sessions.keys() - self._senders.keys():
                         self._senders[member] = trio.CancelScope()
                         nursery.start_soon(self._keep_sending, member, self._senders[member])
                 self._close_surplus_sessions()
@@ -151,7 +154,7 @@ class NoticeExchange:
 
     def _close_surplus_sessions(self) -> None:
         now = trio.current_time()
-        surplus = filter(self._neighborhood.is_surplus, self._sessions)
+        surplus = filter(self._neighborhood.is_surplus, self.sessions)
         self._surplus_since = {member: self._surplus_since.get(member, now) for member in surplus}
         for member, since in self._surplus_since.items():
             if now >= since + timeouts.scale_for_latency(SURPLUS_SESSION_SECONDS):
@@ -159,26 +162,24 @@ class NoticeExchange:
 
     async def _keep_sending(self, member: Address, scope: trio.CancelScope) -> None:
         backoff = Backoff(MIN_FRAME_INTERVAL, MAX_RETRY_DELAY)
-        refusals = 0
         with scope:
             while True:
                 try:
                     async with aclosing(await self._host.open_stream(member, NEIGHBORS_PROTOCOL_ID)) as stream:
                         await self._send(stream, member)
-                except PeerUnreachable as error:
-                    refusals += not isinstance(error.__cause__, trio.TooSlowError)
-                except trio.BrokenResourceError as error:
-                    _log.debug("Could not send a notice to member 0x%s: %s", member.hex(), error)
-                if refusals >= REFUSALS_OF_OLDER_CLIENT and member not in self._neighborhood.notices:
-                    self._sessions[member] = NEEDS_ALL_SESSIONS
+                except ProtocolRefusedError:
+                    self.sessions[member] = NEEDS_ALL_SESSIONS
                     self.update()
+                    return
+                except (PeerUnreachable, trio.BrokenResourceError) as error:
+                    _log.debug("Could not send a notice to member 0x%s: %s", member.hex(), error)
                 await trio.sleep(backoff.next_delay())
 
     async def _send(self, stream: Stream, member: Address) -> None:
         neighborhood = self._neighborhood
         sent: Notice | None = None
         while True:
-            notice = Notice(neighborhood.is_hub, neighborhood.wants(member), self.forwards_calls, {**self._sessions})
+            notice = Notice(neighborhood.is_hub, neighborhood.wants(member), self.forwards_calls, {**self.sessions})
             if notice == sent:
                 await self._updated.wait()
                 continue
@@ -196,8 +197,6 @@ class NoticeExchange:
                 while True:
                     notice = decode_notice(await receive_frame(stream), notice.sessions)
                     self._neighborhood.notices[member] = notice
-                    if self._sessions.get(member) == NEEDS_ALL_SESSIONS:
-                        del self._sessions[member]
                     self.update()
                     await trio.sleep(MIN_FRAME_INTERVAL / 2)
         except (MessageRefused, trio.BrokenResourceError) as error:

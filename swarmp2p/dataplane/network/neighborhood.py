@@ -17,7 +17,9 @@ from swarmp2p.core.types import Address
 
 SEARCH_STEP = 4.0
 """Seconds after which a member without a hub doubles the number of members that it dials."""
-LOST_HUB_MEMORY = 30.0
+SLOW_HUB_WAIT = 30.0
+"""Seconds for which it waits instead if the first member has answered, but not yet sent its notice."""
+LOST_HUB_MEMORY = 45.0
 """Seconds for which the members of a lost hub still count as online, while they connect to the next one."""
 REQUESTED_SESSION_SECONDS = 300.0
 NEEDS_ALL_SESSIONS = 1
@@ -49,12 +51,14 @@ class Links:
         dialable: The connected nodes whose ports this host has reached.
         callers: The members that have reached this host's port.
         has_relay: Whether the swarm has a relay that is not a member.
+        handshaking: The nodes that have accepted a connection which is not a session yet.
     """
 
     sessions: Mapping[Address, int] = field(default_factory=dict)
     dialable: Collection[Address] = ()
     callers: Collection[Address] = ()
     has_relay: bool = False
+    handshaking: Collection[Address] = ()
 
 
 class Neighborhood:
@@ -82,6 +86,7 @@ class Neighborhood:
         self._requested_until: dict[Address, float] = {}
         self._remembered_until: dict[Address, float] = {}
         self._hub_session = 0
+        self._answered_at = math.inf
         self._search_width = 0
         self._widen_at = -math.inf
 
@@ -123,11 +128,22 @@ class Neighborhood:
             self._hub_session = links.sessions[self.hub]
             self._search_width = 0
             self._widen_at = -math.inf
+            self._answered_at = math.inf
+        elif self._awaits_first_member(links, now):
+            self._search_width = 1  # It is probably overloaded, and would have to relay the dials to all others.
         elif now >= self._widen_at:
             self._search_width = min(len(self.order), 2 * self._search_width or 1)
             self._widen_at = now + timeouts.adapt(SEARCH_STEP)
         self.is_hub = position < self._search_width
         self._unwanted = frozenset(() if self.is_hub else members - self._wanted_members(position, links))
+
+    def _awaits_first_member(self, links: Links, now: float) -> bool:
+        first = self.order[0]
+        has_answered = first in links.sessions or first in links.handshaking
+        if not has_answered or first in self.notices or links.sessions.get(first) == NEEDS_ALL_SESSIONS:
+            return False
+        self._answered_at = min(self._answered_at, now)
+        return now < self._answered_at + timeouts.adapt(SLOW_HUB_WAIT)
 
     def _forget_lost_neighbors(self, links: Links, now: float) -> None:
         # A hub that has restarted lists few members at first.

@@ -64,6 +64,7 @@ def libp2p_key_pair_from_secret(secret: bytes) -> KeyPair:
     return KeyPair(private, private.get_public_key())
 
 
+_MAX_CACHED_CERTIFICATE_BYTES = 2048
 _CERTIFICATE_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "libp2p")])
 _CERTIFICATE_VALIDITY_PERIOD = datetime(1970, 1, 1), datetime(2999, 12, 31)
 """A validity period that suits any clock, including an unset one. A certificate lasts only as long as its process."""
@@ -87,11 +88,18 @@ def create_member_tls_certificate(secret: bytes) -> tuple[bytes, bytes]:
     return x509.load_pem_x509_certificate(certificate.encode()).public_bytes(Encoding.DER), (certificate + key).encode()
 
 
+@lru_cache(maxsize=512)  # A relay sees a member's certificate again with each call. Failures are not cached.
+def _verify_certificate(der: bytes) -> Address | None:
+    public = verify_certificate_chain([x509.load_der_x509_certificate(der)])
+    return account_address_from_peer_id(peer_id_of(public.to_bytes()))
+
+
 def account_from_certificate(der: bytes) -> Address | None:
     """Verify a DER certificate's signatures and return the account that it is bound to, or None if it is invalid."""
     try:
-        public = verify_certificate_chain([x509.load_der_x509_certificate(der)])
-        return account_address_from_peer_id(peer_id_of(public.to_bytes()))
+        return (_verify_certificate if len(der) <= _MAX_CACHED_CERTIFICATE_BYTES else _verify_certificate.__wrapped__)(
+            der
+        )
     except Exception:  # Two libraries parse untrusted input here, and they raise many exception types.
         return None
 

@@ -88,7 +88,7 @@ class ProxyAndRelayRouter:
         """Handle a relay's notification that another member wants to connect, by connecting back with its token."""
         relay = account_address_from_peer_id(ID.from_base58(caller))
         token = bytearray()
-        with trio.fail_after(timeouts.adapt(timeouts.STREAM)):
+        with trio.fail_after(timeouts.allow_for_queues(timeouts.STREAM)):
             while len(token) < CALL_TOKEN_LENGTH and (
                 data := await stream.receive_some(CALL_TOKEN_LENGTH - len(token))
             ):

@@ -157,7 +157,7 @@ class ConnectionAndRpcRelay:
         """
         stream = (await self._await_callee(member)).stream
         try:
-            with trio.fail_after(timeouts.adapt(self._limits.call_timeout)):
+            with trio.fail_after(timeouts.allow_for_queues(self._limits.call_timeout)):
                 await _send_connect_ok_response(stream)
                 return await stream.unwrap()
         except (trio.BrokenResourceError, trio.TooSlowError) as error:
@@ -363,7 +363,7 @@ class ConnectionAndRpcRelay:
 
         is_paired = False
         try:
-            with trio.move_on_after(timeouts.adapt(self._limits.call_timeout)):
+            with trio.move_on_after(timeouts.allow_for_queues(self._limits.call_timeout)):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(detach, session.stream, for_caller)
                     nursery.start_soon(detach, answer.stream, for_callee)
@@ -381,7 +381,7 @@ class ConnectionAndRpcRelay:
         send_channel, receive_channel = trio.open_memory_channel[_ClientSession](1)
         self._pending_calls[token] = member, send_channel
         try:
-            with trio.move_on_after(timeouts.adapt(self._limits.call_timeout)):
+            with trio.move_on_after(timeouts.allow_for_queues(self._limits.call_timeout)):
                 await self._notify_callee(member, token)
                 return await receive_channel.receive()
         finally:

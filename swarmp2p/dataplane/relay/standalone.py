@@ -24,6 +24,7 @@ from swarmp2p.common.connection_limits import (
 )
 from swarmp2p.common.identity import ADDRESS_SIZE, Key
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import PinnedCertificates, SecureSocket, SecureStream, abort_socket
@@ -229,6 +230,9 @@ class StandaloneRelayServer:
     def forwarders(self) -> list[SocketPairForwarder]:
         return [swarm.relay.splicer for swarm in self.swarms.values()]
 
+    def serves_sparse_swarm(self) -> bool:
+        return any(len(swarm.listeners) > MAX_FULLY_CONNECTED_MEMBERS for swarm in [*self.swarms.values()])
+
     async def follow_policy(self) -> None:
         """Apply the operator's changes, also to open connections, until cancelled."""
         is_readable = True
@@ -270,7 +274,7 @@ class StandaloneRelayServer:
             cleanup.callback(abort_socket, raw)
             try:
                 with (
-                    trio.fail_after(2 * timeouts.adapt(timeouts.HANDSHAKE)) as scope,
+                    trio.fail_after(2 * timeouts.allow_for_queues(timeouts.HANDSHAKE)) as scope,
                     self._handshakes.hold(source, scope.cancel),
                 ):
                     await self._connection_rate.wait(source)
@@ -310,7 +314,7 @@ class StandaloneRelayServer:
 
     def _handshake(self, raw: socket.socket) -> tuple[SecureSocket, Address]:
         try:
-            secure = self._pins.wrap_socket(raw, server=True, timeout=timeouts.adapt(timeouts.HANDSHAKE))
+            secure = self._pins.wrap_socket(raw, server=True, timeout=timeouts.allow_for_queues(timeouts.HANDSHAKE))
             key = account_from_certificate(secure.certificate or b"")
             if key is None or secure.protocol != ALPN_RELAY:
                 raise ConnectionError("the client is not a member of any swarm")

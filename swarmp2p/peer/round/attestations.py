@@ -230,7 +230,7 @@ class RoundMessenger:
         """Receive other members' messages and answer their sync requests until cancelled."""
 
         async def answer_sync(stream: Stream, _: Address) -> None:
-            with trio.move_on_after(timeouts.adapt(timeouts.SYNC)):
+            with trio.move_on_after(timeouts.allow_for_queues(timeouts.SYNC)):
                 messages = self.inbox.messages_for_round(await receive_round_messages_request(stream))
                 await send_round_messages_response(
                     stream, [SignedRoundMessage(message.body, message.signature) for message in messages]
@@ -278,7 +278,7 @@ class RoundMessenger:
 
     async def _sync_with(self, address: Address, round_: int) -> None:
         try:
-            with trio.move_on_after(timeouts.adapt(timeouts.SYNC)):
+            with trio.move_on_after(timeouts.allow_for_queues(timeouts.SYNC)):
                 stream = await self._ctx.host.open_stream(address, ROUND_MESSAGE_SYNC_PROTOCOL_ID)
                 try:
                     await send_round_messages_request(stream, round_)

@@ -70,6 +70,16 @@ def test_member_that_nobody_could_reach_through_the_hub_widens_its_search_to_eve
     assert counts == [1, 2, 4, 31]
 
 
+@pytest.mark.parametrize("links", [WITH_HUB, Links(handshaking=[HUB])])
+def test_overloaded_hub_causes_no_further_dials_but_a_silent_one_is_passed_over(links):
+    neighborhood = fifth_member(links=Links())
+    for now in range(1, 30):
+        neighborhood.update(links, now)
+        assert wanted(neighborhood) == [0]
+    neighborhood.update(links, 31)
+    assert wanted(neighborhood) == [0, 1]
+
+
 def test_members_of_a_lost_hub_stay_online_for_a_while():
     neighborhood = fifth_member()
     only_ring = Links({MEMBERS[4]: 3})

@@ -440,8 +440,9 @@ class Fetcher:
         started_at, received_before = trio.current_time(), self.received.get(peer, 0)
         connection: ContentExchangeConnection | None = None
         reusable = False
+        is_queued = (is_preferred or direct) and timeouts.expects_queues()
         try:
-            with trio.fail_after(timeout):
+            with trio.fail_after(max(timeout, timeouts.allow_for_queues(minimum)) if is_queued else timeout):
                 connection = await self._connect(peer, direct=direct)
             try:
                 result, reusable = await use(connection, timeout)

@@ -183,7 +183,7 @@ class TlsServer:
         handed_off = False
         try:
             tune_socket(raw)
-            secure = self._pins.wrap_socket(raw, server=True, timeout=timeouts.adapt(timeouts.HANDSHAKE))
+            secure = self._pins.wrap_socket(raw, server=True, timeout=timeouts.allow_for_queues(timeouts.HANDSHAKE))
             self._handshakes.release(evict)
             if secure.protocol and self.on_other_protocol is not None:
                 handed_off = True
