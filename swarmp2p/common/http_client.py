@@ -6,9 +6,11 @@ Mozilla.
 """
 
 import functools
+import itertools
 import os
 import re
 import ssl
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
@@ -34,8 +36,11 @@ _OS_ERROR_PATTERN = re.compile(r"\[Errno -?\d+\] ([^'\")]+)")
 """The pattern of an operating system's error message. The text that libraries wrap around it does not help users."""
 _CONNECTION_POOL_SIZE = 10
 """The number of connections that a session keeps to one server, which equals the default of the requests library."""
-_TRANSPORT_LIMITS = httpx.Limits(max_connections=400, max_keepalive_connections=64)
-"""A founder forwards a long poll for each of up to 255 members. With httpx's limit of 100, transactions would queue."""
+_REQUESTS_PER_POOL = 4
+"""The waiting requests above which a further pool is used.
+
+A founder forwards a long poll for each member. One pool would allow only 100, and scan all of them for each request.
+"""
 MAX_REQUESTS_LIB_RESPONSE_BYTES = 64 * 1024 * 1024
 """The response size limit for `requests` sessions, which only the Kubo client uses. Its largest response lists all pins."""
 
@@ -87,17 +92,20 @@ class ProxyAwareTransport(httpx.AsyncBaseTransport):
     def __init__(self, context: ssl.SSLContext | None = None) -> None:
         self._context = context
         self._proxies: dict[tuple[str, str, int | None], str | None] = {}
-        self._transports: dict[tuple[str, str | None], httpx.AsyncHTTPTransport] = {}
+        self._transports: dict[tuple[str, str | None, int], httpx.AsyncHTTPTransport] = {}
+        self._waiting: Counter[int] = Counter()
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         scheme, server = request.url.scheme, (request.url.scheme, request.url.host, request.url.port)
         if server not in self._proxies:
             self._proxies[server] = find_proxy_for_url(str(request.url))
         proxy = self._proxies[server]
+        pool = next(number for number in itertools.count() if self._waiting[number] < _REQUESTS_PER_POOL)
+        self._waiting[pool] += 1
         try:
-            if (scheme, proxy) not in self._transports:
-                self._transports[scheme, proxy] = _create_transport(scheme, proxy, self._context)
-            transport = self._transports[scheme, proxy]
+            if (scheme, proxy, pool) not in self._transports:
+                self._transports[scheme, proxy, pool] = _create_transport(scheme, proxy, self._context)
+            transport = self._transports[scheme, proxy, pool]
             return await (
                 transport.handle_async_request(request) if proxy is None else _send_via_proxy(proxy, transport, request)
             )
@@ -108,6 +116,8 @@ class ProxyAwareTransport(httpx.AsyncBaseTransport):
             cause = "unreachable" if isinstance(error, httpx.ConnectTimeout) else describe_network_error(error)
             error_class = UnusableProxyError if isinstance(error, ProxyConfigError) else httpx.ProxyError
             raise error_class(f"{cause}, through the proxy {redact_url(proxy)}") from None
+        finally:
+            self._waiting[pool] -= 1
 
     async def aclose(self) -> None:
         for transport in self._transports.values():
@@ -120,7 +130,7 @@ def _create_transport(scheme: str, proxy: str | None, context: ssl.SSLContext | 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context = context or _cached_tls_context(*map(os.environ.get, _CA_ENV_VARS))
     try:
-        return httpx.AsyncHTTPTransport(verify=context, proxy=proxy, limits=_TRANSPORT_LIMITS)
+        return httpx.AsyncHTTPTransport(verify=context, proxy=proxy)
     except ImportError:
         raise ProxyConfigError("SOCKS proxies are not supported unless the socksio package is installed") from None
 

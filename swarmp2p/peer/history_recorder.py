@@ -28,6 +28,8 @@ RECORD_INTERVAL = 2.0
 """The shortest time in seconds between two reads of the chain while the swarm is running."""
 IDLE_RECORD_INTERVAL = 600
 """Seconds between two reads of the chain while the contract's state is unchanged. They reveal reorganizations."""
+SPARSE_RECORD_DELAY = 30.0
+"""Seconds for which a member of a sparse swarm waits for the round's end, to read all of its history at once."""
 MAX_RETRY_DELAY = 60.0
 HEAD_DOWNLOAD_WAIT = 60.0
 """Seconds for which the record waits for this peer to have the latest model, before it names that model anyway."""
@@ -85,6 +87,8 @@ class HistoryRecorder:
         while (writer := self._writer) is not None:
             while not self._is_scan_due():
                 await ctx.wait_for_new_view()
+            if ctx.is_sparse_swarm and ctx.record.view is not None:
+                await ctx.wait_for_view(self._has_round_ended, timeouts.scale_for_load(SPARSE_RECORD_DELAY))
             with trio.move_on_after(HEAD_DOWNLOAD_WAIT):
                 while not (self._is_stopped() or ctx.view.head == writer.head or ctx.view.head in ctx.store.held):
                     await ctx.wait_for_change()
@@ -151,6 +155,10 @@ class HistoryRecorder:
         if recorded is None or not _is_same_state(view, recorded):
             return True
         return view.block_timestamp - recorded.block_timestamp >= IDLE_RECORD_INTERVAL
+
+    def _has_round_ended(self) -> bool:
+        recorded = self._ctx.record.view
+        return recorded is None or self._is_stopped() or self._ctx.view.round != recorded.round
 
     def _is_stopped(self) -> bool:
         return self._ctx.view.phase is Phase.STOPPED

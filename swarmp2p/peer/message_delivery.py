@@ -12,6 +12,7 @@ abandoned. Instead, the message is also gossiped once.
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 
@@ -22,11 +23,13 @@ from swarmp2p.common.caches import evict_oldest
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange import MemberMessageHandler
 from swarmp2p.dataplane.network.interface import Validator, topic_name
+from swarmp2p.dataplane.network.streams import receive_ready_first
 from swarmp2p.peer.context import Context
 
 MAX_MESSAGES_TRACKED_FOR_DELIVERY = 512
 """The number of recent messages whose recipients are tracked."""
-MAX_GOSSIP_REPEAT_INTERVAL = 32
+GOSSIP_REPEAT_INTERVAL = 30.0
+"""Seconds before a sparse swarm gossips the same message again to the same members."""
 DIRECT_SEND_TIMEOUT = 15.0
 """Seconds allowed for dialing a member and sending it a message.
 
@@ -137,8 +140,10 @@ class MessageDelivery:
             return valid
 
         self._handlers[topic] = handle_direct
-        async for author, data in self._ctx.host.subscribe(self._gossip_topic(topic), is_valid):
-            receive(author, data)
+        gossip = self._ctx.host.subscribe(self._gossip_topic(topic), is_valid)
+        with suppress(trio.EndOfChannel):
+            while True:
+                receive(*await receive_ready_first(gossip))
 
     async def run(self) -> None:
         """Send queued messages and dispatch incoming direct messages until cancelled."""
@@ -195,9 +200,9 @@ class MessageDelivery:
                 await self.gossip(message.topic, message.data)
 
     def _claim_repeat(self, progress: _DeliveryProgress) -> bool:
-        """Return whether to gossip a message in a sparse swarm: for a newly online member, or else at growing intervals."""
+        """Return whether to gossip a message in a sparse swarm: for a newly online member, or else after a long time."""
         online = self._ctx.online_members()
-        interval = timeouts.adapt(min(2 ** (progress.incomplete_sends + 1), MAX_GOSSIP_REPEAT_INTERVAL))
+        interval = timeouts.adapt(GOSSIP_REPEAT_INTERVAL)
         if online <= progress.gossiped_to and trio.current_time() < progress.gossiped_at + interval:
             return False
         progress.gossiped_at = trio.current_time()

@@ -9,6 +9,7 @@ from pathlib import Path
 import trio
 from multiaddr import Multiaddr
 
+from swarmp2p import timeouts
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.dataplane.dialing.relay_access import MAX_ENDPOINTS_PER_RELAY, RelayString
@@ -80,6 +81,7 @@ async def open_standalone_relay(
                 opened.key, opened.path, compute_relay_limits_for_bandwidth(mbit), (total_mbit or math.inf) * 1e6 / 8
             )
             nursery.start_soon(server.follow_policy)
+            stack.enter_context(timeouts.assume_queues(server.serves_sparse_swarm))
             url = None
             if metrics is not None:
                 url = stack.enter_context(serve_metrics(server, *host_and_port(parse_listen_address(metrics))))

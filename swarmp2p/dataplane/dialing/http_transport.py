@@ -20,7 +20,8 @@ from swarmp2p.dataplane.dialing.relay_access import HostAndPort
 from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.sessions import Session
 
-IDLE_CONNECTION_SECONDS = 5.0
+IDLE_CONNECTION_SECONDS = 15.0
+"""This spans a short round, but is below the timeouts of NATs and of a relay for non-members."""
 
 
 class KeyTransport(httpx.AsyncHTTPTransport):

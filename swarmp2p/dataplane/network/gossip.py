@@ -20,6 +20,7 @@ from swarmp2p.dataplane.network.interface import MAX_MESSAGE, Messages, Validato
 from swarmp2p.dataplane.network.libp2p_patches import MembersOnlyPubsub
 from swarmp2p.dataplane.network.neighborhood import Neighborhood
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id
+from swarmp2p.dataplane.network.streams import receive_ready_first
 
 _log = logging.getLogger(__name__)
 
@@ -135,8 +136,9 @@ class GossipTopicService:
     ) -> None:
         """Move messages promptly from py-libp2p's 32-entry queue to the subscriber's, which drops the oldest when full."""
         subscription = await self.pubsub.subscribe(topic)
+        queue = subscription.receive_channel  # type: ignore[attr-defined]
         while True:
-            message = await subscription.get()
+            message = await receive_ready_first(queue)
             author = account_address_from_peer_id(ID(message.from_id))
             if author is None or message.from_id == self._own_id.to_bytes():
                 continue

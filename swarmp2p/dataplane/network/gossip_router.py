@@ -23,9 +23,9 @@ from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id
 
 HEARTBEAT_INTERVAL = 1
 """Seconds between heartbeats. With py-libp2p's default of 120, repairing a mesh takes minutes."""
-BATCH_INTERVAL_PER_PEER = 0.005
+BATCH_INTERVAL_PER_PEER = 0.0125
 MAX_BATCH_INTERVAL = 0.5
-"""Seconds between two batches. A hub thus writes about as many frames per second in any swarm of up to 100 members."""
+"""Seconds between two batches. A hub thus writes about as many frames per second in any swarm of up to 40 members."""
 MAX_BATCH_MESSAGES = 24
 """Release 0.4.0 drops the messages of one frame that exceed its queue of 32."""
 FULL_BATCH_BYTES = 30 * 1024

@@ -420,8 +420,8 @@ def decode_cbor_list(data: bytes) -> list[Any]:
     return fields
 
 
-async def send_frame(stream: Stream, data: bytes) -> None:
-    await stream.send_all(len(data).to_bytes(4, "big") + data)
+async def send_frames(stream: Stream, *frames: bytes) -> None:
+    await stream.send_all(b"".join(len(data).to_bytes(4, "big") + data for data in frames))
 
 
 async def receive_frame(stream: Stream) -> bytes:
@@ -446,9 +446,8 @@ async def send_round_messages_response(stream: Stream, messages: Sequence[Signed
 
     Up to `MAX_MESSAGES_PER_SYNC_RESPONSE` messages are sent, one per frame, followed by an empty frame.
     """
-    for message in messages[:MAX_MESSAGES_PER_SYNC_RESPONSE]:
-        await send_frame(stream, encode_signed_round_message(*message))
-    await send_frame(stream, b"")
+    frames = [encode_signed_round_message(*message) for message in messages[:MAX_MESSAGES_PER_SYNC_RESPONSE]]
+    await send_frames(stream, *frames, b"")
 
 
 async def receive_round_messages_response(stream: Stream) -> list[SignedRoundMessage]:

@@ -19,7 +19,7 @@ from swarmp2p.core.errors import MessageRefused, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.interface import PREFIX, Host, Stream
 from swarmp2p.dataplane.network.libp2p_stream import ProtocolRefusedError
-from swarmp2p.dataplane.network.messages import decode_cbor_list, encode_cbor_list, receive_frame, send_frame
+from swarmp2p.dataplane.network.messages import decode_cbor_list, encode_cbor_list, receive_frame, send_frames
 from swarmp2p.dataplane.network.neighborhood import NEEDS_ALL_SESSIONS, Links, Neighborhood, Notice
 
 _log = logging.getLogger(__name__)
@@ -183,7 +183,7 @@ class NoticeExchange:
             if notice == sent:
                 await self._updated.wait()
                 continue
-            await send_frame(stream, encode_notice(notice, sent.sessions if sent else {}))
+            await send_frames(stream, encode_notice(notice, sent.sessions if sent else {}))
             sent = notice
             await trio.sleep(timeouts.scale_for_load(MIN_FRAME_INTERVAL))
 

@@ -1,6 +1,7 @@
 """Signing, sending, requesting and receiving claims, attestations and objections (docs/reference/protocol.md, section 7)."""
 
 import logging
+import math
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
@@ -13,7 +14,6 @@ from swarmp2p.common.home import EQUIVOCATION_EVIDENCE_FOLDER
 from swarmp2p.common.identity import keccak256, recover_address
 from swarmp2p.common.journal import CrashRecoveryJournal
 from swarmp2p.core.actions import Announce, Sign, Sync
-from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.errors import MessageRefused, PeerUnreachable
 from swarmp2p.core.local_state import RoundMergeState
@@ -49,8 +49,6 @@ A round has at most 16 slices, and each has a single digest if all members are h
 ROUND_MESSAGES_GOSSIP_TOPIC = "round"
 ATTESTATION_PRIORITY_RECIPIENT_COUNT = 2
 """The number of members, from the start of the worker order, that get an attestation before all others do."""
-MEMBERS_QUERIED_PER_MESSAGE_SYNC = 2
-"""The number of members that each sync queries if many are connected. Nearly every member has all messages."""
 ROUND_STEP_BY_MESSAGE_TYPE = {"Claim": "claim", "Attestation": "attest", "Objection": "object"}
 """The name of the round step in which each type of message is signed."""
 
@@ -166,6 +164,7 @@ class RoundMessenger:
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
         self._delivery = delivery
+        self._received_at = -math.inf
         self.inbox = RoundMessageInbox(
             context, context.home.journal, self._has_leaf_list, context.contract.look, self._record_contradiction
         )
@@ -245,6 +244,7 @@ class RoundMessenger:
         if isinstance(message, Hint):
             self._ctx.contract.look()
         else:
+            self._received_at = trio.current_time()
             self.inbox.receive(Signed(message.body, author, message.signature), message.leaves)
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
@@ -266,14 +266,17 @@ class RoundMessenger:
         return recover_address(signing_digest(body, self._ctx.domain, keccak256), signature)
 
     async def sync(self, action: Sync) -> None:
-        """Request this round's messages from the connected members, or from a random few if they are many."""
-        connected = sorted(self._ctx.host.connected())
+        """Request this round's messages from the connected members.
+
+        In a sparse swarm, a repeated request goes to one random member, and only while no messages arrive by themselves.
+        """
+        sources = sorted(self._ctx.host.connected())
+        if self._ctx.is_sparse_swarm:
+            if action.attempt and trio.current_time() < self._received_at + timeouts.adapt(timeouts.SYNC):
+                return
+            sources = random.SystemRandom().sample(sources, min(len(sources), 1 if action.attempt else 2))
         async with trio.open_nursery() as nursery:
-            for address in (
-                connected
-                if len(connected) < MAX_FULLY_CONNECTED_MEMBERS
-                else random.SystemRandom().sample(connected, MEMBERS_QUERIED_PER_MESSAGE_SYNC)
-            ):
+            for address in sources:
                 nursery.start_soon(self._sync_with, address, action.round)
 
     async def _sync_with(self, address: Address, round_: int) -> None:
@@ -282,8 +285,9 @@ class RoundMessenger:
                 stream = await self._ctx.host.open_stream(address, ROUND_MESSAGE_SYNC_PROTOCOL_ID)
                 try:
                     await send_round_messages_request(stream, round_)
+                    known = {(message.body, message.signature) for message in self.inbox.messages_for_round(round_)}
                     for body, signature, _ in await receive_round_messages_response(stream):
-                        signer = self._signer(body, signature)
+                        signer = None if (body, signature) in known else self._signer(body, signature)
                         if signer is not None and self._ctx.view.member(signer) is not None:
                             self.inbox.receive(Signed(body, signer, signature))
                 finally:
