@@ -1,7 +1,7 @@
 """The measurement and announcement of this member's capacity, and the record of the others' (`core.merge_plan`).
 
 In a small swarm, a member announces to all: with its update, at the seal, and at first whenever its connections change.
-In a sparse one, it reports only to the coordinator (`peer.plan_exchange`). It stays silent while no member has anything to
+In a sparse one, it reports only to the coordinator (`peer.plan_exchange`). Nobody announces while no member has anything to
 report, as on a single machine.
 """
 
@@ -128,7 +128,7 @@ class CapacityExchange:
         message = encode_capacity_announcement(self._latest)
         if coordinator == ctx.store.me:
             self._on_report(coordinator, message)
-        elif is_observer or (advice is None and self._latest.next == Capacity()):
+        elif is_observer:
             return
         else:
             self._delivery.send_direct(REPORT_TOPIC, message, [coordinator])
@@ -203,6 +203,19 @@ class CapacityExchange:
         has_direct = any(dialer.path_to(address) == "direct" for address in known)
         if ctx.is_sparse_swarm and paths:  # Its few connections are a sample.
             paths = paths * len(others) // max(len(known), paths) if has_direct else len(others)
+        elif ctx.is_sparse_swarm and (assumed := self._assumed_relay()) is not None:
+            return replace(capacity, relayed_paths=len(ctx.view.members) - 2, relay=assumed)
         elif self._is_settling() and paths >= MIN_PATHS_TO_EXTRAPOLATE and not has_direct:
             paths = len(others)
         return replace(capacity, relayed_paths=paths, relay=relay.index if paths else 0)
+
+    def _assumed_relay(self) -> int | None:
+        """Return the coordinator's index if this member of a new swarm reaches only that one directly so far.
+
+        A needless hub slows the first merge a little, whereas a missing one opens a tunnel for every pair of members.
+        """
+        ctx = self._ctx
+        if ctx.tls is None or ctx.view.merged_rounds or not (ctx.store.advice or ctx.tls.server.has_remote_client):
+            return None
+        direct = [member for member in ctx.view.members if ctx.tls.dialer.path_to(member.address) == "direct"]
+        return direct[0].index if [member.address for member in direct] == [self._plans.coordinator()] else None

@@ -273,7 +273,8 @@ class Context:
             self.config, self.rule, self.contract, self.content, lambda: self.view, lambda: self.store.round
         )
         self.live.codec = lambda: self.models.delta_codec
-        self.fetcher.should_compress = lambda: self.slow_links
+        # A hub with many receivers lacks processor time sooner than bandwidth.
+        self.fetcher.should_compress = lambda: self.slow_links and not (self.is_sparse_swarm and self.other_hub())
         self.fetcher.find_hub = self.other_hub
         self.fetcher.avoids_probing = self.avoids_probing
 
@@ -515,6 +516,9 @@ class Context:
         hub = self.hub()
         return None if hub == self.store.me else hub
 
+    def most_members_merge(self) -> bool:
+        return 2 * len(self.expected_plan().all_mergers()) > len(self.view.members)
+
     def workers(self, roster: Bitmap) -> tuple[Address, ...]:
         """Return the members that merge from the outset if the round merges the updates of the members in `roster`."""
         return self.addresses(self.merge_plan(roster).all_mergers())
@@ -576,8 +580,8 @@ class Context:
             low_priority=low_priority,
             measures_speed=measures_speed,
             first_chunk=first_chunk,
-            # A leader's link has room for all that it forwards, and in a large swarm few members download at all.
-            limits_slow_links=not (self.is_large_swarm or self.forwarded_members()),
+            # A leader's link has room for all that it forwards, and a few mergers cannot overload their sources.
+            limits_slow_links=not (self.forwarded_members() or (self.is_large_swarm and not self.most_members_merge())),
             is_hub=is_hub,
         )
 

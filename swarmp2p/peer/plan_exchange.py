@@ -102,11 +102,15 @@ class PlanExchange:
             and item.capacity_in(view.round)
         }
         known = ctx.store.advice if self._advisor == me.address else None
-        if known is None and {*capacities.values()} <= {Capacity()}:
+        followers = bitmap_of(m.index for m in view.members if m.address in self.reports and m.index in capacities)
+        if ctx.is_sparse_swarm and not view.merged_rounds and ctx.tls is not None and ctx.tls.server.has_remote_client:
+            # The first merge cannot wait for every report, and a missing hub costs far more than a needless one.
+            relayed = Capacity(relayed_paths=len(view.members) - 2, relay=me.index)
+            capacities = {member.index: relayed for member in view.members} | capacities
+        elif known is None and {*capacities.values()} <= {Capacity()}:
             return None
         poor, hub = advise(capacities, ctx.expected_roster(), ctx.config.q, me.index if self._may_be_hub() else None)
-        reporters = bitmap_of(member.index for member in view.members if member.address in self.reports)
-        advice = PlanAdvice(view.round, reporters & bitmap_of(capacities), poor, hub)
+        advice = PlanAdvice(view.round, followers, poor, hub)
         if view.phase is Phase.MERGING and known and known.round == view.round:
             return advice if known.hub is None and hub is not None else known
         return advice

@@ -334,6 +334,8 @@ class ModelUpdatePrefetcher:
             return
         if count_awaited_members(ctx.view, ctx.config):  # Each member that joins changes who merges what.
             return
+        if ctx.is_sparse_swarm and not ctx.view.sealed_rounds and ctx.store.advice is None:  # There may be a hub.
+            return
         if ctx.avoids_probing() and ctx.store.me not in ctx.workers(ctx.expected_roster()):
             return
         for member, digest in ctx.known_updates():
@@ -345,13 +347,15 @@ class ModelUpdatePrefetcher:
         """Tell the other members, once, about a model update that this peer is about to submit to the chain, so that
         they can start downloading it.
 
-        Only the hub is notified if there is one, and in a sparse swarm only the members that will probably merge.
+        A sparse swarm notifies only the probable mergers. With a hub, they ask that for the leaf list instead, unless
+        they are so many that gossip costs less.
         """
         if hint == self._last_announcement:
             return
         self._last_announcement = hint
         recipients = self._ctx.workers(self._ctx.expected_roster()) if self._ctx.is_sparse_swarm else None
-        if (hub := self._ctx.other_hub()) is not None:
+        is_gossip_cheaper = self._ctx.is_sparse_swarm and self._ctx.most_members_merge()
+        if (hub := self._ctx.other_hub()) is not None and not is_gossip_cheaper:
             recipients = (hub,)
         self._delivery.send_direct(MODEL_UPDATE_ANNOUNCEMENT_TOPIC, encode_change_notification(hint), recipients)
 
@@ -425,7 +429,8 @@ class ModelUpdatePrefetcher:
         an update rather than that of a model.
         """
         view, config = self._ctx.view, self._ctx.config
-        others = self._ctx.expected_roster().bit_count() - self._ctx.trains
+        me = view.member(self._ctx.store.me)
+        others = self._ctx.expected_roster().bit_count() - (me is None or not me.is_observer)
         return (others + 1 - len({view.head, view.best})) * config.update_size // CHUNK_SIZE
 
     def _likely_chunks_by_forwarder(self, plan: MergePlan, author: int | None) -> dict[Address | None, list[int]]:

@@ -36,7 +36,7 @@ class FailingFetcher:
     def __init__(self) -> None:
         self.asked: list[Digest] = []
 
-    async def fetch_leaf_list(self, digest: Digest, size: int, *, prefer: list[Address]) -> bytes:
+    async def fetch_leaf_list(self, digest: Digest, size: int, *, prefer: list[Address], awaits_hub: bool) -> bytes:
         await trio.lowlevel.checkpoint()
         self.asked.append(digest)
         raise ContentUnavailable("nobody has it")
@@ -70,7 +70,8 @@ class Peer:
             record_outcome=lambda outcome, *facts: outcome(*facts),
             pinned_digests=frozenset(),
             record=RecordProgress(),
-            is_large_swarm=False,
+            is_sparse_swarm=False,
+            avoids_probing=lambda: False,
             trains=False,
             publishes_models=False,
             expected_roster=lambda: context.view.wait_for | context.view.submitted,
