@@ -25,6 +25,8 @@ A higher price is more likely an accident than a market rate.
 """
 FEE_TOO_HIGH_ERROR = "FeeTooHigh"
 """The name of the error that is raised when the gas price exceeds the limit."""
+_OWN_CHAIN_FEE_CACHE_TTL = 120.0
+"""Nobody competes for the blocks of a swarm's own chain, and all members' queries may go through one founder."""
 _FEE_CACHE_TTL = 5.0
 """Seconds for which queried fees are reused. An offer of twice the base fee remains sufficient for six full blocks."""
 _DEFAULT_PRIORITY_FEE_WEI = 10**9
@@ -120,7 +122,8 @@ class FeeOracle:
         """
         if self._cached_fees is None or trio.current_time() >= self._expires_at:
             self._cached_fees = await self._query_fees()
-            self._expires_at = trio.current_time() + timeouts.adapt(_FEE_CACHE_TTL)
+            lifetime = _OWN_CHAIN_FEE_CACHE_TTL if self._rpc.has_swarm_methods else _FEE_CACHE_TTL
+            self._expires_at = trio.current_time() + timeouts.adapt(lifetime)
         return self._cached_fees
 
     async def _query_fees(self) -> GasFeeOffer:
