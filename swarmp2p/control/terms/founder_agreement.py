@@ -13,7 +13,7 @@ from typing import Any
 from swarmp2p.common.files import read_json, write_text
 from swarmp2p.common.identity import Key, keccak256, recover_address
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.manifest_schema import ADDRESS_FORMAT, make_hex_value_format
+from swarmp2p.control.terms.manifest_schema import ADDRESS_FORMAT, format_cid, make_hex_value_format
 from swarmp2p.control.terms.signed_document import make_uint_value_format
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.errors import AgreementMissing, ConfigError
@@ -85,7 +85,7 @@ class Agreement:
 
 def founder_agreement_text_to_sign(manifest: Manifest) -> str:
     """Return the sentence that a founder signs to approve a swarm's configuration (the manifest)."""
-    return f"I found the swarm {manifest.name!r} on the terms of its manifest {manifest.cid}."
+    return f"I found the swarm {manifest.name!r} on the terms of its manifest {format_cid(manifest.cid)}."
 
 
 def agree(manifest: Manifest, key: Key) -> Agreement:

@@ -22,7 +22,7 @@ from swarmp2p.control.terms.manifest import (
     default_validation_disclosure_mode,
     validate_manifest,
 )
-from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY_SENTINEL, TomlKeySpec
+from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY_SENTINEL, TomlKeySpec, format_cid
 from swarmp2p.control.terms.metric_direction import infer_direction
 from swarmp2p.control.terms.rpc_override import resolve_rpc_endpoints
 from swarmp2p.control.terms.timeouts import DERIVED_TIMEOUTS, leave_timeouts_open
@@ -265,7 +265,7 @@ def _build_deployed_swarm_manifest(values: dict[str, Any], name: str) -> Manifes
             f"{name}: the [model] section must set both `update_size` and `update_schema`, or neither.",
             _USE_DEPLOYED_MANIFEST_HINT,
         )
-    if str(manifest.genesis_cid) != str(genesis):
+    if format_cid(manifest.genesis_cid) != format_cid(genesis):
         raise ConfigError(
             f"{name}: in the [model] section, the initial model's content ID (`genesis`) is inconsistent with "
             f"`size` = {manifest.size}, which requires the content ID {manifest.genesis_cid}.",

@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any, TypeAlias
 
@@ -190,11 +191,26 @@ def _parse_multiaddr(value: Any) -> str:
     return value
 
 
+def format_cid(cid: Any) -> str:
+    """Return `str(cid)` from a cache. multiformats takes milliseconds, and a peer reads its manifest many times."""
+    return _encode_cid(cid, cid.base.name)
+
+
+@lru_cache(maxsize=64)
+def _encode_cid(cid: Any, base: str) -> str:
+    return str(cid.encode(base))
+
+
 def _parse_cid(value: Any) -> Any:
+    return _decode_cid(value if isinstance(value, str) and len(value) <= 300 else "")  # Decoding is quadratic.
+
+
+@lru_cache(maxsize=64)
+def _decode_cid(text: str) -> Any:
     from multiformats import CID  # The import is slow, and commands that read no manifest also import this module.
 
     try:
-        cid = CID.decode(value) if isinstance(value, str) and len(value) <= 300 else None  # Decoding is quadratic.
+        cid = CID.decode(text)
     except Exception:  # multiformats raises many kinds of errors.
         cid = None
     if cid is None or cid.version != 1 or cid.hashfun.name != "sha2-256" or cid.codec.name not in ("raw", "dag-pb"):
@@ -278,7 +294,7 @@ TRANSACTION_HASH_FORMAT = make_hex_value_format(32, "a transaction hash")
 MODEL_SCHEMA_DIGEST_FORMAT = ManifestValueFormat(
     make_hex_value_format(32, "a sha2-256").read, TRANSACTION_HASH_FORMAT.write, bytes.hex
 )
-CID_FORMAT = ManifestValueFormat(_parse_cid, str)
+CID_FORMAT = ManifestValueFormat(_parse_cid, format_cid)
 TOKEN_AMOUNT_FORMAT = ManifestValueFormat(_parse_token_amount, str)
 """The format of an amount in the token's smallest unit. It is written as a string, because TOML integers end at 2^63."""
 ZERO_TO_ONE_FRACTION_FORMAT = make_float_value_format(0, 1, scale=10_000)
