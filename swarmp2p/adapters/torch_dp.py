@@ -127,8 +127,12 @@ def fingerprint_dataset(dataset: Any) -> frozenset[str]:
     """
     count, hashes = len(dataset), set[str]()
     for index in range(0, count, -(-count // DATASET_FINGERPRINT_SAMPLE_SIZE)):
-        with torch.random.fork_rng(devices=[]):  # Random transforms must not change the training script's random state.
-            torch.manual_seed(0)
+        # Random transforms must not change the training script's random state. `torch.manual_seed` would seed every GPU.
+        gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
+        with torch.random.fork_rng(devices=gpus):
+            torch.default_generator.manual_seed(0)
+            if gpus:
+                torch.cuda.manual_seed(0)
             parts = dataset[index]
         content = b"".join(map(_value_bytes, parts if isinstance(parts, tuple | list) else (parts,)))
         hashes.add(hashlib.blake2b(content, digest_size=16).hexdigest())

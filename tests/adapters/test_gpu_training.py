@@ -31,3 +31,10 @@ def test_dataset_fingerprints_depend_only_on_the_values():
     assert len(expected) == 3
     assert fingerprint_dataset([(row.bfloat16().requires_grad_(), 1) for row in rows]) == expected
     assert fingerprint_dataset([{"y": 1, "x": row} for row in rows]) == expected
+
+
+def test_fingerprinting_a_dataset_keeps_the_seeds_of_the_gpus(monkeypatch):
+    seeds = []
+    monkeypatch.setattr(torch.cuda, "manual_seed_all", seeds.append)
+    fingerprint_dataset(torch.ones(2, 1))
+    assert not seeds
