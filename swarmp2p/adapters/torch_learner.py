@@ -105,6 +105,8 @@ class TorchLearner(TorchModel):
     @property
     def weight(self) -> int:
         """This member's weight in the merge. Unless it was set, it is the dataset's current length."""
+        if self._private_training is not None and self.finished:  # This member only submits the swarm's own model.
+            return 1
         return _count_samples(self._counted_batches) if self._fixed_weight is None else self._fixed_weight
 
     @weight.setter
@@ -221,7 +223,6 @@ class TorchLearner(TorchModel):
             if self._private_training is not None:
                 self._private_training.require_private()
             if self.finished:  # The budget was spent, so this batch changed nothing.
-                self.weight = 1  # From now on, this member only submits the swarm's own model.
                 return PartialTrainingResult(interval - self._remaining_batches)
         return None
 

@@ -405,7 +405,7 @@ class AggregationWeightProvider:
         self._before_training = self._read()
         return self._before_training > 0
 
-    def next_weight(self, max_weight: int) -> int:
+    def next_weight(self, max_weight: int, *, has_trained: bool = True) -> int:
         """Return the aggregation weight, usually the number of samples, of the model update that is being created. Call
         this in the thread that runs the user's training code.
 
@@ -418,7 +418,8 @@ class AggregationWeightProvider:
         if not callable(self._option):
             return self._option
         weight = self._before_training
-        if not weight or hasattr(self._option, "declared"):  # A training loop's weight depends on what it has trained.
+        # A training loop's weight depends on what it has trained, and a learner may have just spent its budget.
+        if not (weight and has_trained) or hasattr(self._option, "declared"):
             weight = self._read() or weight
         if weight > max_weight and not self._warned:
             self._warned = True

@@ -251,7 +251,7 @@ class LocalUpdateTrainer:
 
             def write_in_thread(learner: Learner) -> tuple[_UnpublishedUpdateFile | IO[bytes] | None, int]:
                 # A finished learner passes the model on, so that the members can agree to stop.
-                if not (weight := ctx.weight.next_weight(max_weight) or int(not trained)):
+                if not (weight := ctx.weight.next_weight(max_weight, has_trained=trained > 0) or int(not trained)):
                     return None, ctx.store.weight
                 if note_update := ctx.learner.capabilities.note_update:
                     note_update(round_)
