@@ -14,6 +14,8 @@ import numpy as np
 
 from swarmp2p.ml.merge.chunk_layout import TensorElementReader, iter_tensor_element_batches
 from swarmp2p.ml.merge.floats import TensorElementArray
+from swarmp2p.ml.merge.mean_rules import FIRST_MOMENT_TENSOR_SUFFIX, AdaptiveServerOptimizer, NormClipping
+from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.update_size import TensorRole, UpdateNorms, measure_update, sample_batches, sketch_weights
 
 MAX_MULTIPLE_OF_USUAL_UPDATE = 10.0
@@ -34,6 +36,8 @@ SHARE_GROWTH_FACTOR = 4.0
 """The factor by which that norm grows in each round in which the other members have taken the same step."""
 MAX_RELATIVE_DISAGREEMENT = 0.3
 """The distance between the merged step and a member's own, relative to the latter, up to which they are the same."""
+USUAL_MULTIPLE_OF_FIRST_MOMENT = 2.0
+"""After one merge, a server optimizer's first moment is only a tenth of the mean update, which must still be ordinary."""
 MERGE_ROUNDING_ERROR = 1e-5
 """The relative error up to which the mean of equal models is the same model."""
 
@@ -81,6 +85,17 @@ def find_oversized_updates(updates: Sequence[Mapping[TensorRole, UpdateNorms]]) 
     return found
 
 
+def _infer_usual_norm(rule: Rule | None, model: TensorElementReader) -> float:
+    """Estimate the usual norm under a rule that takes short steps, whose model can stay far smaller than any update."""
+    if isinstance(rule, NormClipping):  # It leaves no trace of the updates' size, but limits every update itself.
+        return math.inf
+    if not isinstance(rule, AdaptiveServerOptimizer):
+        return 0.0
+    parts = iter_tensor_element_batches(model.schema)
+    moments = (model.read(part) for part in parts if part.tensor.name.endswith(FIRST_MOMENT_TENSOR_SUFFIX))
+    return USUAL_MULTIPLE_OF_FIRST_MOMENT * math.sqrt(sum(np.square(each, dtype=np.float64).sum() for each in moments))
+
+
 @dataclass(frozen=True, slots=True)
 class _ScaledStep:
     """Sketches of a base model and of a scaled update to it, and that update's norm relative to its limit."""
@@ -108,9 +123,11 @@ class UpdateGuard:
     Args:
         limits: Whether the caller scales oversized updates down. Otherwise, it only reports them, and a sample of a
             large model is measured.
+        rule: The swarm's merge rule, which may tell a member without earlier updates how large the others' are.
     """
 
-    def __init__(self, *, limits: bool) -> None:
+    def __init__(self, *, limits: bool, rule: Rule | None = None) -> None:
+        self._rule = rule
         self._limits = limits
         self._history: dict[TensorRole, deque[float]] = defaultdict(lambda: deque(maxlen=MAX_HISTORY_LENGTH))
         self._last_scaled: _ScaledStep | None = None
@@ -147,6 +164,8 @@ class UpdateGuard:
             norms.pop(TensorRole.RUNNING_STATISTICS, None)  # They start as placeholders.
         has_history = all(len(self._history[role]) >= MIN_HISTORY_LENGTH for role in norms)
         excess = _find_excess(norms, self._history, 0.0 if has_history else self._assumed_norm)
+        if excess is not None and not has_history:
+            excess = _find_excess(norms, self._history, max(self._assumed_norm, _infer_usual_norm(self._rule, base)))
         last_scaled, self._last_scaled = self._last_scaled, None
         self._withheld = None
         # A large first step is often right. That doubt justifies a cautious round, but not a mere warning.

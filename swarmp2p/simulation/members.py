@@ -291,7 +291,7 @@ class SimulatedMember:
         if LearnerCapabilities(learner).shares_statistics:
             return False
         if self._guard is None:
-            self._guard = UpdateGuard(limits=terms.limits_updates)
+            self._guard = UpdateGuard(limits=terms.limits_updates, rule=terms.rule)
         weights = memory_map_model_file(self._weights)
         base = memory_map_model_file(head)
         oversized = self._guard.review(weights, base, is_initial_model=self._update_count == 1)

@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 def create_update_guard(ctx: Context) -> UpdateGuard:
     """Return the guard for a peer's updates, which limits them if its settings and its swarm call for that."""
-    return UpdateGuard(limits=should_limit_updates(ctx.settings, ctx.config.max_rounds))
+    return UpdateGuard(limits=should_limit_updates(ctx.settings, ctx.config.max_rounds), rule=ctx.rule)
 
 
 def should_limit_updates(settings: PeerSettings, max_rounds: int) -> bool:
