@@ -69,7 +69,8 @@ def _derive_grace_periods(draft: Manifest, names: Collection[str], shortest: int
     may_wait = "grace" in names and ("offline_grace" in names or draft.offline_grace)
     if not may_wait or draft.every or draft.max_rounds == UNLIMITED_ROUNDS:
         download = 8 * draft.size / ASSUMED_LINK_BITS_PER_SECOND
-        lag = math.ceil(max(download, ADVISED_GRACE_TO_TRAINING_TIME_RATIO * draft.interval_seconds))
+        share = 1 if draft.max_rounds == UNLIMITED_ROUNDS else ADVISED_GRACE_TO_TRAINING_TIME_RATIO
+        lag = math.ceil(max(download, share * draft.interval_seconds))
         return {"grace": max(earlier.grace, shortest, lag), "offline_grace": earlier.offline_grace}
     if not draft.can_shorten_grace:
         grace = max(shortest, SLOW_SUBMISSION_SECONDS)
