@@ -17,6 +17,8 @@ TrainingRole: TypeAlias = Literal["trains", "finished", "evaluates", "unchanged"
 UNWEIGHTED_RULES = frozenset({"coordinate_median", "trimmed_mean", "krum", "multi_krum"})
 MIN_MERGES_FOR_WARNING = 2
 """The number of missed or unchanged merges below which a member may just have had a slow start."""
+MAX_WITHHELD_MERGES = 4
+"""The number of first merges in which healthy members of an endless swarm may withhold updates, of norms up to 100,000."""
 
 _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "trains": "",
@@ -88,6 +90,7 @@ def list_contributions(
     *,
     rule: str,
     is_paced: bool,
+    is_endless: bool = False,
 ) -> tuple[Contribution, ...]:
     """Return the contributions of all present and former members, sorted by name.
 
@@ -97,6 +100,7 @@ def list_contributions(
         names: The display names, by owner or node key.
         rule: The ID of the merge rule.
         is_paced: Whether the swarm merges at fixed times. Devices that are mostly off are normal there.
+        is_endless: Whether the swarm has no round limit, so that members withhold large first updates.
     """
     name_by_owner = {
         owner: names.get(bytes.fromhex(owner)) or names.get(bytes.fromhex(member.key)) or f"0x{owner}"
@@ -104,10 +108,11 @@ def list_contributions(
     }
     total_weight = _total_weight(tally, name_by_owner)
     ignores_weights = rule.partition("/")[0] in UNWEIGHTED_RULES
+    may_withhold = is_endless and tally.merges <= MAX_WITHHELD_MERGES
     contributions = []
     for text, member in tally.members.items():
         owner = bytes.fromhex(text)
-        role, since = _find_role(member, notices.get(owner), tally.head_round)
+        role, since = _find_role(member, notices.get(owner), tally.head_round, may_withhold=may_withhold)
         missed = member.possible_merges - member.merges
         shares = member.equal_shares if ignores_weights else member.weighted_shares
         is_expected = role == "trains" and not is_paced
@@ -140,16 +145,19 @@ def _total_weight(tally: MergeTally, name_by_owner: Mapping[str, str]) -> int:
     return (present | former).total()
 
 
-def _find_role(member: MemberTally, notice: RoleNotice | None, model_round: int) -> tuple[TrainingRole, int | None]:
+def _find_role(
+    member: MemberTally, notice: RoleNotice | None, model_round: int, *, may_withhold: bool
+) -> tuple[TrainingRole, int | None]:
     if member.is_observer:
         return "observes", None
     is_recent = notice is not None and member.last_merged_round <= notice.until  # It is repeated in each round.
     if notice is not None and is_recent and notice.role != "trains" and notice.since <= model_round:
         return notice.role, notice.since
     # Without a notice, as from earlier releases, an uncompressed update shows that it is just the previous model.
-    if member.unchanged_merges and member.last_merged_weight == 1 < member.weight:
+    unchanged = 0 if may_withhold and member.unchanged_merges == member.merges else member.unchanged_merges
+    if unchanged and member.last_merged_weight == 1 < member.weight:
         return "finished", member.unchanged_since
-    if member.unchanged_merges == member.merges >= MIN_MERGES_FOR_WARNING:
+    if unchanged == member.merges >= MIN_MERGES_FOR_WARNING:
         return "unchanged", member.unchanged_since
     return "left" if member.has_left else "trains", None
 

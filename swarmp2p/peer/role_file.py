@@ -10,6 +10,7 @@ from swarmp2p.common.home import RECORD_FOLDER
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
 from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.contributions import Contribution, RoleNotice, TrainingRole, list_contributions
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.merge_tally import MergeTally
@@ -54,7 +55,14 @@ class KnownRoles:
         """Combine the roles with the counts in `tally`. Without one, the contributions are unknown."""
         if tally is None:
             return ()
-        return list_contributions(tally, self.notices, names, rule=manifest.rule, is_paced=bool(manifest.every))
+        return list_contributions(
+            tally,
+            self.notices,
+            names,
+            rule=manifest.rule,
+            is_paced=bool(manifest.every),
+            is_endless=manifest.max_rounds == UNLIMITED_ROUNDS,
+        )
 
 
 def _path(home: Path, contract: Address) -> Path:

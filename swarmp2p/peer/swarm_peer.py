@@ -552,7 +552,7 @@ class SwarmPeer:
         ctx = self._ctx
         members = members_without_final_model(ctx.view, ctx.store, ctx.view.block_timestamp)
         names = ctx.member_names() if members and self._hosted else {}
-        others = (member for member in members if member.address != ctx.store.me)
+        others = (member for member in members if member.address != ctx.store.me and member.owner not in ctx.revoked)
         return tuple(sorted(names.get(member.owner, f"0x{member.address.hex()}") for member in others))
 
     def _warn_of_members_without_final_model(self) -> None:

@@ -4,6 +4,7 @@ The swarm exists from the moment when its manifest is written. Before that, nobo
 arguments may still change.
 """
 
+import logging
 import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
@@ -26,6 +27,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.terms.roster_facts import HelpingFounder
+from swarmp2p.control.terms.summary import sparse_update_aggregation_warning
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
@@ -63,6 +65,8 @@ from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,6 +292,8 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
         if learner is not None:
             await LearnerThread(learner).call(adopt_training_method)
     require_options_fit_terms(setup.options, terms)
+    if warning := sparse_update_aggregation_warning(terms):
+        _log.warning("%s", warning)
 
 
 def _choose_chain(home: Home, settings: NodeSettings, draft: Manifest, validators: bool | None) -> NodeSettings:
