@@ -45,11 +45,13 @@ class MemoryChain:
     Each call is mined immediately. Block times come from the `now` function.
     """
 
-    def __init__(self, config: Config, now: Callable[[], float]) -> None:
+    def __init__(self, config: Config, now: Callable[[], float], address: Address = MEMORY_CONTRACT_ADDRESS) -> None:
         self._now = now
+        self.address = address
+        """The address of the swarm's contract."""
         salt = keccak256(b"memory chain" + config.genesis + config.manifest)
         self.model = ContractModel.deploy(config, salt, keccak256, Block(1, int(now())))
-        domain = Domain(MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, salt)
+        domain = Domain(MEMORY_CHAIN_ID, self.address, salt)
         self.domain = domain_separator(domain, keccak256)
         self._mined = trio.Event()
         self.records: list[SwarmContractEvent] = []
@@ -96,7 +98,7 @@ class MemoryChain:
         """Return the chain data that an audit of this swarm needs."""
         model = self.model
         return SwarmStateAndHistory(
-            MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, self.domain, model.config, model.state(), dict(model.results),
+            MEMORY_CHAIN_ID, self.address, self.domain, model.config, model.state(), dict(model.results),
             tuple(self.records),
         )  # fmt: skip
 
@@ -117,6 +119,7 @@ class InMemorySwarmContractClient:
 
     def __init__(self, chain: MemoryChain, account: Address) -> None:
         self._chain = chain
+        self.address = chain.address
         self.account = account
 
     async def config(self) -> Config:

@@ -250,7 +250,7 @@ def test_scaffold_converges_with_other_merge_settings(settings: dict[str, Any]) 
     assert float((history.final["weight"] - pooled_optimum([0, 1, 2])).norm()) < 2e-3
 
 
-@pytest.mark.parametrize("method", ["ditto;lambda=2", "fedbn", "fedprox;mu=2", *long_cases(["scaffold"])])
+@pytest.mark.parametrize("method", ["ditto;lambda=2", "fedbn", *long_cases(["fedprox;mu=2", "scaffold"])])
 async def test_peers_produce_the_same_models_as_a_simulation(tmp_path: Path, method: str) -> None:
     first, apply = tmp_path / "first.safetensors", "nesterov;momentum=0.5"
     save_initial_model(normed(), first, method=method)

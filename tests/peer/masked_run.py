@@ -11,6 +11,7 @@ right after each time that she masks an update.
 """
 
 import contextlib
+import pickle
 import shutil
 import sqlite3
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -21,25 +22,25 @@ from typing import Any, TypeAlias
 import numpy as np
 import pytest
 import trio
+import trio.testing
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from safetensors.numpy import load
 
-from swarmp2p import SwarmPeer
 from swarmp2p.common.home import KEY_FILE
-from swarmp2p.common.identity import Key, load_key, save_key
-from swarmp2p.control.admin.node_keys import name_key
-from swarmp2p.control.audit.chain_data import SwarmStateAndHistory, read_chain_data
-from swarmp2p.control.chain.contract import SwarmContract
-from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.terms.founder_agreement import Consent
-from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.common.identity import Key, save_key
+from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
 from swarmp2p.core.actions import MaskDraft
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.contract_events import Enrolled, SwarmContractEvent, UnseenCall
+from swarmp2p.core.contract_events import Enrolled, NameKeyCall, SwarmContractEvent, UnseenCall
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, Digest, Phase, bitmap_of
+from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.peer.round.masking import SecureAggregationMasker, masking_group_public_keys
-from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
+from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
+from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
+from swarmp2p.testing.memory_swarm import MemorySwarm
+from tests.peer.virtual_clock import use_virtual_time
+from tests.quick_swarm import open_quick_swarm
 
 VICTIM, *OTHERS = HONEST = ("alice", "bob", "carol")
 FINISHES = "bob"
@@ -48,7 +49,7 @@ COLLUDERS = ("dave", WITHHOLDS, AGAIN)
 SIZE = 4096
 """Elements of the model."""
 RULE = "weighted_mean;range=1.0;top=10;wire=masked"
-SETTINGS = {"f": 2, "min_updates": 4, "grace": 10, "collect_timeout": 12}
+SETTINGS = {"f": 2, "min_updates": 4, "grace": 10, "collect_timeout": 12, "settings": LOCAL_SETTINGS}
 MADE_UP = (200, 201)
 
 
@@ -130,15 +131,23 @@ class LyingNode:
         """Intercept the victim's contract reads."""
 
         def changed(name: str, change: Callable[[Any], Any]) -> None:
-            right: Callable[..., Awaitable[Any]] = getattr(SwarmContract, name)
+            right: Callable[..., Awaitable[Any]] = getattr(InMemorySwarmContractClient, name)
 
-            async def read(contract: SwarmContract, *args: Any) -> Any:
+            async def read(contract: InMemorySwarmContractClient, *args: Any) -> Any:
                 answer = await right(contract, *args)
                 return change(answer) if contract.account == self._held.keys[VICTIM].address else answer
 
-            patched.setattr(SwarmContract, name, read)
+            patched.setattr(InMemorySwarmContractClient, name, read)
 
-        changed("_decode_state_cached", self._view)
+        async def wait_for_change(contract: InMemorySwarmContractClient, seen: View | None, timeout: float) -> View:
+            with trio.move_on_after(timeout):
+                while await contract.state() == seen:
+                    with trio.move_on_after(1):  # A lie can end without a new block.
+                        await contract._chain.wait_for_block()
+            return await contract.state()
+
+        patched.setattr(InMemorySwarmContractClient, "wait_for_change", wait_for_change)
+        changed("state", self._view)
         changed("addresses", self._addresses)
         changed("enrolments", self._enrolments)
 
@@ -246,7 +255,7 @@ def recording_mask(held: Held, folder: Path, node: LyingNode) -> Any:
     return mask
 
 
-async def run(swarm: LocalSwarm, held: Held) -> None:
+async def run(swarm: MemorySwarm, held: Held) -> None:
     """Run all members until the swarm stops."""
     ends = {WITHHOLDS: 1, VICTIM: 2}
     """Each of these members crashes after masking this many updates, before it submits the last one."""
@@ -257,8 +266,7 @@ async def run(swarm: LocalSwarm, held: Held) -> None:
                 del ends[name]
                 raise SimulatedCrash
 
-        options = {**swarm.options(name), **options}
-        async with SwarmPeer.open(swarm.manifest, learner=learner, weight=10, on_step=on_step, **options) as peer:
+        async with swarm.peer(name, learner, on_step=on_step, **options) as peer:
             async for _ in peer.rounds():
                 pass
 
@@ -270,7 +278,7 @@ async def run(swarm: LocalSwarm, held: Held) -> None:
         else:
             return
         if name == WITHHOLDS:
-            await rotate_node_key(swarm, held)
+            rotate_node_key(swarm, held)
             name = AGAIN
         await run_learner(name, learner, invitation=None)
 
@@ -278,33 +286,39 @@ async def run(swarm: LocalSwarm, held: Held) -> None:
         async with trio.open_nursery() as nursery:
             for number, name in enumerate((*HONEST, *COLLUDERS[:2])):
                 nursery.start_soon(come_back, name, Walker(number, 4 if name == FINISHES else 1000))
-        held.evidence = await read_chain_data(load_manifest(swarm.manifest))
 
 
-async def rotate_node_key(swarm: LocalSwarm, held: Held) -> None:
+def rotate_node_key(swarm: MemorySwarm, held: Held) -> None:
     """Register a new node key, in a new home, for the member that withheld its update."""
-    owner, key, manifest = held.keys[WITHHOLDS], Key.generate(), load_manifest(swarm.manifest)
-    save_key(key, swarm.home(AGAIN) / KEY_FILE)
-    held.keys[AGAIN] = key
-    async with RpcClient(manifest.rpc) as rpc:
-        domain = await SwarmContract(rpc, manifest.contract, owner.secret).domain()
-    consent = Consent.by(key, owner.address, manifest.chain_id, manifest.contract, domain)
-    await name_key(manifest, owner, consent)
+    owner = held.keys[WITHHOLDS].address
+    held.keys[AGAIN] = Key.from_seed(AGAIN)
+    save_key(held.keys[AGAIN], swarm.folder / AGAIN / KEY_FILE)
+    key = held.keys[AGAIN].address
+    swarm.chain.transact(lambda model: model.name_key(owner, key, key), NameKeyCall(owner, key))
 
 
 def live_through_it(folder: Path) -> Held:
-    """Run the scenario and return what was recorded."""
-    held, names = Held(), [*HONEST, *COLLUDERS[:2]]
-    with (
-        pytest.MonkeyPatch.context() as patched,
-        local_swarm(
-            {"way": np.zeros(SIZE, np.float32)}, names, rounds=3, folder=folder, rule=RULE, **SETTINGS
-        ) as swarm,
-    ):
-        held.keys = {name: load_key(swarm.home(name) / KEY_FILE) for name in names}
-        node = LyingNode(held)
+    """Run the scenario on the virtual clock, and return what was recorded."""
+    held = Held()
+    node = LyingNode(held)
+    clock = trio.testing.MockClock(autojump_threshold=0)
+
+    async def found_and_run() -> None:
+        weights = {"way": np.zeros(SIZE, np.float32)}
+        names = [*HONEST, *COLLUDERS[:2]]
+        async with open_quick_swarm(
+            weights, names, rounds=3, folder=folder, rule=RULE, content=EmbeddedStore, **SETTINGS
+        ) as swarm:
+            swarm.keys = held.keys = dict(swarm.keys)
+            for name in [*swarm.stores]:  # The homes must hold the content, as they do on a real machine.
+                swarm.stores.pop(name).close()
+            await run(swarm, held)
+            held.evidence = swarm.chain.evidence()
+            held.chain = pickle.dumps((swarm.chain.records, swarm.chain.model.events, swarm.chain.model.addresses))
+
+    with pytest.MonkeyPatch.context() as patched:
+        use_virtual_time(clock, patched)
         node.deceive(patched)
         patched.setattr(SecureAggregationMasker, "mask", recording_mask(held, folder, node))
-        trio.run(run, swarm, held)
-        held.chain = contents(folder / "chain")
+        trio.run(found_and_run, clock=clock)
     return held

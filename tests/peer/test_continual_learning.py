@@ -43,7 +43,7 @@ def test_the_timeouts_follow_from_the_pace():
     ("settings", "minimum"), [({}, 2), ({"every": None}, 2), ({"rule": "weighted_mean;wire=masked"}, 3)]
 )
 async def test_a_round_needs_enough_members_with_data_and_the_others_get_its_model(
-    tmp_path, virtual_time, settings, minimum
+    tmp_path, virtual_time, few_threads, settings, minimum
 ):
     learners = [Buffered(1) for _ in "abcd"]
     pause = 2 * HOUR if "every" not in settings else 200
@@ -64,7 +64,9 @@ async def test_a_round_needs_enough_members_with_data_and_the_others_get_its_mod
 
 
 @pytest.mark.integration
-async def test_an_unlimited_daily_swarm_stops_when_every_budget_is_spent(tmp_path, virtual_time, monkeypatch):
+async def test_an_unlimited_daily_swarm_stops_when_every_budget_is_spent(
+    tmp_path, virtual_time, few_threads, monkeypatch
+):
     learners = [Buffered(1), Buffered(2)]
     async with open_swarm(tmp_path, "ab", every=DAY) as swarm, AsyncExitStack() as stack:
         for name, learner in zip("ab", learners, strict=True):
@@ -78,7 +80,7 @@ async def test_an_unlimited_daily_swarm_stops_when_every_budget_is_spent(tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("days", [2, 30])
-async def test_five_members_follow_drifting_data_unattended(tmp_path, virtual_time, caplog, days):
+async def test_five_members_follow_drifting_data_unattended(tmp_path, virtual_time, few_threads, caplog, days):
     """The true mean rises by 1 each hour. Two members are off at night, and all restart and lack data at random."""
     served = {"latest": [], "best": []}
 

@@ -30,12 +30,7 @@ from tests.peer.masked_run import (
     live_through_it,
 )
 
-pytestmark = [
-    pytest.mark.integration,
-    # py-libp2p leaves sockets and streams of an ended host to the garbage collector
-    pytest.mark.filterwarnings("ignore::ResourceWarning"),
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-]
+pytestmark = pytest.mark.integration
 
 CHANCE = 8 / SIZE**0.5
 """Random noise exceeds this correlation with an update once in 10^15 times."""

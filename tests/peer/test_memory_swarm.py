@@ -33,7 +33,7 @@ async def test_peers_merge_until_the_swarm_stops(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-async def test_swarm_is_abandoned_if_an_initial_member_never_joins(tmp_path: Path) -> None:
+async def test_swarm_is_abandoned_if_an_initial_member_never_joins(tmp_path: Path, virtual_time) -> None:
     names, timing = NAMES[:2], {"collect_timeout": 1, "merge_timeout": 1, "abandon_after": 3}
     async with open_quick_swarm(start(SMALL), NAMES[:3], rounds=4, folder=tmp_path, **timing) as swarm:
         with trio.fail_after(60):
@@ -58,7 +58,7 @@ async def test_one_leader_and_four_make_the_same_models(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-async def test_swarm_finishes_despite_message_loss_and_delay(tmp_path: Path) -> None:
+async def test_swarm_finishes_despite_message_loss_and_delay(tmp_path: Path, virtual_time) -> None:
     async with open_quick_swarm(start(SMALL), NAMES, rounds=6, folder=tmp_path, seed=SEED) as swarm:
         swarm.network.loss, swarm.network.delay = 0.5, (0.0, 0.05)
         with trio.fail_after(60):
@@ -67,7 +67,7 @@ async def test_swarm_finishes_despite_message_loss_and_delay(tmp_path: Path) -> 
 
 
 @pytest.mark.integration
-async def test_partitioned_member_catches_up_after_reconnecting(tmp_path: Path) -> None:
+async def test_partitioned_member_catches_up_after_reconnecting(tmp_path: Path, virtual_time) -> None:
     heads: dict[str, str] = {}
     applied: dict[str, list[int]] = {name: [] for name in NAMES}
 
@@ -134,7 +134,7 @@ async def test_swarm_finishes_despite_cancellation_at_any_step(
 
 
 @pytest.mark.integration
-async def test_member_that_serves_corrupt_content_is_excluded(tmp_path: Path) -> None:
+async def test_member_that_serves_corrupt_content_is_excluded(tmp_path: Path, virtual_time) -> None:
     """Its slices are downloaded from the members that recomputed them."""
     heads: dict[str, str] = {}
 

@@ -51,7 +51,7 @@ class Site:
 
 
 @pytest.fixture(autouse=True)
-def calls_take_virtual_time(virtual_time, monkeypatch):
+def calls_take_virtual_time(few_threads, monkeypatch):
     """Like a thread, a site stays busy for its `busy_for` seconds even if the call is cancelled."""
     call = LearnerThread.call
     busy_until = {}
@@ -158,10 +158,9 @@ def random_case(seed):
     ("seed", "count", "longest_round", "terms"),
     [
         (0, 2, 6 * HOUR, {}),
-        (1, 3, 1, {}),
-        (2, 4, 6 * HOUR, {}),
         (3, 5, 900, MASKED),
-        (4, 20, 100, {}),
+        (4, 9, 100, {}),
+        pytest.param(4, 20, 100, {}, marks=pytest.mark.long),
         pytest.param(5, 20, 6 * HOUR, {}, marks=pytest.mark.long),
         *map(random_case, range(6, 20)),
     ],

@@ -5,12 +5,15 @@ from functools import partial
 import pytest
 
 from swarmp2p.studies.documents import BODY_TYPES
+from tests.long_runs import long_cases
 from tests.studies import attacks
 
 pytestmark = [pytest.mark.integration, pytest.mark.independent]
 
 FIELDS = [(kind, field) for kind, body in BODY_TYPES.items() for field in body.model_fields if field != "kind"]
 FIELDS += [(None, field) for field in ("version", "consortium", "author", "time", "body")]
+SAMPLED_FIELDS = [*dict(FIELDS).items()]
+"""One field of each kind of document."""
 
 
 def test_unaltered_documents_of_every_kind_are_accepted_and_lead_to_training(play):
@@ -21,7 +24,9 @@ def test_unaltered_documents_of_every_kind_are_accepted_and_lead_to_training(pla
     assert not south.refusals
 
 
-@pytest.mark.parametrize(("kind", "field"), FIELDS)
+@pytest.mark.parametrize(
+    ("kind", "field"), [*SAMPLED_FIELDS, *long_cases(each for each in FIELDS if each not in SAMPLED_FIELDS)]
+)
 def test_promises_hold_when_a_field_is_altered(play, caplog, kind, field):
     south = play(partial(attacks.alter_field, kind, field), seed=f"{kind} {field}")
     assert south.refusals
@@ -29,7 +34,7 @@ def test_promises_hold_when_a_field_is_altered(play, caplog, kind, field):
     assert "Unexpected error" not in caplog.text
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, 1, *long_cases(range(2, 8))])
 def test_promises_hold_when_documents_are_replayed_withheld_and_reordered(play, caplog, seed):
     play(attacks.replay_withhold_and_reorder, seed)
     assert "Unexpected error" not in caplog.text

@@ -1,37 +1,33 @@
 """A founder and its devices on the virtual clock. They start as real members do, but the chain and network are in memory."""
 
-import json
 import shutil
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
-import httpx
 import numpy as np
 import pytest
 import trio
 
 from swarmp2p import PeerSettings, SwarmError, SwarmPeer
 from swarmp2p.common.home import KEY_FILE
-from swarmp2p.common.http_responses import Response
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founder_signatures
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.roster_facts import AutomaticRenewal
 from swarmp2p.core.config import UNLIMITED_ROUNDS
-from swarmp2p.core.errors import PeerUnreachable, TransactionFailed
+from swarmp2p.core.errors import TransactionFailed
 from swarmp2p.peer import proposals
-from swarmp2p.peer.hosting import founder_contact, hosted_member, joining
-from swarmp2p.peer.hosting.admission import MemberTicketServer
+from swarmp2p.peer.hosting import hosted_member
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
-from swarmp2p.peer.hosting.ticket_planning import format_ticket
 from swarmp2p.peer.roster_file import ROSTER_FILE
 from swarmp2p.peer.startup import OpenedPeerResources
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_content import MemoryStore
+from tests.peer.hosting.memory_tickets import answer_tickets_in_memory
+from tests.peer.virtual_clock import avoid_threads
 from tests.peer.virtual_swarm import merges_of
 from tests.quick_swarm import open_quick_swarm
 
@@ -78,7 +74,6 @@ class VirtualFleet:
         self.keys = dict(swarm.keys)
         self.cut_off = set()
         self.blocks_votes = False
-        self.server = None
         self._nursery = nursery
         self._runs = {}
 
@@ -255,36 +250,16 @@ def _connect_to_memory(fleet, patch):
                 terms, swarm.chain.model.config, home, control, host, now=time.time, roster=roster
             )
 
-    def answer_tickets(context, setup, records, exchange, seats):
-        fleet.server = MemberTicketServer(context, setup.manifest, records, exchange, seats, setup.report)
-        context.unused_tickets = fleet.server.awaited_names
-        return fleet.server
-
-    class Client(TicketClient):
-        def __init__(self, ticket, key, stack):
-            super().__init__(ticket, key, stack)
-            self.caller = key.address
-
-        async def _post(self, target, fields):
-            sides = {fleet.address(name) for name in fleet.cut_off}
-            if FOUNDER not in fleet.peers or (self.caller in sides) != (FOUNDER in fleet.cut_off):
-                raise PeerUnreachable("The founder is off, or cut off.")
-            request = json.dumps(fields | {"proof": self._proof}).encode()
-            status, headers, body = await fleet.server.answer(self.caller, target, request)
-            return Response(status, httpx.Headers(headers), body)
-
     async def execute_unless_blocked(self, vote, signatures):
         if fleet.blocks_votes:
             raise TransactionFailed("The chain does not take this vote.")
         return await execute(self, vote, signatures)
 
-    def format_with_an_address(peer, issued):
-        return format_ticket(issued, "fleet", peer.context.key, ["/ip4/192.0.2.1/tcp/4001"], peer.context.home.path)
+    def reaches_founder(caller):
+        return FOUNDER in fleet.peers and (caller in map(fleet.address, fleet.cut_off)) == (FOUNDER in fleet.cut_off)
 
+    avoid_threads(patch)
+    answer_tickets_in_memory(patch, reaches_founder)
     patch.setattr(hosted_member, "open_resources", open_resources)
-    patch.setattr(hosted_member, "_answer_tickets", answer_tickets)
-    patch.setattr(joining, "TicketClient", Client)
-    patch.setattr(founder_contact, "TicketClient", Client)
-    patch.setattr(SwarmPeer, "_format_ticket", format_with_an_address)
     patch.setattr(InMemorySwarmContractClient, "execute", execute_unless_blocked)
     patch.setattr(proposals, "PROPOSAL_DIRECTORY_POLL_INTERVAL", 5)

@@ -14,7 +14,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
 from swarmp2p.ml.merge.genesis import initial_model_file
-from swarmp2p.ml.merge.registry import BUILTIN_RULES, rule_from_id
+from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.round.residual import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.testing.local_swarm import local_draft
@@ -29,7 +29,7 @@ from tests.quick_swarm import open_quick_swarm
 pytestmark = pytest.mark.integration
 
 QUICK_RULES = ("fedadam", "norm_clipping")
-"""A rule with a state and a robust one. Other tests in this module run `krum` and `weighted_mean`."""
+"""A rule with a state and a robust one. tests/combinations compares every rule with a reference."""
 QUICK_WIRES = ("int4",)
 
 
@@ -44,9 +44,9 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Plain:
     return swarm, learners, load_file(folder / "head.safetensors")["mean"]
 
 
-@pytest.mark.parametrize("name", [*QUICK_RULES, *long_cases(sorted({*BUILTIN_RULES} - {*QUICK_RULES}))])
-async def test_members_agree_on_the_model_with_each_builtin_rule(tmp_path: Path, name: str) -> None:
-    swarm, learners = await run(tmp_path, name, members=3 if name in QUICK_RULES else 5)
+@pytest.mark.parametrize("name", QUICK_RULES)
+async def test_a_rule_sets_the_leaders_and_hides_its_state_from_learners(tmp_path: Path, name: str) -> None:
+    swarm, learners = await run(tmp_path, name, members=3)
     rule = rule_from_id(swarm.manifest.rule)
     assert swarm.manifest.k_max == rule.max_leaders
     head = load_file(tmp_path / "head.safetensors")

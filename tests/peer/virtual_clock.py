@@ -1,0 +1,88 @@
+"""The virtual clock on which whole peers run."""
+
+import math
+import sys
+import time
+from contextlib import suppress
+from contextvars import copy_context
+
+import trio
+
+from swarmp2p.core.errors import ContentUnavailable
+from swarmp2p.peer import startup
+from swarmp2p.peer.context import ChainCorrectedClock
+from swarmp2p.peer.round.merge import ValidatingUpdateReader
+
+LOCAL_TIMERS = [
+    "proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
+    "status.STATUS_POLL_INTERVAL",
+    "status_text.FIRST_WAIT_REMINDER_DELAY",
+    "round_log.LOG_MESSAGE_POLL_INTERVAL",
+    "main_loop.CLOCK_JUMP_CHECK_INTERVAL",
+    "evaluation.statement_sync.EVALUATION_SYNC_IDLE_POLL_INTERVAL",
+]
+"""The timers with which a peer looks at its own files, clock and log. They play no part in a round."""
+MODULES_THAT_NEED_THREADS = ("swarmp2p.peer.round.merge", "swarmp2p.peer.hosting.ticket_server")
+"""Their blocking calls wait for the event loop."""
+CHUNK_POLL_INTERVAL = 0.05
+
+
+def use_virtual_time(clock, patch):
+    """Put peers on trio's mock `clock`, which stands still while a thread works."""
+    run_sync = trio.to_thread.run_sync
+    read_chunk = ValidatingUpdateReader._read
+    busy_threads = 0
+
+    def count_threads(change):
+        nonlocal busy_threads
+        busy_threads += change
+        clock.autojump_threshold = math.inf if busy_threads else 0
+
+    async def run_with_stopped_clock(*arguments, **options):
+        count_threads(1)
+        try:
+            return await run_sync(*arguments, **options)
+        finally:
+            count_threads(-1)
+
+    async def sleep_for_thread():
+        count_threads(-1)
+        try:
+            await trio.sleep(CHUNK_POLL_INTERVAL)
+        finally:
+            count_threads(1)
+
+    def read_with_running_clock(reader, digest, index):
+        """A merge waits for its downloads in a thread, and they may need a timeout to end."""
+        while not reader.downloads_done.is_set():
+            with suppress(ContentUnavailable):
+                return reader._serve_chunk(digest, index)
+            trio.from_thread.run(sleep_for_thread)
+        return read_chunk(reader, digest, index)
+
+    def now():
+        return 1_800_000_000 + clock.current_time()
+
+    patch.setattr(trio.to_thread, "run_sync", run_with_stopped_clock)
+    patch.setattr(ValidatingUpdateReader, "_read", read_with_running_clock)
+    patch.setattr(time, "time", now)
+    patch.setattr(startup, "ChainCorrectedClock", lambda _: ChainCorrectedClock(now, now))
+    for timer in LOCAL_TIMERS:
+        patch.setattr(f"swarmp2p.peer.{timer}", 3600)
+
+
+def avoid_threads(patch):
+    """Run blocking calls in the event loop, which is faster and fixes their order. Learners must never wait.
+
+    The frequent samples of where a round's time goes then mean nothing, and are left out.
+    """
+    run_in_thread = trio.to_thread.run_sync
+
+    async def run_sync(function, *arguments, **options):
+        if sys._getframe(1).f_globals["__name__"] in MODULES_THAT_NEED_THREADS:
+            return await run_in_thread(function, *arguments, **options)
+        await trio.lowlevel.checkpoint()
+        return copy_context().run(function, *arguments)
+
+    patch.setattr(trio.to_thread, "run_sync", run_sync)
+    patch.setattr("swarmp2p.peer.round_times.SAMPLE_INTERVAL", 3600)
