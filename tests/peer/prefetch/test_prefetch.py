@@ -120,7 +120,7 @@ async def test_a_new_plan_replaces_the_running_downloads(nursery):
     peer = Peer(collecting(submitted=0b10), a_store(held={HEAD}), content)
     running, started = set(), []
 
-    async def download(digest, size, *, prefer):
+    async def download(digest, size, *, prefer, awaits_hub: bool):
         started.append(digest)
         running.add(number := len(started))
         try:
