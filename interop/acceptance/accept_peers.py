@@ -101,6 +101,11 @@ def test_an_interrupted_suite_leaves_no_process(tmp_path, interrupt):
         started.read_text()
         processes = suite.children(recursive=True)
         suite.send_signal(interrupt)
+        try:
+            suite.wait(timeout=60)
+        except psutil.TimeoutExpired:
+            suite.kill()
+            raise
     assert len(processes) >= 3  # The chain, the peer and its child.
     _, remaining = psutil.wait_procs(processes, timeout=30)
     survivors = [process for process in remaining if process.status() != psutil.STATUS_ZOMBIE]

@@ -30,7 +30,9 @@ def pytest_runtest_call(item):
     """Report a violation by its message alone, because its traceback says nothing about the peer."""
     try:
         return (yield)
-    except ExceptionGroup as group:  # pytest-trio runs each test in a nursery.
+    except BaseExceptionGroup as group:  # pytest-trio runs each test in a nursery.
+        if group.subgroup(KeyboardInterrupt):  # pytest would take the group for a failure, and start the next scenario.
+            raise KeyboardInterrupt from None
         violation, *others = group.exceptions
         if others or not isinstance(violation, Violation):
             raise
