@@ -12,6 +12,8 @@ from tools.revisions import checkout
 
 RELEASE_0_4_0 = "632d3d0e"
 NATS = {"founder": "ordinary", "north": "ordinary", "south": "random ports"}
+FIVE_NATS = NATS | {"east": "ordinary", "west": "ordinary"}
+SPARSE_NATS = FIVE_NATS | {f"site{number}": "random ports" for number in range(3)}
 IDLE_SECONDS = 330
 """A whole number of ping intervals and of long polls."""
 MAX_IDLE_MB_PER_HOUR = 0.3
@@ -23,9 +25,10 @@ def stack():
         yield stack
 
 
-def test_idle_traffic(stack, tmp_path):
-    swarm = RoamingSwarm(stack, tmp_path, NATS | {"east": "ordinary", "west": "ordinary"}, relays=2)
-    swarm.start(every=3600, min_updates=5)
+@pytest.mark.parametrize("nats", [FIVE_NATS, SPARSE_NATS], ids=["small", "sparse"])
+def test_idle_traffic(stack, tmp_path, nats):
+    swarm = RoamingSwarm(stack, tmp_path, nats, relays=2)
+    swarm.start(every=3600, min_updates=len(nats))
     swarm.wait(lambda: all(swarm.events(name, "merged") for name in swarm.members))
     time.sleep(60)
     before = {name: swarm.traffic(name) for name in swarm.members if name != swarm.founder}
@@ -58,10 +61,11 @@ def test_no_false_loss_on_a_full_link_or_at_a_starved_member(stack, tmp_path):
     assert not [event for event in ended if event["is_lost"]]
 
 
+@pytest.mark.parametrize("nats", [NATS, SPARSE_NATS], ids=["small", "sparse"])
 @pytest.mark.parametrize("old", [("founder", "relay0"), ("north", "south")], ids="-".join)
-def test_members_and_relays_of_0_4_0_train_with_new_ones(stack, tmp_path, old):
+def test_members_and_relays_of_0_4_0_train_with_new_ones(stack, tmp_path, old, nats):
     code = stack.enter_context(checkout(RELEASE_0_4_0))
-    swarm = RoamingSwarm(stack, tmp_path, NATS)
+    swarm = RoamingSwarm(stack, tmp_path, nats)
     for site in (*swarm.members.values(), *swarm.relays):
         if site.name in old:
             use_code(site, code)

@@ -128,12 +128,12 @@ class Heartbeat:
                 await trio.sleep(timeouts.scale_for_latency(backoff.next_delay()))
                 started_at = trio.current_time()
             probe_seconds = trio.current_time() - started_at
-            await _wait_while_running(probe_seconds + timeouts.scale_for_latency(GRACE_AFTER_PROBE))
+            await _wait_while_running(probe_seconds + _grace_after_probe())
             nursery.cancel_scope.cancel()
 
         async def wait_for_doubt() -> None:
             await self._doubted.wait()
-            await _wait_while_running(timeouts.scale_for_latency(GRACE_AFTER_PROBE))
+            await _wait_while_running(_grace_after_probe())
             nursery.cancel_scope.cancel()
 
         # The load factor is not applied, because the recent answers and the probe already measure the load at both ends.
@@ -145,6 +145,11 @@ class Heartbeat:
             nursery.start_soon(wait_for_doubt)
             await _wait_while_running(timeouts.adapt(MAX_SILENCE - MIN_ANSWER_TIMEOUT))
             nursery.cancel_scope.cancel()
+
+
+def _grace_after_probe() -> float:
+    # A busy hub answers a probe in a thread, but a ping only after the work of all other members.
+    return timeouts.scale_for_latency(GRACE_AFTER_PROBE) * (timeouts.QUEUE_FACTOR if timeouts.expects_queues() else 1)
 
 
 async def _wait_while_running(seconds: float) -> None:
