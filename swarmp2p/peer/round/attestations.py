@@ -1,7 +1,6 @@
 """Signing, sending, requesting and receiving claims, attestations and objections (docs/reference/protocol.md, section 7)."""
 
 import logging
-import math
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
@@ -49,6 +48,8 @@ A round has at most 16 slices, and each has a single digest if all members are h
 ROUND_MESSAGES_GOSSIP_TOPIC = "round"
 ATTESTATION_PRIORITY_RECIPIENT_COUNT = 2
 """The number of members, from the start of the worker order, that get an attestation before all others do."""
+MEMBERS_QUERIED_PER_MESSAGE_SYNC = 2
+"""The number of members that a sparse swarm's peer asks after a restart. Nearly every member has all messages."""
 ROUND_STEP_BY_MESSAGE_TYPE = {"Claim": "claim", "Attestation": "attest", "Objection": "object"}
 """The name of the round step in which each type of message is signed."""
 
@@ -164,7 +165,7 @@ class RoundMessenger:
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
         self._delivery = delivery
-        self._received_at = -math.inf
+        self._count_at_last_sync = 0
         self.inbox = RoundMessageInbox(
             context, context.home.journal, self._has_leaf_list, context.contract.look, self._record_contradiction
         )
@@ -244,7 +245,6 @@ class RoundMessenger:
         if isinstance(message, Hint):
             self._ctx.contract.look()
         else:
-            self._received_at = trio.current_time()
             self.inbox.receive(Signed(message.body, author, message.signature), message.leaves)
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
@@ -268,13 +268,17 @@ class RoundMessenger:
     async def sync(self, action: Sync) -> None:
         """Request this round's messages from the connected members.
 
-        In a sparse swarm, a repeated request goes to one random member, and only while no messages arrive by themselves.
+        In a sparse swarm, a repeated request goes to one random member, and only while no new messages arrive.
         """
         sources = sorted(self._ctx.host.connected())
         if self._ctx.is_sparse_swarm:
-            if action.attempt and trio.current_time() < self._received_at + timeouts.adapt(timeouts.SYNC):
+            previous = self._count_at_last_sync
+            self._count_at_last_sync = len(self.inbox.messages_for_round(action.round))
+            if action.attempt and self._count_at_last_sync != previous:
                 return
-            sources = random.SystemRandom().sample(sources, min(len(sources), 1 if action.attempt else 2))
+            sources = random.SystemRandom().sample(
+                sources, min(len(sources), 1 if action.attempt else MEMBERS_QUERIED_PER_MESSAGE_SYNC)
+            )
         async with trio.open_nursery() as nursery:
             for address in sources:
                 nursery.start_soon(self._sync_with, address, action.round)
