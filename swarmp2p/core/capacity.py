@@ -44,7 +44,7 @@ class CapacityAnnouncement:
 
 @dataclass(frozen=True, slots=True)
 class PlanAdvice:
-    """What the coordinator concludes from the members' capacities. It holds in `round` and in the next two."""
+    """The coordinator's conclusion from the members' capacities. It holds in `round` and in the next two."""
 
     round: int
     followers: Bitmap

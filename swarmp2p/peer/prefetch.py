@@ -348,7 +348,7 @@ class ModelUpdatePrefetcher:
         they can start downloading it.
 
         A sparse swarm notifies only the probable mergers. With a hub, they ask that for the leaf list instead, unless
-        they are so many that gossip costs less.
+        most members merge, in which case gossip costs less.
         """
         if hint == self._last_announcement:
             return

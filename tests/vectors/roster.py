@@ -61,6 +61,7 @@ FACTS: dict[str, dict[str, Any]] = {
     "renewal": {"kind": "renewal", "key": _key("south"), "expires": START + 500 * DAY},
     "later renewal": {"kind": "renewal", "key": _key("south"), "expires": START + 700 * DAY},
     "automatic renewal": {"kind": "automatic-renewal", "contract": CONTRACT},
+    "helping founder": {"kind": "helping-founder", "contract": CONTRACT},
     "revocation of a key": {"kind": "revocation", "name": "east", "key": _key("east"), "ticket": ""},
     "revocation of a ticket": {"kind": "revocation", "name": "Zürich 🏔", "key": "", "ticket": _ticket("Zürich 🏔")},
     "withdrawal": {"kind": "withdrawal", "ticket": _ticket("south")},

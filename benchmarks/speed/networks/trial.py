@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 Hub = Literal["member", "idle-founder", "relay"]
-"""What runs on the first host: a founder that trains, a founder without a learner, or a standalone relay."""
+"""The program on the first host: a founder that trains, a founder without a learner, or a standalone relay."""
 WARM_UP_ROUNDS = 2
 """The rounds that are not timed, because they include the start and leave a system time to adapt."""
 
@@ -37,7 +37,7 @@ class Trial:
 
 
 class Costs(NamedTuple):
-    """What one round costs a host."""
+    """The costs of one round for a host."""
 
     sockets: float
     """The most established TCP connections to other hosts at the end of a round."""
