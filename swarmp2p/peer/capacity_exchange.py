@@ -24,6 +24,7 @@ from swarmp2p.core.capacity import (
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.merge_plan import current_advice
 from swarmp2p.core.pacing import ready_members
+from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.messages import decode_capacity_announcement, encode_capacity_announcement
 from swarmp2p.peer.context import Context
@@ -34,6 +35,8 @@ CAPACITY_TOPIC = "capacity"
 REPORT_TOPIC = "report"
 URGENT_CLASS_DROP = 2
 """The drop of the rate class that applies to the current round, because waiting would cost more than a disputed plan."""
+MAX_REPORT_CHANGES_PER_ROUND = 6
+"""Each change can alter the plan, which restarts all members' downloads."""
 SETTLING_MERGES = 2
 """The number of a swarm's first merges for which measurements are not announced ahead."""
 CONNECTION_CHECK_INTERVAL = 1.0
@@ -51,6 +54,7 @@ class CapacityExchange:
         self._plans = PlanExchange(context, delivery)
         self._reported: tuple[CapacityAnnouncement, Address] | None = None
         self._attempt = 0
+        self._report_changes: dict[int, Counter[Address]] = {}
         self._started_at = context.monotonic_time()
         unmeasured = Capacity(merges=context.settings.merge)
         self._latest = CapacityAnnouncement(0, unmeasured, unmeasured)
@@ -85,7 +89,14 @@ class CapacityExchange:
 
     def _on_report(self, author: Address, data: bytes) -> None:
         known = self._plans.reports.get(author)
-        report = self._plans.reports[author] = decode_capacity_announcement(data)
+        report = decode_capacity_announcement(data)
+        changes = self._report_changes.setdefault(self._ctx.view.round, Counter())
+        self._report_changes = {self._ctx.view.round: changes}
+        # While members join, each one changes the others' numbers of paths.
+        changes[author] += report != known and not count_awaited_members(self._ctx.view, self._ctx.config)
+        if changes[author] > MAX_REPORT_CHANGES_PER_ROUND:
+            return
+        self._plans.reports[author] = report
         if known is None or known.capacity_in(self._ctx.view.round + 1) != report.next:
             self._ctx.notify_change()
 
@@ -121,6 +132,8 @@ class CapacityExchange:
         coordinator = self._plans.coordinator()
         advice = current_advice(ctx.view, ctx.store)
         is_received = advice is not None and advice.followers >> index & 1
+        if is_received:
+            self._attempt = -1  # A coordinator that has restarted then gets the report again at once.
         attempt = int(ctx.monotonic_time() - self._started_at).bit_length()
         is_new = self._reported != (self._latest, coordinator)
         if coordinator is None or not (is_new or (not is_received and attempt != self._attempt)):

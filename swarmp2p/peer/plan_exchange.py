@@ -12,10 +12,12 @@ from swarmp2p import timeouts
 from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.merge_plan import advise, coordinators
+from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.types import Address, Phase, bitmap_of
 from swarmp2p.dataplane.network.messages import decode_plan_advice, encode_plan_advice
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.storage_limit import bytes_for_rounds
 
 PLAN_TOPIC = "plan"
 MIN_ADVICE_INTERVAL = 0.5
@@ -33,6 +35,7 @@ class PlanExchange:
         self.reports: dict[Address, CapacityAnnouncement] = {}
         """The latest capacities that members have reported to this one."""
         self._late_changes: dict[int, int] = {}
+        self._merges_at_start = context.view.merged_rounds
         self._advisor: Address | None = None
 
     def coordinator(self) -> Address | None:
@@ -79,7 +82,8 @@ class PlanExchange:
         while True:
             advice = self._choose_advice()
             # It is repeated at the seal, for the members that have joined or restarted in the meantime.
-            if advice is None or sent == (advice, ctx.view.phase):
+            is_pause = ctx.store.pace and ctx.view.phase is Phase.COLLECTING and not ready_members(ctx.view, ctx.store)
+            if advice is None or sent == (advice, ctx.view.phase) or is_pause:
                 await ctx.wait_for_change()
                 continue
             sent = advice, ctx.view.phase
@@ -103,8 +107,9 @@ class PlanExchange:
         }
         known = ctx.store.advice if self._advisor == me.address else None
         followers = bitmap_of(m.index for m in view.members if m.address in self.reports and m.index in capacities)
-        if ctx.is_sparse_swarm and not view.merged_rounds and ctx.tls is not None and ctx.tls.server.has_remote_client:
-            # The first merge cannot wait for every report, and a missing hub costs far more than a needless one.
+        is_first_merge = view.merged_rounds == self._merges_at_start
+        if ctx.is_sparse_swarm and is_first_merge and ctx.tls is not None and ctx.tls.server.has_remote_client:
+            # After a start, a merge cannot wait for every report. A missing hub costs far more than a needless one.
             relayed = Capacity(relayed_paths=len(view.members) - 2, relay=me.index)
             capacities = {member.index: relayed for member in view.members} | capacities
         elif known is None and {*capacities.values()} <= {Capacity()}:
@@ -118,4 +123,5 @@ class PlanExchange:
     def _may_be_hub(self) -> bool:
         ctx = self._ctx
         sees_updates = ctx.trains or ctx.roster.current.has_helping_founder(ctx.manifest.contract)
-        return sees_updates and ctx.settings.merge and ctx.tls is not None
+        has_room = ctx.max_storage_mb is None or bytes_for_rounds(ctx) <= ctx.max_storage_mb * 1_000_000
+        return sees_updates and has_room and ctx.settings.merge and ctx.tls is not None

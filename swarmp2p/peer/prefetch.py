@@ -19,6 +19,7 @@ from swarmp2p.core.local_state_updates import excluded_updates_bitmap
 from swarmp2p.core.merge_plan import MergePlan
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.model_slices import chunk_range_of_slice, contiguous_ranges
+from swarmp2p.core.pacing import longest_wait_for_planned_transfers
 from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import CHUNK_SIZE, NO_DIGEST, Address, Bitmap, Digest, Phase
 from swarmp2p.dataplane.content.interface import PartialFileWithOptionalMethods, Target
@@ -242,9 +243,10 @@ class ModelSliceStreamer:
         return ctx.assigned_slices(current.round, ctx.merge_plan()) if current.matches_view(ctx.view) else []
 
     async def wait_until_idle(self, key: MergedModelSliceKey) -> None:
-        """Wait until the download of the slice `key` has ended or stalled."""
+        """Wait until the download of the slice `key` has ended, has stalled, or has trickled for too long."""
         download = self._downloads.get(key)
-        while download is not None and not download.ended.is_set():
+        deadline = trio.current_time() + longest_wait_for_planned_transfers(self._ctx.config)
+        while download is not None and not download.ended.is_set() and trio.current_time() < deadline:
             before = self._chunks_received(download.leader)
             with trio.move_on_after(max(DOWNLOAD_STALL_TIMEOUT, self._ctx.stall_timeout)):
                 await download.ended.wait()

@@ -30,6 +30,7 @@ class ModelUpdateFetcher:
 
     def __init__(self, context: Context) -> None:
         self._ctx = context
+        self._last_forwarded_round = 0
 
     async def fetch_leaf_list(self, action: FetchLeafList) -> None:
         """Fetch the leaf list (the chunk hashes) of a member's model update. If it is unavailable, this peer has
@@ -96,6 +97,7 @@ class ModelUpdateFetcher:
 
         target = await ctx.run_in_thread(begin)
         if forwarder is not None:
+            self._last_forwarded_round = current.round
             await fetch_from_forwarder(ctx, target, chunks, forwarder, current.seal_seen_at)
         missing = [run for run in contiguous_ranges(chunks) if target.missing(*run)]
         if not missing:
@@ -143,7 +145,8 @@ class ModelUpdateFetcher:
         """
         ctx = self._ctx
         timeout = MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * ctx.config.merge_timeout
-        if ctx.forwarded_members():  # An author must not pay for a leader's delay.
+        # An author must not pay for a leader's delay, even if that leader has gone since.
+        if ctx.forwarded_members() or self._last_forwarded_round == current.round:
             timeout += longest_wait_for_planned_transfers(ctx.config)
         with trio.move_on_after(max(0.0, current.seal_seen_at + timeout - ctx.monotonic_time())) as scope:
             yield

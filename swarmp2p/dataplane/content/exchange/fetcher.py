@@ -101,6 +101,8 @@ MAX_UNANSWERED_FORWARDING_REQUESTS = 3
 """The number of consecutive requests during which a forwarder may send nothing at all. Each waits for a chunk."""
 STALL_TIMEOUTS_PER_CHUNK = 4
 """The stall timeouts without a whole chunk after which a planned source that trickles gets company."""
+MAX_SINGLE_SOURCE_SECONDS = 60.0
+"""Seconds after which it gets company in any case, so that it cannot keep a member from the next round."""
 MIN_HUB_POLL_INTERVAL, MAX_HUB_POLL_INTERVAL = 0.05, 1.0
 """The range of seconds between two requests for a leaf list that the hub is about to have."""
 
@@ -510,7 +512,7 @@ class Fetcher:
             answer: bytes | str | None = None
             while answer is None and trio.current_time() < deadline:
                 async with self._hub_requests:
-                    if hub in self._stalled:
+                    if hub in self._stalled or trio.current_time() >= deadline:
                         break
                     answer = await self._with_connection(hub, read, is_preferred=True)
                 if isinstance(answer, bytes):
@@ -578,7 +580,8 @@ class Fetcher:
         """
         if self.avoids_probing():  # The first worker turns to the next source by itself if one fails.
             remaining = scheduler.remaining + 1
-            while not source_done.is_set() and scheduler.remaining < remaining:
+            deadline = trio.current_time() + timeouts.adapt(MAX_SINGLE_SOURCE_SECONDS)
+            while not source_done.is_set() and scheduler.remaining < remaining and trio.current_time() < deadline:
                 remaining = scheduler.remaining
                 with trio.move_on_after(STALL_TIMEOUTS_PER_CHUNK * timeouts.scale_for_load(self._limits.stall_timeout)):
                     await source_done.wait()
