@@ -242,6 +242,8 @@ class Scaffold(_GradientCorrectingTrainingMethod):
             self._local_variates = means if all(mean.isfinite().all() for mean in means.values()) else None
         for name, variate in self._swarm_variates.items():
             variate.copy_(torch.as_tensor(weights[name + CONTROL_VARIATE_SUFFIX]))
+        if not any(variate.any() for variate in self._swarm_variates.values()):
+            self._local_variates = None  # All updates were withheld, so the correction would cancel the gradient.
         self._corrections, self._gradient_sums, self._steps = {}, {}, 0
 
     def _correct_gradients(self, gradients: Mapping[str, Tensor], scale: float) -> None:

@@ -12,6 +12,7 @@ from statistics import median_low
 
 import numpy as np
 
+from swarmp2p.core.contributions import MAX_WITHHELD_MERGES
 from swarmp2p.ml.merge.chunk_layout import TensorElementReader, iter_tensor_element_batches
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.mean_rules import FIRST_MOMENT_TENSOR_SUFFIX, AdaptiveServerOptimizer, NormClipping
@@ -70,14 +71,18 @@ def _find_excess(
     return max(found, key=lambda excess: excess.norm / excess.limit, default=None)
 
 
-def find_oversized_updates(updates: Sequence[Mapping[TensorRole, UpdateNorms]]) -> dict[int, OversizedUpdate]:
+def find_oversized_updates(
+    updates: Sequence[Mapping[TensorRole, UpdateNorms]], weights: Sequence[int] = ()
+) -> dict[int, OversizedUpdate]:
     """Compare the same elements of one round's updates with each other, and return the oversized ones by position.
 
-    An update that changes nothing, such as a withheld one, says nothing about the usual norm.
+    An update that changes nothing, such as a withheld one, says nothing about the usual norm. Nor does one with
+    the weight 1 among larger `weights`: its sender has finished or was limited, and may have sent only rounding errors.
     """
     found = {}
+    idle = {position for position, weight in enumerate(weights) if weight == 1 < max(weights)}
     for position, norms in enumerate(updates):
-        others = [*updates[:position], *updates[position + 1 :]]
+        others = [other for index, other in enumerate(updates) if index != position and index not in idle]
         others = [other for other in others if any(norm.change for norm in other.values())]
         references = {role: [other[role].change for other in others] for role in norms}
         if others and (excess := _find_excess(norms, references, ASSUMED_USUAL_NORM)):
@@ -136,6 +141,7 @@ class UpdateGuard:
         """The initial model's norm, followed by its sketch, until a merge has changed it."""
         self._withheld: OversizedUpdate | None = None
         self._base_round: int | None = None
+        self._is_new = True
 
     def review(
         self,
@@ -157,6 +163,10 @@ class UpdateGuard:
         parts = iter_tensor_element_batches(schema) if self._limits else sample_batches(schema)
         norms = measure_update(schema, parts, weights.read, base.read)
         trained = norms.get(TensorRole.TRAINED)
+        if self._limits and self._is_new and base_round is not None:
+            # After a restart or a rollback, an early model may have the initial weights. Masked merges take two rounds.
+            is_initial_model |= base_round <= 2 * MAX_WITHHELD_MERGES
+        self._is_new = False
         if self._limits and trained and (is_initial_model or not trained.model or self._initial_model is not None):
             model = np.append(trained.model, sketch_weights(schema, base))
             is_initial_model = self._follow_first_merges(model, base_round)

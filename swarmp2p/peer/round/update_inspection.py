@@ -13,6 +13,7 @@ from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.chunk_layout import ChunkedTensorReader, TensorElementRange, split_chunk_into_dtype_runs
 from swarmp2p.ml.merge.floats import TensorElementArray
+from swarmp2p.ml.merge.mean_rules import NormClipping
 from swarmp2p.ml.update_guard import find_oversized_updates
 from swarmp2p.ml.update_size import TensorRole, UpdateNorms, measure_update
 from swarmp2p.peer.context import Context
@@ -37,6 +38,8 @@ def inspect_merged_updates(
     """
     if ctx.rule.wire.masked or ctx.learner.capabilities.shares_statistics:
         return
+    if isinstance(ctx.rule, NormClipping):  # No update can ruin the model.
+        return
     inspected = chunks[:: -(-len(chunks) // MAX_INSPECTED_CHUNKS)]
     parts = [part for chunk in inspected for run in split_chunk_into_dtype_runs(schema, chunk) for part in run.parts]
     weights_schema, update_schema = ctx.rule.weights_schema(schema), ctx.rule.update_schema(schema)
@@ -55,6 +58,6 @@ def inspect_merged_updates(
     except (SwarmError, OSError) as error:  # The merge itself may not have needed the head.
         _log.debug("Cannot compare the sizes of the updates in round %d: %s", current.round, error)
         return
-    for position, oversized in find_oversized_updates(norms).items():
+    for position, oversized in find_oversized_updates(norms, [member.weight for member in members]).items():
         if (address := members[position].address) != ctx.store.me:
             ctx.oversized_updates.record(current.round, ctx.name_of(address), oversized)
