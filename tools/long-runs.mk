@@ -190,6 +190,10 @@ accept-content: $(VENV) $(NODE) $(KUBO) $(JAVASCRIPT) ## Transfer and merge a gi
 	$(BIN)/python -m pytest interop/acceptance/large_content.py -rP $(ARGS)
 	$(BIN)/python -m interop.acceptance.resource_bounds
 
+accept-combinations: $(VENV) ## Run all pairs of features, 300 random cases and four reverted fixes, or only CASES=NAME
+	COMBINATIONS="$(or $(CASES),pairs random)" $(BIN)/python -m pytest tests/combinations -m "long or not long" \
+		$(if $(CASES),-k right_model) $(ARGS)
+
 accept-chaos: $(VENV) ## Kill, suspend, disconnect, move and restore the hosts of 100 swarms, in about half an hour
 	$(BIN)/python -m interop.acceptance.chaos $(ARGS)
 

@@ -31,7 +31,7 @@ class Case(NamedTuple):
         privacy: With "short_budget", one site's budget ends before the last round.
         size: The number of sites. One that joins late or is revoked is extra.
         sites: A large site has ten times the rows, and takes longer than `grace` for a round.
-            Unscaled data makes all updates 30 times as large.
+            Unscaled data makes all updates 15 times as large.
         scores: With flat scores, the best model is an early one, which changes how a swarm continues.
         seed: Selects the keys, the order of tasks, the noise, and details of the event.
     """

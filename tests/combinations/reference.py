@@ -114,6 +114,7 @@ class Reference:
             rows = rows if case.is_masked else np.ones(len(names))
             for state in self._states.values():
                 state.trained = None
+                state.variate = None
         if case.is_masked:
             rows = np.minimum(rows, rows.sum() - rows)
         if case.rule in UNWEIGHTED_RULES:

@@ -37,7 +37,8 @@ class Site:
 
 
 def scale_of(case):
-    return 30 if case.sites == "unscaled" else 1
+    """Unscaled first updates exceed a norm of 10, but their gradients still fit the largest possible `range` of masks."""
+    return 15 if case.sites == "unscaled" else 1
 
 
 def list_sites(case):

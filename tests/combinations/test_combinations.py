@@ -25,6 +25,12 @@ REGRESSIONS = [
     Case(pacing="endless", size=2, sites="unscaled", event="more_rounds", scores="flat"),
     # A swarm without an end waited for only half of the stated training time.
     Case(pacing="endless", size=3, sites="large_site"),
+    # After a rollback to a merge of withheld updates, the first limit no longer grew.
+    Case(rule="flower_fedadam", pacing="endless", size=2, sites="unscaled", event="rollback", scores="flat"),
+    # After such a merge, SCAFFOLD canceled the gradients.
+    Case(method="scaffold", pacing="endless", size=2, sites="unscaled"),
+    # A healthy update was called oversized beside the rounding errors of a member that had finished.
+    Case(rule="fedadam", codec="bf16", privacy="short_budget", size=2, sites="unscaled"),
     # The founder asked for a replaced device to come back for the final model.
     Case(size=2, event="replacement"),
 ]

@@ -41,13 +41,17 @@ def spend_budgets_twice(patch):
     [
         (drop_large_sites, {"sites": "large_site", "pacing": "waiting"}, "dropped the healthy sites"),
         (replay_updates_after_a_rollback, {"event": "rollback", "codec": "topk"}, "The model is .* off"),
-        (stall_at_the_update_limit, {"sites": "unscaled", "pacing": "endless"}, "The model is .* off"),
+        (
+            stall_at_the_update_limit,
+            {"sites": "unscaled", "pacing": "endless", "scores": "improving"},
+            "The model is .* off",
+        ),
         (spend_budgets_twice, {"event": "replacement", "privacy": "short_budget"}, "has exceeded its budget"),
     ],
     ids=["large site", "rollback", "update limit", "budget"],
 )
 async def test_a_pairwise_case_finds_the_fault(virtual_time, play, revert, features, finding):
-    """To save time, only the cases with the two `features` run."""
+    """To save time, only the cases with the given `features` run."""
     for case in list_pairwise_cases():
         if features.items() <= case._asdict().items():
             try:
