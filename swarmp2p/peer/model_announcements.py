@@ -9,7 +9,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.types import NO_ADDRESS, Address
+from swarmp2p.core.types import NO_ADDRESS, Address, Phase
 from swarmp2p.dataplane.network.messages import decode_model_announcement, encode_model_announcement
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.message_delivery import MessageDelivery
@@ -17,6 +17,8 @@ from swarmp2p.peer.message_delivery import MessageDelivery
 MERGED_MODELS_TOPIC = "models"
 MAX_TRACKED_MODELS = 64
 """The number of recent merged models with which announcements are compared."""
+FINAL_MODEL_ANNOUNCERS = 4
+"""The number of members that announce the final model without waiting for their turn, before which they might exit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,10 @@ class ModelAnnouncer:
         line = [leader, *(member.address for member in ctx.view.members if member.address != leader)]
         if ctx.store.me not in line:
             return
-        with trio.move_on_after(line.index(ctx.store.me) * timeouts.adapt(timeouts.MESSAGE)):
+        turn = line.index(ctx.store.me)
+        if ctx.view.phase is Phase.STOPPED and turn < FINAL_MODEL_ANNOUNCERS:
+            turn = 0
+        with trio.move_on_after(turn * timeouts.adapt(timeouts.MESSAGE)):
             await model.settled.wait()
         if not model.settled.is_set():
             await self._delivery.gossip(MERGED_MODELS_TOPIC, encode_model_announcement(round_, model.cid))

@@ -9,6 +9,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from swarmp2p import timeouts
+from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import encode_cbor_list, encode_model_announcement
 from swarmp2p.peer.model_announcements import ModelAnnouncer
@@ -61,6 +62,12 @@ async def peer(nursery):
 
 async def test_the_leader_announces_at_once(peer):
     await peer.see_merge(leader=ME)
+    peer.gossip.assert_awaited_once_with("models", TRUE)
+
+
+async def test_a_member_announces_the_final_model_without_waiting_for_the_leader(peer, mock_clock):
+    peer.view = replace(peer.view, phase=Phase.STOPPED)
+    await peer.see_merge(leader=ANN)
     peer.gossip.assert_awaited_once_with("models", TRUE)
 
 
