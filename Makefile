@@ -17,7 +17,7 @@ export TORCH_INDEX_URL
 export PYTHONDONTWRITEBYTECODE :=
 
 BIN := .venv/bin
-CORES := $(shell env -u OMP_NUM_THREADS nproc)
+CORES := $(shell env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # Many tests wait for protocol timeouts, the disk or other programs, so one extra worker keeps all cores busy.
 WORKERS := $(shell expr $(CORES) + 1)
 # pytest imports a module before it looks at its markers, so the tests that import many frameworks are selected by directory.
@@ -180,9 +180,11 @@ validator-wheels: ## Build the validator's wheels for Linux and macOS in dist/
 	@tools/system-packages go 25
 	$(PYTHON) validator/build_wheel.py dist --all
 
-dist: $(DEMO) ## Build the source distribution and all wheels in dist/VERSION/, with checksums and a bill of materials
+dist: $(DEMO) ## Build the source distribution and the wheels for plain pip in dist/VERSION/, with checksums and a bill of materials
 	@tools/system-packages go 25
-	$(BIN)/python tools/build_release.py dist
+	@tools/system-packages compiler $(BIN)/python
+	@tools/system-packages gmp
+	$(BIN)/python tools/build_release.py dist $(ARGS)
 
 # With the same flags as build_wheel.py, the engines are compiled only once. Without -count=1, Go would skip the tests
 # that have passed before.

@@ -17,15 +17,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from revisions import ROOT, checkout
+import portable_wheels
+from portable_wheels import UV, run
+from pythons import find_python
+from revisions import checkout
 
-UV = sys.executable, ROOT / "tools/uv"
+PYTHON_VERSIONS = ("3.11", "3.12", "3.13")
 Package = tuple[str, str, str]
 """The ecosystem, name and version of a package, as in its package URL."""
-
-
-def run(*command: str | Path, directory: Path = ROOT) -> str:
-    return subprocess.check_output(command, cwd=directory, text=True).strip()
 
 
 def sha256(path: Path) -> str:
@@ -33,8 +32,8 @@ def sha256(path: Path) -> str:
 
 
 def resolve_python_packages(source: Path) -> list[Package]:
-    """Return the tested versions of what `swarmp2p[demo]` installs."""
-    options = "--quiet", "--extra=demo", "--constraints=constraints.txt", "--python-version=3.11"
+    """Return the tested versions of what pip installs for `swarmp2p[demo]`."""
+    options = "--quiet", "--no-config", "--extra=demo", "--constraints=constraints.txt", "--python-version=3.11"
     pins = run(*UV, "pip", "compile", "pyproject.toml", *options, directory=source)
     return [("pypi", name, version) for name, version in re.findall(r"(?m)^([\w.-]+)==(\S+)", pins)]
 
@@ -87,18 +86,52 @@ def bill_of_materials(version: str, commit: str, contents: dict[Path, list[Packa
     }
 
 
-def build(commit: str, source: Path, output: Path) -> str:
+def require_python(version: str, directory: Path) -> str:
+    """Return an interpreter of a version, which uv downloads if this machine has none."""
+    try:
+        run(*UV, "venv", "--quiet", "--no-project", "--clear", "--python", find_python(version), directory / version)
+    except subprocess.CalledProcessError:
+        sys.exit(
+            f"error: Python {version} is missing. Add it to the PATH, or name the versions to build with --python."
+        )
+    return str(directory / version / "bin/python")
+
+
+def build_dependencies(packages: list[Package], pythons: list[str], output: Path) -> dict[Path, list[Package]]:
+    """Build the wheels that `packages` do not publish, with their license notices, and return each wheel's contents."""
+    gmp = portable_wheels.find_gmp()
+    contents = {}
+    notices = []
+    for package in packages:
+        _, name, version = package
+        if name not in portable_wheels.PACKAGES_WITHOUT_WHEELS:
+            continue
+        notices.append(portable_wheels.build_dependency(name, version, pythons, output))
+        for wheel in sorted(output.glob(f"{name.replace('-', '_')}-*.whl")):
+            contents[wheel] = [package]
+            if portable_wheels.contains_gmp(wheel):
+                contents[wheel].append(("generic", "gmp", gmp.version))
+    portable_wheels.write_notices(notices, gmp, output)
+    return contents
+
+
+def build(commit: str, source: Path, output: Path, pythons: list[str], *, all_validators: bool) -> str:
     """Build all files from the exported `source` into `output`, and return the version."""
+    portable_wheels.configure_compiler()
     run(*UV, "build", "--quiet", "--no-create-gitignore", "--out-dir", output, directory=source)
     (wheel,) = output.glob("*.whl")
     with zipfile.ZipFile(wheel) as archive:
         suffixes = [Path(name).suffix for name in archive.namelist()]
     if suffixes.count(".so") != suffixes.count(".c"):  # They are optional, so setuptools ignores a failure.
         sys.exit("error: The C extensions were not built. Install a C compiler and Python's headers.")
-    contents = dict.fromkeys(
-        sorted(output.iterdir()), resolve_python_packages(source) + read_contract_libraries(source)
-    )
-    for line in run(sys.executable, source / "validator/build_wheel.py", output, "--all").splitlines():
+    wheel = portable_wheels.make_portable(wheel)
+    packages = resolve_python_packages(source)
+    contents = dict.fromkeys(sorted(output.iterdir()), packages + read_contract_libraries(source))
+    contents |= build_dependencies(packages, pythons, output)
+    for python in pythons:
+        portable_wheels.require_wheels(source, python, output)
+    platforms = ["--all"] if all_validators else []
+    for line in run(sys.executable, source / "validator/build_wheel.py", output, *platforms).splitlines():
         contents[Path(line)] = read_linked_modules(Path(line))
     version = wheel.name.split("-")[1]
     document = bill_of_materials(version, commit, contents)
@@ -110,13 +143,18 @@ def build(commit: str, source: Path, output: Path) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path, help="the directory whose subdirectory VERSION is created or replaced")
-    directory = parser.parse_args().directory
+    parser.add_argument("--this-platform", action="store_true", help="build the validator for no other platform")
+    parser.add_argument(
+        "--python", nargs="+", choices=PYTHON_VERSIONS, default=PYTHON_VERSIONS, help="build only for these versions"
+    )
+    options = parser.parse_args()
     commit, os.environ["SOURCE_DATE_EPOCH"] = run("git", "log", "-1", "--no-show-signature", "--format=%H %ct").split()
     if run("git", "status", "--porcelain"):
         print("warning: Uncommitted changes are not included.", file=sys.stderr)
-    with checkout(commit) as source:
+    with checkout(commit) as source, tempfile.TemporaryDirectory() as environments:
+        pythons = [require_python(version, Path(environments)) for version in options.python]
         output = source / "dist"
-        target = directory / build(commit, source, output)
+        target = options.directory / build(commit, source, output, pythons, all_validators=not options.this_platform)
         shutil.rmtree(target, ignore_errors=True)
         shutil.copytree(output, target)
     print(*sorted(target.iterdir()), sep="\n")

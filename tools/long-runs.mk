@@ -265,7 +265,14 @@ accept-deploy: $(VENV) $(RAY) $(DEBIAN_ROOT) ## Test installation without a comp
 accept-packaging: $(VENV) ## Build a release, install the wheel, the sdist and a Git URL on Python 3.11 and 3.13, and test the dependencies' lower bounds
 	@tools/system-packages go 25
 	@tools/system-packages bubblewrap
+	@tools/system-packages gmp
 	$(BIN)/python -m pytest -rP -m packaging interop/manual/test_packages.py interop/acceptance/packaging/accept_*.py $(ARGS)
+
+accept-pip: $(VENV) $(DEBIAN_ROOT) ## Install a release and a Git URL with plain pip in a Debian without a compiler, and train; needs root
+	@tools/system-packages go 25
+	@tools/system-packages gmp
+	@tools/system-packages podman
+	$(BIN)/python -m pytest -rP interop/acceptance/plain_pip.py $(ARGS)
 
 accept-debian: $(VENV) $(DEBIAN_ROOT) ## Run demo and test in a Debian that has only git, make and Python; needs root
 	@tools/system-packages podman

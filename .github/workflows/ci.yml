@@ -74,3 +74,45 @@ jobs:
             GOMODCACHE=/tmp/cache/go-modules npm_config_cache=/tmp/cache/npm XDG_CACHE_HOME=/tmp/xdg-cache \
             ${{ matrix.command }}
           sudo chown -R "$USER" /tmp/cache /tmp/xdg-cache
+
+  wheels:
+    name: Demo, wheels and the README's example (${{ matrix.system }})
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: |
+            3.11
+            3.12
+            3.13
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache-dependency-path: validator/go.sum
+      - run: make demo
+      - if: runner.os == 'macOS'
+        run: brew install gmp
+      - if: runner.os == 'Linux'
+        run: sudo tools/system-packages gmp
+      - run: make dist ARGS=--this-platform
+      - name: Install with plain pip, from wheels alone
+        run: |
+          wheel=$(echo dist/*/swarmp2p-*.whl)
+          python3 -m venv /tmp/app
+          /tmp/app/bin/pip install torch --index-url https://download.pytorch.org/whl/cpu
+          /tmp/app/bin/pip install --only-binary :all: --find-links "$(dirname "$wheel")" "${wheel}[demo,torch]"
+          /tmp/app/bin/pip check
+      - run: /tmp/app/bin/python tools/run_readme_example.py
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-${{ matrix.system }}
+          path: dist/*/*
+          if-no-files-found: error

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from interop.manual.packages_support import CHECKOUT, CONSTRAINTS, UV, done, follow_readme, run
-from interop.support.pythons import find_python
 from swarmp2p import __version__
 from tests.long_runs import long_cases
+from tools.pythons import find_python
 
 pytestmark = [pytest.mark.serial, pytest.mark.packaging]
 

@@ -25,5 +25,5 @@ def describe_missing_c_extensions() -> str | None:
     return (
         "The optional C extensions of swarmp2p are not installed. Results are identical without them, but hashing, "
         "transfers and quantization of large models are slower. To get them, install a wheel that was built with a C "
-        "compiler, or install gcc and python3-dev and then reinstall swarmp2p."
+        "compiler, or install one with Python's headers and then reinstall swarmp2p."
     )

@@ -9,8 +9,8 @@ import shutil
 import pytest
 
 from interop.manual.packages_support import CHECKOUT, UV, done, follow_readme
-from interop.support.pythons import find_python
 from swarmp2p.sandbox.pretrained_models import MODEL_LIST_FILE
+from tools.pythons import find_python
 
 pytestmark = pytest.mark.packaging
 

@@ -14,7 +14,7 @@ from tests.reader.blocks import blocks_of
 
 pytestmark = pytest.mark.packaging
 
-OVERRIDE, UV_ADD, WITH_PIP, *_ = (block.body for block in blocks_of(CHECKOUT / "docs/install.md"))
+_, _, WITH_PIP, OVERRIDE, UV_ADD, *_ = (block.body for block in blocks_of(CHECKOUT / "docs/install.md"))
 _, PIP_INSTALL = WITH_PIP.splitlines()  # The first line installs system packages.
 (EXAMPLE,) = (block.body for block in blocks_of(CHECKOUT / "README.md") if block.language == "python")
 APP_DEPENDENCIES = "--quiet", "--constraints", CONSTRAINTS, "torch", "scikit-learn"

@@ -1,4 +1,4 @@
-"""Finds other versions of Python for the tests of installation."""
+"""Finds other versions of Python, for the wheels of a release and the tests of installation."""
 
 import os
 import sys
