@@ -78,6 +78,7 @@ def test_a_changed_test_or_page_affects_only_the_targets_that_use_it(due_after, 
 
 def test_changed_merge_code_affects_the_targets_that_depend_on_it(due_after):
     assert due_after("swarmp2p/ml/merge/mean_rules.py") == WHOLE_PACKAGE | {
+        "accept-combinations",
         "accept-content",
         "accept-learning-results",
         "accept-loop",
