@@ -358,12 +358,12 @@ class Context:
 
     @property
     def is_sparse_swarm(self) -> bool:
-        """Whether a member keeps only a few connections, and opens others only for work."""
+        """Return whether a member keeps only a few connections, and opens others only for work."""
         return max(len(self.view.members), self.manifest.initial_members) > MAX_FULLY_CONNECTED_MEMBERS
 
     @property
     def is_large_swarm(self) -> bool:
-        """Whether the swarm has so many members that each sends only the notices that a round needs."""
+        """Return whether members send only the notices that a round needs, as they do above 17."""
         return len(self.view.members) > MAX_PEERS_FOR_FULL_MESH + 1
 
     @property

@@ -28,7 +28,7 @@ NEEDS_ALL_SESSIONS = 1
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """What a member says to one of its neighbors.
+    """A member's statement to one of its neighbors.
 
     Attributes:
         wants_session: Whether it needs the session with this neighbor.

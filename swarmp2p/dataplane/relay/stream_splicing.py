@@ -132,7 +132,8 @@ class CopyPacer:
             self._bytes = 0
             self._counting_since = now
         self._copied_at = now
-        return min(self._pause, MAX_COPY_PAUSE) if self._pause >= MIN_COPY_PAUSE and count > MAX_PING_BYTES else 0.0
+        is_trickling = self._pause >= MIN_COPY_PAUSE and MAX_PING_BYTES < count < COPY_STEP_BYTES
+        return min(self._pause, MAX_COPY_PAUSE) if is_trickling else 0.0
 
 
 @dataclass(eq=False)

@@ -97,6 +97,7 @@ async def test_idle_connections_keep_no_pipes(nursery: trio.Nursery, monkeypatch
 
     monkeypatch.setattr(stream_splicing, "make_transfer_buffer", Counted)
     monkeypatch.setattr(stream_splicing, "_MAX_SPARE_PIPES", 1)
+    monkeypatch.setattr(stream_splicing, "MAX_COPY_PAUSE", 0)  # A pause would look like a blocked task.
     splicer = SocketPairForwarder(RelayLimits(), everybody)
     pairs = [joined(nursery, splicer) for _ in range(3)]
     for one, _ in pairs:

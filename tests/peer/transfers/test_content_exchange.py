@@ -11,13 +11,14 @@ from multiaddr import Multiaddr
 
 from swarmp2p.common.identity import Key
 from swarmp2p.common.ports import free_ports
-from swarmp2p.core.errors import ContentUnavailable, PeerUnreachable
+from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import Fetcher, LiveRegistry
 from swarmp2p.dataplane.content.interface import Stream
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
+from swarmp2p.dataplane.network.libp2p_stream import ProtocolRefusedError
 from swarmp2p.dataplane.network.tls_endpoint_info import TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID
 from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
 from tests.dataplane.content.wire import pattern
@@ -113,7 +114,7 @@ def make_older(node: Node) -> None:
 
     async def open_known(address: Address, protocol: str) -> Stream:
         if protocol != TLS_ENDPOINT_PROTOCOL_ID:
-            raise PeerUnreachable("this release has no such protocol")
+            raise ProtocolRefusedError("this release has no such protocol")
         return await open_stream(address, protocol)
 
     host.open_stream = open_known  # type: ignore[method-assign]
