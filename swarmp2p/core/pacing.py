@@ -182,7 +182,9 @@ def is_waiting_for_straggler(view: View, store: LocalState, now: float) -> bool:
         is_too_early = view.judged_round != view.head_round and not has_earlier_release
     else:
         has_vote = bool(store.wait.limit and store.report is not None and store.report.flags)
-        is_too_early = not view.seal_at and (has_vote or view.threshold < view.wait_for.bit_count())
+        me = view.member(store.me)
+        senders = view.wait_for | (0 if me is None else 1 << me.index)  # A newcomer counts toward the threshold too.
+        is_too_early = not view.seal_at and (has_vote or view.threshold < senders.bit_count())
     return is_too_early and bool(working_members(view, store, now))
 
 

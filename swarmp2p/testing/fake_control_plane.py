@@ -49,7 +49,8 @@ class MemoryChain:
         self._now = now
         self.address = address
         """The address of the swarm's contract."""
-        salt = keccak256(b"memory chain" + config.genesis + config.manifest)
+        prefix = b"memory chain" if address == MEMORY_CONTRACT_ADDRESS else address
+        salt = keccak256(prefix + config.genesis + config.manifest)
         self.model = ContractModel.deploy(config, salt, keccak256, Block(1, int(now())))
         domain = Domain(MEMORY_CHAIN_ID, self.address, salt)
         self.domain = domain_separator(domain, keccak256)

@@ -106,7 +106,7 @@ class Reference:
         case = self._case
         head = self.head
         rows = np.array([self._sites[name].rows if self.can_train(name) else 1 for name in names])
-        changes = np.array([self._train(name) for name in names]) - np.append(head.weights, head.variate)
+        changes = np.array([self.train(name) for name in names]) - np.append(head.weights, head.variate)
         if self._withholds_first_updates and not self._knows_scale and (head.weights == task.INITIAL_WEIGHTS).all():
             # A swarm without an end spends one round on finding that all updates have a norm between 10 and 100.
             changes[:] = 0
@@ -138,7 +138,7 @@ class Reference:
             start += drift / 2 / max(1, norm(drift) / norm(head.weights) / 0.1) ** 3
         return start
 
-    def _train(self, name):
+    def train(self, name):
         """Return a site's trained weights, followed by its control variate or by the momentum of `auto`."""
         site = self._sites[name]
         state = self._states[name]

@@ -7,7 +7,7 @@ import trio
 
 from swarmp2p import ConfigError
 from tests.combinations.reference import Reference
-from tests.combinations.task import FOUNDER, ROUNDS_AFTER_EVENT, ROUNDS_BEFORE_EVENT
+from tests.combinations.task import BATCHES_PER_ROUND, FOUNDER, ROUNDS_AFTER_EVENT, ROUNDS_BEFORE_EVENT
 
 
 class Scenario:
@@ -46,6 +46,9 @@ class Scenario:
             missing = {*filter(self.reference.can_train, swarm.peers)} - {*names} - self._newcomers
             assert not missing, f"Round {round_} has dropped the healthy sites {missing}"
             assert {*names} <= swarm.peers.keys(), f"Round {round_} has included a former member"
+            for name in self._newcomers - {*names}:
+                if swarm.learners[-1].steps == count * BATCHES_PER_ROUND:  # It has trained in vain.
+                    self.reference.train(name)
             self._newcomers = set()
             self.reference.merge(names)
 

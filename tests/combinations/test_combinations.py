@@ -31,6 +31,8 @@ REGRESSIONS = [
     Case(method="scaffold", pacing="endless", size=2, sites="unscaled"),
     # A healthy update was called oversized beside the rounding errors of a member that had finished.
     Case(rule="fedadam", codec="bf16", privacy="short_budget", size=2, sites="unscaled"),
+    # A newcomer's update ended the wait for a slow site.
+    Case(pacing="endless", size=2, sites="large_site", event="late_join", seed=1),
     # The founder asked for a replaced device to come back for the final model.
     Case(size=2, event="replacement"),
 ]
