@@ -4,6 +4,7 @@ import gc
 import logging
 import os
 import random
+import shutil
 from functools import cache
 
 import pytest
@@ -44,7 +45,8 @@ def play(shortcuts, few_threads, tmp_path_factory, monkeypatch, caplog):  # noqa
         monkeypatch.setattr(trio._core._run, "_r", random.Random(case.seed))
         monkeypatch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
         caplog.clear()
-        async with open_swarm(case, tmp_path_factory.mktemp("case")) as swarm:
+        folder = tmp_path_factory.mktemp("case")
+        async with open_swarm(case, folder) as swarm:
             play.learners = swarm.learners
             scenario = Scenario(swarm)
             await scenario.play()
@@ -52,5 +54,6 @@ def play(shortcuts, few_threads, tmp_path_factory, monkeypatch, caplog):  # noqa
             await verdict.check_models(swarm, scenario.reference)
             verdict.check_contributions(swarm, scenario.reference)
         verdict.check_warnings(case, [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING])
+        shutil.rmtree(folder)
 
     return play

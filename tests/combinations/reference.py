@@ -138,7 +138,7 @@ class Reference:
             start += drift / 2 / max(1, norm(drift) / norm(head.weights) / 0.1) ** 3
         return start
 
-    def train(self, name):
+    def train(self, name, batches=task.BATCHES_PER_ROUND):
         """Return a site's trained weights, followed by its control variate or by the momentum of `auto`."""
         site = self._sites[name]
         state = self._states[name]
@@ -149,7 +149,7 @@ class Reference:
             return np.append(start, passed_on)
         weights = start
         gradients = []
-        for _ in range(task.BATCHES_PER_ROUND):
+        for _ in range(batches):
             gradient = weights - site.target
             if self._case.is_private:
                 gradient /= max(1, norm(gradient) / site.max_grad_norm)

@@ -47,8 +47,9 @@ class Scenario:
             assert not missing, f"Round {round_} has dropped the healthy sites {missing}"
             assert {*names} <= swarm.peers.keys(), f"Round {round_} has included a former member"
             for name in self._newcomers - {*names}:
-                if swarm.learners[-1].steps == count * BATCHES_PER_ROUND:  # It has trained in vain.
-                    self.reference.train(name)
+                batches = swarm.learners[-1].steps // (2 if self.case.method == "ditto" else 1)
+                if (unused := batches - (count - 1) * BATCHES_PER_ROUND) > 0:  # They remain in its optimizer's state.
+                    self.reference.train(name, unused)
             self._newcomers = set()
             self.reference.merge(names)
 
