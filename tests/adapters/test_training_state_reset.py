@@ -11,6 +11,7 @@ from sklearn.neural_network import MLPRegressor
 
 from swarmp2p import TorchLearner
 from swarmp2p.adapters.sklearn import SklearnLearner
+from swarmp2p.adapters.torch_non_iid_methods import CONTROL_VARIATE_SUFFIX
 from swarmp2p.adapters.training_loop import TrainingThreadProxyLearner
 from swarmp2p.ml.merge.method_tensors import MERGES_TENSOR
 from swarmp2p.testing.memory_swarm import run_all
@@ -77,7 +78,9 @@ def train_from(learner, model):
 @pytest.mark.parametrize("make", LEARNERS.values(), ids=LEARNERS)
 def test_a_reset_learner_repeats_its_first_round(make):
     learner = make()
-    start = learner.get_weights()
+    start = dict(learner.get_weights())
+    # SCAFFOLD takes variates of zero for withheld updates, and then discards its own without a reset.
+    start |= {name: values + 0.1 for name, values in start.items() if name.endswith(CONTROL_VARIATE_SUFFIX)}
     first = train_from(learner, start)
     train_from(learner, {name: 3 * values for name, values in start.items()})
     assert not np.allclose(train_from(learner, start), first, rtol=0, atol=1e-5)

@@ -19,12 +19,12 @@ CODEC_TOLERANCES = {
     "int8": 0.01,
     "bf16": 0.02,
     "int4": 1 / 7,
-    "topk": 3 / 16,
-    "sparse": 1 / 4,
+    "topk": 0.15,
+    "sparse": 0.15,
 }
 """The allowed distance from the reference's model, relative to the distance that training has moved that model.
 
-The last three are the codecs' largest rounding errors in one round, which a server's momentum carries into all later ones.
+That of `int4` is its largest rounding error in one round, which a server's momentum carries into all later ones.
 """
 NOISE_TOLERANCE = 0.02
 
