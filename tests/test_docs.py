@@ -179,6 +179,11 @@ def test_framework_guide_adds_at_most_five_lines_to_a_script(name: str) -> None:
     assert 0 < len(added) <= 5
 
 
+def test_no_table_is_wrapped_like_a_paragraph() -> None:
+    lines = [line for page in PAGES for line in page.read_text(encoding="utf-8").splitlines()]
+    assert not [line for line in lines if "|---|" in line and line.strip("|-: ")]
+
+
 def test_make_targets_exist() -> None:
     rules = (ROOT / "Makefile").read_text() + (ROOT / "tools/long-runs.mk").read_text()
     targets = set(re.findall(r"^([\w.-]+):", rules, re.MULTILINE))

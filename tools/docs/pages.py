@@ -17,12 +17,16 @@ _PAGE_PATH = re.compile(r"\bdocs/([\w/-]+\.md)(#[\w-]+)?")
 
 
 def wrap(text: str, indent: str = "") -> str:
-    """Wrap each paragraph, and start its further lines with `indent`."""
+    """Wrap each paragraph, and start its further lines with `indent`. A table keeps its lines."""
+    return "\n\n".join(part if part.startswith("|") else _wrap_paragraph(part, indent) for part in text.split("\n\n"))
+
+
+def _wrap_paragraph(paragraph: str, indent: str) -> str:
     wrapper = textwrap.TextWrapper(
         LINE_LENGTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
     )
-    paragraphs = (_SPACE_BEFORE_BULLET.sub("\0", " ".join(paragraph.split())) for paragraph in text.split("\n\n"))
-    return "\n\n".join(map(wrapper.fill, paragraphs)).replace("\0", " ")
+    line = _SPACE_BEFORE_BULLET.sub("\0", " ".join(paragraph.split()))
+    return wrapper.fill(line).replace("\0", " ")
 
 
 def anchor(heading: str) -> str:
