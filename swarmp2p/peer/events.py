@@ -155,7 +155,7 @@ class Status(_CidReprMixin, _JsonMixin):
     """Addresses of the members that the round waits for."""
     doing: tuple[str, ...]
     connected: tuple[str, ...]
-    """The Ethereum addresses of the connected members."""
+    """The Ethereum addresses of the other members that are online."""
     trying: tuple[str, ...]
     trouble: str | None
     merged_rounds: int = 0
@@ -180,7 +180,10 @@ class Status(_CidReprMixin, _JsonMixin):
     unused_tickets: tuple[str, ...] = ()
     """At the founder, the names on the tickets that nobody has joined with, while `awaited_members` is not 0."""
     relayed_members: tuple[str, ...] = ()
-    """Those of the `connected` members whose traffic passes through a relay. The others are connected directly."""
+    """Those of the `connected` members whose traffic passes through a relay.
+
+    The others are connected directly, or in a swarm of eight or more, may not have needed a connection.
+    """
     round_seconds: Mapping[str, float] | None = field(default=None, hash=False)
     """The seconds that this member spent "training", "transferring" and "waiting" in the last finished round, or None.
 
