@@ -29,7 +29,7 @@ from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.messages import decode_capacity_announcement, encode_capacity_announcement
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.message_delivery import MessageDelivery
-from swarmp2p.peer.plan_exchange import PlanExchange
+from swarmp2p.peer.plan_exchange import PlanExchange, all_paths
 
 CAPACITY_TOPIC = "capacity"
 REPORT_TOPIC = "report"
@@ -215,9 +215,9 @@ class CapacityExchange:
         others.discard(relay.address)
         has_direct = any(dialer.path_to(address) == "direct" for address in known)
         if ctx.is_sparse_swarm and paths:  # Its few connections are a sample.
-            paths = paths * len(others) // max(len(known), paths) if has_direct else len(others)
+            paths = paths * len(others) // max(len(known), paths) if has_direct else all_paths(ctx)
         elif ctx.is_sparse_swarm and (assumed := self._assumed_relay()) is not None:
-            return replace(capacity, relayed_paths=len(ctx.view.members) - 2, relay=assumed)
+            return replace(capacity, relayed_paths=all_paths(ctx), relay=assumed)
         elif self._is_settling() and paths >= MIN_PATHS_TO_EXTRAPOLATE and not has_direct:
             paths = len(others)
         return replace(capacity, relayed_paths=paths, relay=relay.index if paths else 0)
@@ -228,7 +228,7 @@ class CapacityExchange:
         A needless hub slows the first merge a little, whereas a missing one opens a tunnel for every pair of members.
         """
         ctx = self._ctx
-        if ctx.tls is None or ctx.view.merged_rounds or not (ctx.store.advice or ctx.tls.server.has_remote_client):
+        if ctx.tls is None or ctx.view.merged_rounds:
             return None
         direct = [member for member in ctx.view.members if ctx.tls.dialer.path_to(member.address) == "direct"]
         return direct[0].index if [member.address for member in direct] == [self._plans.coordinator()] else None

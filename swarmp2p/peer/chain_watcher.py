@@ -156,12 +156,20 @@ class ChainWatcher:
         if (before.round, before.phase) != (view.round, view.phase):
             data: dict[str, Any] = {"phase": view.phase.name.lower(), "head": ctx.cid(view.head)}
             if view.phase is Phase.MERGING:
-                if ctx.is_sparse_swarm and ctx.tls is not None and ctx.store.me not in ctx.workers(view.roster):
-                    # A member that merges keeps a connection to every other member until the next seal.
-                    ctx.tls.links.close_idle(MAX_PEERS_FOR_FULL_MESH // 2)
+                self._close_unneeded_connections()
                 ctx.leaders_by_round = dict([*ctx.leaders_by_round.items(), (view.round, ctx.leaders())][-2:])
                 data |= {"k": view.k, "leaders": [f"0x{a.hex()}" for a in ctx.leaders_by_round[view.round]]}
             ctx.emit("phase", view.round, **data)
+
+    def _close_unneeded_connections(self) -> None:
+        """Close a sparse swarm's idle transfer connections that the sealed round will not use."""
+        ctx = self._ctx
+        if ctx.tls is None or not ctx.is_sparse_swarm:
+            return
+        if (hub := ctx.other_hub()) is not None:
+            ctx.tls.links.close_idle_except(hub)
+        elif ctx.store.me not in ctx.workers(ctx.view.roster):
+            ctx.tls.links.close_idle(MAX_PEERS_FOR_FULL_MESH // 2)
 
     async def _disconnect_expired(self) -> None:
         """Disconnect members when their authorization expires. This uses the clock, because no block signals expiry."""

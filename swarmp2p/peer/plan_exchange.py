@@ -23,7 +23,12 @@ PLAN_TOPIC = "plan"
 MIN_ADVICE_INTERVAL = 0.5
 """Seconds between two pieces of advice, during which further reports gather."""
 MAX_CHANGES_AFTER_SEAL = 2
-"""One change may have been under way at the seal, and one may add a hub. Each can cancel merges."""
+"""Changes may have been under way at the seal, but each can cancel merges. One that adds a hub is always worth that."""
+
+
+def all_paths(ctx: Context) -> int:
+    """Return the `relayed_paths` of a member that reaches only its relay directly, also those to members yet to join."""
+    return max(len(ctx.view.members), ctx.manifest.initial_members) - 2
 
 
 class PlanExchange:
@@ -65,7 +70,8 @@ class PlanExchange:
             return
         if known and author == self._advisor and (advice.round, advice.serial) <= (known.round, known.serial):
             return
-        if ctx.view.phase is Phase.MERGING and advice != known:
+        adds_hub = advice.hub is not None and (known is None or known.hub is None)
+        if ctx.view.phase is Phase.MERGING and advice != known and not adds_hub:
             self._late_changes = {ctx.view.round: self._late_changes.get(ctx.view.round, 0) + 1}
             if self._late_changes[ctx.view.round] > MAX_CHANGES_AFTER_SEAL:
                 return
@@ -107,18 +113,29 @@ class PlanExchange:
         }
         known = ctx.store.advice if self._advisor == me.address else None
         followers = bitmap_of(m.index for m in view.members if m.address in self.reports and m.index in capacities)
-        is_first_merge = view.merged_rounds == self._merges_at_start
-        if ctx.is_sparse_swarm and is_first_merge and ctx.tls is not None and ctx.tls.server.has_remote_client:
-            # After a start, a merge cannot wait for every report. A missing hub costs far more than a needless one.
-            relayed = Capacity(relayed_paths=len(view.members) - 2, relay=me.index)
-            capacities = {member.index: relayed for member in view.members} | capacities
-        elif known is None and {*capacities.values()} <= {Capacity()}:
+        if ctx.is_sparse_swarm and view.merged_rounds == self._merges_at_start:
+            capacities = self._with_assumed_paths(capacities, me.index)
+        if known is None and {*capacities.values()} <= {Capacity()} and not self._is_sparse_across_hosts():
             return None
         poor, hub = advise(capacities, ctx.expected_roster(), ctx.config.q, me.index if self._may_be_hub() else None)
         advice = PlanAdvice(view.round, followers, poor, hub)
         if view.phase is Phase.MERGING and known and known.round == view.round:
             return advice if known.hub is None and hub is not None else known
         return advice
+
+    def _with_assumed_paths(self, reported: dict[int, Capacity], own_index: int) -> dict[int, Capacity]:
+        """Return the capacities for the first merge after a start, which cannot wait until all paths are known.
+
+        A missing hub costs far more than a needless one. On a single machine, the members' own assumption does not count.
+        """
+        if not self._is_sparse_across_hosts():
+            return {index: replace(item, relayed_paths=0, relay=0) for index, item in reported.items()}
+        relayed = Capacity(relayed_paths=all_paths(self._ctx), relay=own_index)
+        return {member.index: relayed for member in self._ctx.view.members} | reported
+
+    def _is_sparse_across_hosts(self) -> bool:
+        ctx = self._ctx
+        return ctx.is_sparse_swarm and ctx.tls is not None and ctx.tls.server.has_remote_client
 
     def _may_be_hub(self) -> bool:
         ctx = self._ctx

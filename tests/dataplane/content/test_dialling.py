@@ -92,6 +92,10 @@ async def test_close_idle_keeps_the_most_recently_used_connections(join: Join) -
     for peer in (a, b, c):
         assert await links.send_message(peer, "round", b"after", 30)
     assert dialled == [a, b, c, b]
+    links.close_idle_except(b)
+    for peer in (a, b, c):
+        assert await links.send_message(peer, "round", b"at last", 30)
+    assert dialled[4:] == [a, c]
     links.close()
 
 

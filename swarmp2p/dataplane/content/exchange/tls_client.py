@@ -407,6 +407,10 @@ class TlsConnectionPool:
             while len(idle) > (rank < keep_recent):
                 idle.pop(0).sock.close()
 
+    def close_idle_except(self, kept: Address) -> None:
+        for peer in self._idle.keys() - {kept}:
+            self._close_idle_to(peer)
+
     def retain(self, members: frozenset[Address]) -> None:
         """Cancel dial attempts, close idle connections and forget endpoints for everyone who is not in `members`."""
         for peer in (self._idle.keys() | self._endpoints.keys() | self._attempts.keys()) - members:

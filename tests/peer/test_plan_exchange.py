@@ -1,0 +1,57 @@
+"""The coordinator's advice in a sparse swarm whose members have only just started."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice
+from swarmp2p.core.config import PeerSettings
+from swarmp2p.dataplane.network.messages import encode_plan_advice
+from swarmp2p.peer.capacity_exchange import CapacityExchange
+from swarmp2p.peer.plan_exchange import MAX_CHANGES_AFTER_SEAL, PlanExchange
+from tests.core import builders
+
+SIZE = 12
+EVERYONE = 2**SIZE - 1
+FOUNDER = builders.address(0)
+
+
+def context(index, view, *, has_remote_client=False):
+    """The context of a member that has connected only to the founder so far."""
+    dialer = SimpleNamespace(path_to={FOUNDER: "direct"}.get, relay_to=lambda address: None)
+    return SimpleNamespace(
+        view=replace(view, merged_rounds=0),
+        store=builders.a_store(index),
+        config=builders.CONFIG,
+        settings=PeerSettings(),
+        manifest=SimpleNamespace(initial_members=SIZE),
+        tls=SimpleNamespace(dialer=dialer, server=SimpleNamespace(has_remote_client=has_remote_client)),
+        is_sparse_swarm=True,
+        trains=True,
+        max_storage_mb=None,
+        online_members=lambda: {FOUNDER},
+        expected_roster=lambda: EVERYONE,
+        monotonic_time=lambda: 0.0,
+        notify_change=lambda: None,
+    )
+
+
+@pytest.mark.parametrize("is_across_hosts", [True, False])
+def test_first_reports_make_the_founder_the_hub_except_on_one_machine(is_across_hosts):
+    founder = PlanExchange(context(0, builders.collecting(SIZE), has_remote_client=is_across_hosts), None)
+    for index in range(1, SIZE):
+        newcomer = CapacityExchange(context(index, builders.collecting(index + 1)), None)
+        capacity = newcomer._with_relayed_paths(Capacity())
+        founder.reports[builders.address(index)] = CapacityAnnouncement(founder._ctx.view.round, capacity, capacity)
+    advice = founder._choose_advice()
+    assert advice.hub == 0 if is_across_hosts else advice is None
+
+
+def test_a_hub_is_adopted_after_any_backlog_of_advice_but_cannot_come_and_go():
+    ctx = context(1, builders.merging(SIZE))
+    plans = PlanExchange(ctx, None)
+    hubs = [None] * (MAX_CHANGES_AFTER_SEAL + 2) + [0, None, 0]
+    for serial, hub in enumerate(hubs):
+        plans._on_advice(FOUNDER, encode_plan_advice(PlanAdvice(ctx.view.round, EVERYONE, serial, hub, serial)))
+    assert (ctx.store.advice.hub, ctx.store.advice.serial) == (0, hubs.index(0))
