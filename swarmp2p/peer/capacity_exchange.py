@@ -9,6 +9,7 @@ import math
 from collections import Counter
 from dataclasses import replace
 from functools import partial
+from statistics import median_low
 
 import trio
 
@@ -22,7 +23,7 @@ from swarmp2p.core.capacity import (
     may_replace,
 )
 from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.merge_plan import current_advice
+from swarmp2p.core.merge_plan import MIN_RATE_GAP, current_advice
 from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import Address, Phase
@@ -54,6 +55,7 @@ class CapacityExchange:
         self._plans = PlanExchange(context, delivery)
         self._reported: tuple[CapacityAnnouncement, Address] | None = None
         self._attempt = 0
+        self._has_dipped = False
         self._report_changes: dict[int, Counter[Address]] = {}
         self._started_at = context.monotonic_time()
         unmeasured = Capacity(merges=context.settings.merge)
@@ -110,6 +112,8 @@ class CapacityExchange:
             is_running = me is not None and ctx.view.phase is not Phase.STOPPED
             if me is not None and is_running and not ctx.is_mask_setup_round:
                 self._update_announcement()
+                if ctx.tls is not None:
+                    ctx.tls.server.set_uplink_speed(fast=self._outpaces_others())
                 self._report(me.index, is_observer=me.is_observer)
                 is_due = (is_ready or self._is_settling()) and not me.is_observer
                 # It is repeated at the seal, for the members that have joined or connected in the meantime.
@@ -147,6 +151,12 @@ class CapacityExchange:
             self._delivery.send_direct(REPORT_TOPIC, message, [coordinator])
         self._reported = self._latest, coordinator
         self._attempt = attempt
+
+    def _outpaces_others(self) -> bool:
+        """Return whether this member's uplink is much faster than the usual one."""
+        announcements = self._ctx.store.capacities | self._plans.reports
+        classes = [item.next.rate_class for item in announcements.values() if item.next.rate_class is not None]
+        return bool(classes) and 1 << (self._latest.next.rate_class or 0) >= MIN_RATE_GAP << median_low(classes)
 
     def _is_settling(self) -> bool:
         """Return whether measurements apply at once, because the swarm has too few of them to keep a plan steady."""
@@ -192,11 +202,13 @@ class CapacityExchange:
         ctx, capacity = self._ctx, self._latest.next
         if ctx.tls is None:
             return capacity
-        if (rate := ctx.tls.server.upload_meter.take_rate()) is not None:
+        outpaces_others = self._outpaces_others()
+        if (rate := ctx.tls.server.upload_meter.take_rate(has_slow_receivers=outpaces_others)) is not None:
             rate_class = classify_rate(rate, capacity.rate_class, timeouts.load_factor())
-            if (
-                not ctx.trains
-            ):  # It serves stored files only to latecomers, whose downlinks say little about its uplink.
+            # One lost acknowledgment can halve the rate, so such a drop must repeat before a hub steps down.
+            self._has_dipped = outpaces_others and not self._has_dipped and rate_class + 1 == capacity.rate_class
+            # An observer serves stored files only to latecomers, whose downlinks say little about its uplink.
+            if self._has_dipped or not ctx.trains:
                 rate_class = max(rate_class, capacity.rate_class or 0)
             capacity = replace(capacity, rate_class=rate_class)
         return self._with_relayed_paths(capacity)

@@ -1,4 +1,4 @@
-"""The coordinator's advice in a sparse swarm whose members have only just started."""
+"""What members report of their links, and the advice that a sparse swarm gets for its first merge."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -55,3 +55,19 @@ def test_a_hub_is_adopted_after_any_backlog_of_advice_but_cannot_come_and_go():
     for serial, hub in enumerate(hubs):
         plans._on_advice(FOUNDER, encode_plan_advice(PlanAdvice(ctx.view.round, EVERYONE, serial, hub, serial)))
     assert (ctx.store.advice.hub, ctx.store.advice.serial) == (0, hubs.index(0))
+
+
+@pytest.mark.parametrize(
+    ("usual", "measured", "announced"),
+    [(19, [23, 22, 23, 22, 22], [23, 23, 23, 23, 22]), (19, [23, 21], [23, 21]), (23, [23, 22], [23, 22])],
+)
+def test_only_a_single_dip_of_a_much_faster_member_is_ignored(monkeypatch, usual, measured, announced):
+    monkeypatch.setattr("swarmp2p.timeouts.load_factor", lambda: 1.0)
+    ctx = context(0, builders.collecting(SIZE))
+    rates = (2**exponent for exponent in measured)
+    ctx.tls.server.upload_meter = SimpleNamespace(take_rate=lambda has_slow_receivers: next(rates))
+    ctx.store.capacities[builders.address(1)] = CapacityAnnouncement(1, Capacity(usual), Capacity(usual))
+    exchange = CapacityExchange(ctx, None)
+    for rate_class in announced:
+        exchange._latest = replace(exchange._latest, next=exchange._measure())
+        assert exchange._latest.next.rate_class == rate_class

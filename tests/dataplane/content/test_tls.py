@@ -87,6 +87,8 @@ async def test_send_buffer_is_small_only_on_slow_links(join: Join) -> None:
     assert await served(fast=False) == little
     assert await served(fast=True) > little
     assert await served(fast=False) == little
+    origin.listener.set_uplink_speed(fast=True)
+    assert await served(fast=False) > little
     links.close()
 
 

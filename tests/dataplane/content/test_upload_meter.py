@@ -15,11 +15,11 @@ from tests.dataplane.content.tls import Nowhere
 MB = 1_000_000
 
 
-def measure(distant=(), local=(), meter=None, size=MB):
+def measure(distant=(), local=(), meter=None, size=MB, **options):
     meter = meter or UploadMeter()
     for number, times in enumerate([*local, *distant]):
         meter.record(bytes([number]) * 20, Transfer(*times, size), is_local=number < len(local))
-    return meter.take_rate()
+    return meter.take_rate(**options)
 
 
 def test_simultaneous_transfers_add_up_and_pauses_do_not_count():
@@ -37,6 +37,18 @@ def test_local_receivers_count_only_in_a_swarm_without_others():
     assert measure(local=[(0, 0.01)], meter=meter) is None
     assert all(map(is_on_local_network, ["192.168.1.3", "::ffff:10.0.0.1", "fe80::1%eth0"]))
     assert not is_on_local_network("198.51.100.1")
+
+
+def test_a_busy_moment_does_not_hide_a_fast_link():
+    meter = UploadMeter()
+    for number in range(3):
+        meter.record(bytes([number]) * 20, Transfer(5, 15, MB), is_local=False)
+    assert measure([(0, 0.25)] * 3, meter=meter) == 8 * MB
+
+
+@pytest.mark.parametrize(("seconds", "counted"), [(0.3, 0.1), (2, 1), (9, 8)])
+def test_slow_receivers_explain_a_short_delay_but_not_a_slow_link(seconds, counted):
+    assert measure([(0, seconds)] * 4, has_slow_receivers=True) == pytest.approx(4 * MB / counted)
 
 
 def test_a_burst_is_no_measurement():

@@ -3,7 +3,7 @@
 import logging
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from swarmp2p import timeouts
@@ -76,6 +76,7 @@ class TlsServer:
         self._member_count = 0
         self._links_slow = False
         """Whether the network links are considered slow."""
+        self._has_fast_uplink = False
         self.has_remote_client = False
         """Whether a member has ever connected from another machine."""
         self.upload_meter = UploadMeter()
@@ -141,8 +142,19 @@ class TlsServer:
             if self._responder is not None:
                 # On slow links, more urgent data would have to wait for a whole batch.
                 self._responder.batch_size = FAST_LINK_CHUNKS_PER_SEND if fast else 1
-            for member in set(self._sockets.values()) - {None}:
-                set_send_buffers(self._sockets_of(member), small=not fast, peer_count=self._member_count - 1)
+            self._resize_send_buffers(self._sockets.values())
+
+    def set_uplink_speed(self, *, fast: bool) -> None:
+        """Say whether only the other members' uplinks are slow. Small send buffers would then just throttle this one."""
+        with self._lock:
+            if fast != self._has_fast_uplink:
+                self._has_fast_uplink = fast
+                self._resize_send_buffers(self._sockets.values())
+
+    def _resize_send_buffers(self, members: Iterable[Address | None]) -> None:
+        small = self._links_slow and not self._has_fast_uplink
+        for member in set(members) - {None}:
+            set_send_buffers(self._sockets_of(member), small=small, peer_count=self._member_count - 1)
 
     def _sockets_of(self, member: Address | None) -> list[socket.socket]:
         return [sock for sock, other in self._sockets.items() if other == member]
@@ -214,7 +226,7 @@ class TlsServer:
             self._sockets[raw] = member
             self.has_remote_client |= is_remote_connection(raw)
             if self._links_slow:
-                set_send_buffers(self._sockets_of(member), small=True, peer_count=self._member_count - 1)
+                self._resize_send_buffers([member])
             return member
 
     def _make_timer(self, member: Address, raw: socket.socket, *, relayed: bool) -> TransferTimer | None:

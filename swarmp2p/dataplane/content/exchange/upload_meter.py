@@ -2,8 +2,8 @@
 
 A transfer lasts from its first byte until its receiver confirms the last, so no buffer or proxy can shorten it. The bytes
 of any set of transfers, divided by the time during which one of them ran, are a lower bound on the link's rate. The meter
-takes the better of two such sets: all receivers, and their faster majority. One slow receiver then does not make the link
-look slow, and one neighbor does not make it look fast.
+takes the best of three such sets: all receivers, their faster majority, and that majority's fastest transfers. Neither a
+slow receiver nor a busy moment then makes the link look slow, and one neighbor does not make it look fast.
 
 For example, three receivers ask for 1 MB each at once, and confirm after 0.01, 2 and 10 seconds. The rate is 1 MB/s.
 """
@@ -21,6 +21,10 @@ from swarmp2p.core.types import CHUNK_SIZE, Address
 
 MIN_MEASURED_BYTES = 2 * CHUNK_SIZE
 """The least data over which a rate is computed. A traffic shaper lets a smaller burst through at any speed."""
+LATENCY_ALLOWANCE = 1.0
+"""Seconds that transfers may lose to TCP's slow start, and to acknowledgments that queue on the receivers' uplinks."""
+MAX_LATENCY_SHARE = 2 / 3
+"""The allowance at most triples a rate. The merge plan has about that much room to spare."""
 MAX_TRANSFERS = 4096
 _LOCAL_NETWORKS = [
     *map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16", "fc00::/7", "fe80::/10"))
@@ -58,21 +62,31 @@ class UploadMeter:
             if not (is_local and self._has_distant_receiver):
                 self._transfers.append((receiver, transfer))
 
-    def take_rate(self) -> float | None:
-        """Return the rate in bytes per second since the last call, or None if too little was uploaded."""
+    def take_rate(self, *, has_slow_receivers: bool = False) -> float | None:
+        """Return the rate in bytes per second since the last call, or None if too little was uploaded.
+
+        Receivers with much slower uplinks delay their acknowledgments, so that part of the time then does not count.
+        """
         by_receiver: defaultdict[Address, list[Transfer]] = defaultdict(list)
         with self._lock:
             for receiver, transfer in self._transfers:
                 by_receiver[receiver].append(transfer)
             self._transfers.clear()
         ranked = sorted(by_receiver.values(), key=_rate, reverse=True)
-        sets = [[*chain(*ranked[:count])] for count in (len(ranked) // 2 + 1, len(ranked))]
-        return max(
-            (_rate(each) for each in sets if sum(item.size for item in each) >= MIN_MEASURED_BYTES), default=None
-        )
+        majority = ranked[: len(ranked) // 2 + 1]
+        sets = [[*chain(*ranked)], [*chain(*majority)], [*chain(*map(_fastest, majority))]]
+        latency = LATENCY_ALLOWANCE if has_slow_receivers else 0.0
+        large = [each for each in sets if sum(item.size for item in each) >= MIN_MEASURED_BYTES]
+        return max((_rate(each, latency) for each in large), default=None)
 
 
-def _rate(transfers: Iterable[Transfer]) -> float:
+def _fastest(transfers: list[Transfer]) -> list[Transfer]:
+    """Return the fastest transfer that is more than a burst, or all transfers if there is none."""
+    large = [[each] for each in transfers if each.size >= MIN_MEASURED_BYTES]
+    return max(large, key=_rate, default=transfers)
+
+
+def _rate(transfers: Iterable[Transfer], latency: float = 0.0) -> float:
     size = 0
     seconds = 0.0
     busy_until = -math.inf
@@ -80,7 +94,7 @@ def _rate(transfers: Iterable[Transfer]) -> float:
         size += transfer.size
         seconds += max(0.0, transfer.end - max(transfer.start, busy_until))
         busy_until = max(busy_until, transfer.end)
-    return size / max(seconds, 1e-6)
+    return size / max(seconds - min(latency, MAX_LATENCY_SHARE * seconds), 1e-6)
 
 
 class TransferTimer:
