@@ -191,7 +191,8 @@ async def test_sparse_swarm_follows_its_coordinator_without_announcements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Context, "is_sparse_swarm", True)
-    async with open_run(tmp_path, HUB) as run:
+    # Advice that changes around an early seal can leave members with different plans, which only a failover resolves.
+    async with open_run(tmp_path, HUB, settings=replace(NO_FAILOVER, leader_timeout=15.0)) as run:
         await run.finish()
     assert run.claimed[ROUNDS]["bob"] == len(NAMES)
     assert not any(peer._ctx.store.capacities for peer in run.peers.values())
