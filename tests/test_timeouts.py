@@ -20,29 +20,27 @@ from swarmp2p.dataplane.network.tcp import enable_keepalive
 from tests.dataplane.network.host_support import key
 
 MARS = 4800.0
-UNSCALED = {"NEAR", "IPFS_CONNECT", "IPFS_ANSWER", "SIGNER"}
+UNSCALED = {"NEAR", "QUEUE_FACTOR", "IPFS_CONNECT", "IPFS_ANSWER", "SIGNER"}
 """Constants that are not timeouts, or that apply to services on the member's own machine."""
+SCALERS = [timeouts.scale_for_latency, timeouts.adapt, timeouts.allow_for_queues]
 
 
 def test_longest_round_trip_time_applies_until_its_context_exits() -> None:
     with timeouts.assume_round_trip_time(timeouts.NEAR):
         assert timeouts.scale_for_latency(5.0) == 5.0
         with timeouts.assume_round_trip_time(MARS), timeouts.assume_round_trip_time(1.0):
-            assert timeouts.scale_for_latency(5.0) == FetchLimits().stall_timeout == 20 * MARS
+            assert {scale(5.0) for scale in SCALERS} == {FetchLimits().stall_timeout} == {20 * MARS}
         assert FetchLimits().stall_timeout == 5.0
     assert timeouts.longest_round_trip_time() == 0
 
 
 @pytest.mark.integration
 def test_every_network_timeout_is_scaled_for_latency() -> None:
+    scalers = {f"timeouts.{scale.__name__}" for scale in SCALERS}
     for path in Path(timeouts.__file__).parent.rglob("*.py"):
         source = path.read_text(encoding="utf-8")
         nodes = list(ast.walk(ast.parse(source))) if "timeouts." in source else []
-        calls = [
-            node
-            for node in nodes
-            if isinstance(node, ast.Call) and ast.unparse(node.func) in ("timeouts.scale_for_latency", "timeouts.adapt")
-        ]
+        calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) in scalers]
         within = {each for call in calls for each in ast.walk(call)}
         for node in nodes:
             if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "timeouts" and node.attr.isupper():
