@@ -1,4 +1,4 @@
-"""Federated learning of the task on one machine, without codecs, masks or noise. It imports nothing of swarmp2p."""
+"""Federated learning of the task on one machine, with exact, unmasked updates. It imports nothing of swarmp2p."""
 
 import math
 from dataclasses import dataclass, field, replace
@@ -47,6 +47,12 @@ def aggregate(rule, changes, shares):
         scores = np.sort(norm(changes[:, None] - changes, axis=2) ** 2)[:, : count - 2].sum(axis=1)
         return changes[np.argsort(scores)[: 1 if rule == "krum" else count - 3]].mean(axis=0)
     return shares @ changes
+
+
+def round_to_two_bits(change):
+    """Round a merged model's change as `down=sparse` specifies. Unlike in an update, no later round makes up for this."""
+    fraction, exponent = np.frexp(change)
+    return np.ldexp(np.round(4 * fraction) / 4, exponent)
 
 
 @dataclass(frozen=True)
@@ -179,6 +185,8 @@ class Reference:
             if rule == "flower_fedadam":
                 change *= math.sqrt(1 - 0.99 ** (head.merges + 2)) / (1 - 0.9 ** (head.merges + 2))
             head = replace(head, first_moment=first, second_moment=second)
+        if self._case.codec == "topk":
+            change = round_to_two_bits(change)
         return replace(head, weights=head.weights + change, change=change, merges=head.merges + 1)
 
     def _next_outer_momentum(self, model):
