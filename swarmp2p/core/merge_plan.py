@@ -13,11 +13,11 @@ from functools import lru_cache
 from statistics import median_low
 
 from swarmp2p.core.capacity import ROUNDS_ANNOUNCED_AHEAD, Capacity, PlanAdvice
-from swarmp2p.core.chain_view import View
+from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_slices import first_slice_aggregator_position, shuffle_members, slice_count
-from swarmp2p.core.pacing import slow_member_aggregation_delay
+from swarmp2p.core.pacing import longest_wait_for_planned_transfers, slow_member_aggregation_delay
 from swarmp2p.core.types import Address, Bitmap, Keccak, bitmap_of, iter_bits
 
 MIN_RATE_GAP = 4
@@ -104,6 +104,22 @@ def current_advice(view: View, store: LocalState) -> PlanAdvice | None:
         return None
     hub = None if advice.hub is None else view.member_at(advice.hub)
     return replace(advice, hub=None) if hub is None or hub.address in store.offline else advice
+
+
+def seconds_left_for_hub(view: View, store: LocalState, config: Config, author: Member | None, now: float) -> float:
+    """Return for how much longer a sparse swarm gets an update of `author`, or else the merged model, only from its hub.
+
+    A connection to any other source is set up through the hub too. If members turned elsewhere whenever the hub is slow,
+    those connections would overload it for good. A hub that withholds content gains no more time than one that trickles.
+    """
+    advice = current_advice(view, store)
+    if advice is None or advice.hub is None or (author is not None and author.address in store.offline):
+        return 0.0
+    longest_wait = longest_wait_for_planned_transfers(config)
+    current = store.round
+    if author is not None and (current is None or not current.matches_view(view)):
+        return longest_wait  # The time starts at the seal.
+    return 0.0 if current is None else max(0.0, current.seal_seen_at + longest_wait - now)
 
 
 def coordinators(view: View, store: LocalState, config: Config) -> list[Address]:

@@ -27,6 +27,7 @@ STOPPED     no report on the final head was sent        SendReport              
 ```
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from swarmp2p.core import actions as act
@@ -57,6 +58,7 @@ from swarmp2p.core.pacing import (
     FINAL_REPORT_TIMEOUT,
     failover_timer_start,
     holders_of_final_model,
+    longest_wait_for_planned_transfers,
     offline_members,
     ready_members,
     working_members,
@@ -158,6 +160,7 @@ class _AggregationActionPlanner:
         view, order, current = self.view, self.order, self.current
         self.failed = unusable_model_updates_bitmap(view, current, self.config)
         self.excluded = current.expand_to_groups(self.failed)
+        self.is_sparse = len(order) > MAX_FULLY_CONNECTED_MEMBERS
         self.position = order.index(self.me.index) if self.me.index in order else len(order)
         scaled_timeout = min(
             self.settings.leader_timeout * large_swarm_extra_peer_delay_factor(len(order) - 1) ** 2,
@@ -225,7 +228,7 @@ class _AggregationActionPlanner:
         are enough and more members come on duty while the round is stalled.
         """
         wanted: list[Action] = []
-        probes_updates = (len(self.order) <= MAX_FULLY_CONNECTED_MEMBERS and self.plan.hub is None) or any(
+        probes_updates = (not self.is_sparse and self.plan.hub is None) or any(
             self.duty(*slice_and_count)[0] for slice_and_count in enumerate(self.coverage())
         )
         unlisted = (
@@ -254,6 +257,9 @@ class _AggregationActionPlanner:
             if index == self.me.index or ("objection", index, UpdateObjectionReason.UNAVAILABLE) in self.own_messages:
                 continue
             due = since + self.settings.fetch_timeout
+            if self.is_sparse and not offline_members(self.view, self.store) >> index & 1:
+                # The request may be queuing at the hub or the relay, which is not the author's fault.
+                due = max(due, self.current.seal_seen_at + longest_wait_for_planned_transfers(self.config))
             if self.now < due:
                 wanted.append(act.Wake(due))
             else:
@@ -304,7 +310,8 @@ class _AggregationActionPlanner:
         wanted: list[Action] = []
         ready = not included & ~self.with_leaf_list
         stuck = any(included >> index & 1 for index in self.current.failing_since)
-        covered = self.coverage()
+        duties = [self.duty(*slice_and_count) for slice_and_count in enumerate(self.coverage())]
+        postponed = self.postponed_slices([slice_ for slice_, (on_duty, _) in enumerate(duties) if on_duty])
         for slice_ in range(self.view.k):
             own_digest = self.current.computed.get((self.excluded, slice_))
             if own_digest is not None:
@@ -312,7 +319,7 @@ class _AggregationActionPlanner:
                     body = Claim(self.view.round, self.view.inputs, self.excluded, slice_, own_digest)
                     wanted.append(act.Sign(body))
                 continue
-            on_duty, widens_at = self.duty(slice_, covered[slice_])
+            on_duty, widens_at = (False, None) if slice_ in postponed else duties[slice_]
             if on_duty and ready:
                 initially_assigned = (self.rank(slice_) or 0) < self.config.q
                 wanted.append(act.Merge(self.view.round, self.view.inputs, self.excluded, slice_, initially_assigned))
@@ -326,6 +333,17 @@ class _AggregationActionPlanner:
             if digest is not None and (self.excluded, slice_, digest) not in self.current.slices_held:
                 wanted.append(act.FetchSlice(self.view.round, self.excluded, slice_, digest))
         return wanted
+
+    def postponed_slices(self, on_duty: Sequence[int]) -> set[int]:
+        """Return the slices that a member of a sparse swarm takes over only after it has merged those of a better rank.
+
+        If a round is slow because of overload, the failover then starts no more downloads than the plan did.
+        """
+        if not self.is_sparse:
+            return set()
+        pending = [slice_ for slice_ in on_duty if (self.excluded, slice_) not in self.current.computed]
+        ranked = sorted((self.rank(slice_) or 0, slice_) for slice_ in pending)
+        return {slice_ for rank, slice_ in ranked[1:] if rank >= self.config.q}
 
     def coverage(self) -> tuple[int, ...]:
         """Return, per slice of the model, how many signers of a merged model state that they recomputed that slice.

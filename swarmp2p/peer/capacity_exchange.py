@@ -99,6 +99,8 @@ class CapacityExchange:
         if changes[author] > MAX_REPORT_CHANGES_PER_ROUND:
             return
         self._plans.reports[author] = report
+        if report == known and author != self._ctx.store.me:
+            self._plans.repeat_advice(author)
         if known is None or known.capacity_in(self._ctx.view.round + 1) != report.next:
             self._ctx.notify_change()
 

@@ -29,7 +29,7 @@ from swarmp2p.core.config import (
     PeerSettings,
 )
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round
+from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round, seconds_left_for_hub
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.model_slices import chunk_range_of_slice, first_aggregator_of_each_slice, shuffle_members
 from swarmp2p.core.types import CHUNK_SIZE, Address, Bitmap, Digest, Phase, iter_bits
@@ -276,6 +276,7 @@ class Context:
         # A hub with many receivers lacks processor time sooner than bandwidth.
         self.fetcher.should_compress = lambda: self.slow_links and not (self.is_sparse_swarm and self.other_hub())
         self.fetcher.find_hub = self.other_hub
+        self.fetcher.seconds_left_for_hub = self._seconds_left_for_hub
         self.fetcher.avoids_probing = self.avoids_probing
 
     @property
@@ -515,6 +516,20 @@ class Context:
     def other_hub(self) -> Address | None:
         hub = self.hub()
         return None if hub == self.store.me else hub
+
+    def _seconds_left_for_hub(self, name: Digest) -> float:
+        if not self.is_sparse_swarm or self.is_mask_setup_round:
+            return 0.0
+        view = self.view
+        current = self.store.round
+        author = None
+        if current is None or not (
+            name in current.slice_lists or (name, current.round) == (view.head, view.head_round)
+        ):
+            author = next((member for member, digest in self.known_updates() if digest == name), None)
+            if author is None or name in self.public_digests():  # An untrained update equals an earlier model.
+                return 0.0
+        return seconds_left_for_hub(view, self.store, self.config, author, self.monotonic_time())
 
     def most_members_merge(self) -> bool:
         return 2 * len(self.expected_plan().all_mergers()) > len(self.view.members)

@@ -53,6 +53,12 @@ class PlanExchange:
             nursery.start_soon(self._keep_advising)
             await self._delivery.subscribe(PLAN_TOPIC, self._is_valid, self._on_advice, wakes=False)
 
+    def repeat_advice(self, member: Address) -> None:
+        """Send this member's own advice to one that has missed it, because its session began after the gossip."""
+        advice = self._ctx.store.advice
+        if advice is not None and self._advisor == self._ctx.store.me:
+            self._delivery.send_direct(PLAN_TOPIC, encode_plan_advice(advice), [member])
+
     def _is_valid(self, author: Address, data: bytes) -> bool:
         try:
             advice = decode_plan_advice(data)

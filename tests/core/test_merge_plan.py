@@ -8,11 +8,27 @@ import pytest
 
 from swarmp2p.core.actions import Merge
 from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice, classify_rate, may_replace
-from swarmp2p.core.merge_plan import advise, current_advice, plan_merge
+from swarmp2p.core.merge_plan import advise, current_advice, plan_merge, seconds_left_for_hub
+from swarmp2p.core.messages import Objection
 from swarmp2p.core.model_slices import slice_aggregator_at_rank
 from swarmp2p.core.pacing import record_others_aggregated_first
 from swarmp2p.core.peer_action_outcomes import record_merged_chunks_arriving
-from tests.core.builders import CONFIG, PEER_SETTINGS, T0, TIMEOUT, a_store, at_position, in_round, merging, of, wanted
+from tests.core.builders import (
+    CONFIG,
+    PEER_SETTINGS,
+    T0,
+    TIMEOUT,
+    a_store,
+    address,
+    at_position,
+    bodies,
+    collecting,
+    compute,
+    in_round,
+    merging,
+    of,
+    wanted,
+)
 
 ORDER = (3, 0, 5, 1, 4, 2)
 
@@ -206,3 +222,36 @@ def test_arriving_merged_chunks_postpone_a_failover_but_do_not_revoke_one():
     assert len(of(Merge, wanted(view, store, T0 + 1.3 * TIMEOUT))) == 1
     record_merged_chunks_arriving(current, CONFIG, TIMEOUT, T0 + 1.4 * TIMEOUT)
     assert len(of(Merge, wanted(view, store, T0 + 1.4 * TIMEOUT))) == 2
+
+
+@pytest.mark.parametrize(("offline", "seconds"), [((), 140), ((0,), 0), ((2,), 0)], ids=["nobody", "hub", "author"])
+def test_hub_is_the_only_source_for_a_quarter_of_the_merge_timeout(offline, seconds):
+    view = merging(9)
+    store = a_store(1, advice=PlanAdvice(view.round, 0, 0, hub=0), offline=frozenset(map(address, offline)))
+    author = view.member_at(2)
+    assert seconds_left_for_hub(collecting(9), store, CONFIG, author, T0 + 1000) == (150 if seconds else 0)
+    in_round(view, store)
+    assert seconds_left_for_hub(view, store, CONFIG, author, T0 + 10) == seconds
+    assert seconds_left_for_hub(view, store, CONFIG, author, T0 + 150) == 0
+
+
+def test_member_of_a_sparse_swarm_takes_over_one_slice_at_a_time():
+    view = merging(12, k=4)
+    store = a_store(at_position(view, 0))
+    current = in_round(view, store)
+    merged = []
+    while merges := of(Merge, wanted(view, store, T0 + 5 * TIMEOUT)):
+        (merge,) = merges
+        merged.append(merge.slice)
+        compute(current, merge.slice)
+    assert merged == [0, 3, 2, 1]
+
+
+@pytest.mark.parametrize(("members", "offline", "due"), [(7, (), 5), (8, (2,), 5), (8, (), 150)])
+def test_sparse_swarm_objects_late_to_the_update_of_a_member_that_is_online(members, offline, due):
+    view = merging(members)
+    store = a_store(1, offline=frozenset(map(address, offline)))
+    in_round(view, store).failing_since[2] = T0
+    settings = replace(PEER_SETTINGS, fetch_timeout=5)
+    assert not bodies(wanted(view, store, T0 + due - 1, settings=settings), Objection)
+    assert bodies(wanted(view, store, T0 + due, settings=settings), Objection)

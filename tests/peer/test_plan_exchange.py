@@ -7,7 +7,7 @@ import pytest
 
 from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice
 from swarmp2p.core.config import PeerSettings
-from swarmp2p.dataplane.network.messages import encode_plan_advice
+from swarmp2p.dataplane.network.messages import encode_capacity_announcement, encode_plan_advice
 from swarmp2p.peer.capacity_exchange import CapacityExchange
 from swarmp2p.peer.plan_exchange import MAX_CHANGES_AFTER_SEAL, PlanExchange
 from tests.core import builders
@@ -55,6 +55,19 @@ def test_a_hub_is_adopted_after_any_backlog_of_advice_but_cannot_come_and_go():
     for serial, hub in enumerate(hubs):
         plans._on_advice(FOUNDER, encode_plan_advice(PlanAdvice(ctx.view.round, EVERYONE, serial, hub, serial)))
     assert (ctx.store.advice.hub, ctx.store.advice.serial) == (0, hubs.index(0))
+
+
+def test_a_member_that_repeats_its_report_gets_the_advice_directly():
+    sent = []
+    ctx = context(0, builders.collecting(SIZE))
+    exchange = CapacityExchange(ctx, SimpleNamespace(send_direct=lambda *message: sent.append(message)))
+    advice = PlanAdvice(ctx.view.round, EVERYONE, 0, hub=0)
+    exchange._plans._adopt(FOUNDER, advice)
+    report = encode_capacity_announcement(CapacityAnnouncement(ctx.view.round, Capacity(), Capacity()))
+    exchange._on_report(builders.address(5), report)
+    assert not sent
+    exchange._on_report(builders.address(5), report)
+    assert sent == [("plan", encode_plan_advice(advice), [builders.address(5)])]
 
 
 @pytest.mark.parametrize(

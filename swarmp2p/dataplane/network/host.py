@@ -4,6 +4,7 @@ import contextlib
 import logging
 import math
 import secrets
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -581,6 +582,7 @@ async def _listen(host: IHost, addresses: list[Multiaddr]) -> AsyncIterator[None
             await network.listen(*addresses)
             for listener in (item for group in network.listeners.values() for item in group.listeners):
                 exclude_descriptor_from_forks(listener.socket.fileno())
+                listener.socket.listen(socket.SOMAXCONN)  # py-libp2p's backlog of 128 overflows at a busy hub.
             if len(host.get_addrs()) == 0:
                 raise ConfigError(
                     f"Could not listen on {', '.join(map(str, addresses))}.",

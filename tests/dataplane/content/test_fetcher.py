@@ -112,6 +112,30 @@ async def test_overloaded_source_causes_no_probe_and_the_hub_is_its_only_substit
     assert sum(fetcher.received.values()) == len(DATA)
 
 
+@pytest.mark.parametrize("hub_has_it_after", [100, 1000])
+async def test_nobody_else_is_asked_while_the_hub_has_time(make, nursery, autojump_clock, hub_has_it_after):
+    full = make("full")
+    file = full.put(DATA)
+    empty = make("empty")
+
+    async def hub(stream, peer):
+        if trio.current_time() < 50:
+            await silent(stream, peer)
+        store = full if trio.current_time() > hub_has_it_after else empty
+        await ContentServer(store, offload=run_in_trio_thread).serve(stream, peer)
+
+    carrier = Memory(nursery, {THIRD: hub, ORIGIN: ContentServer(full, offload=run_in_trio_thread).serve})
+    fetcher = Fetcher(make("mine"), carrier, offload=run_in_trio_thread)
+    fetcher.avoids_probing = lambda: True
+    fetcher.find_hub = lambda: THIRD
+    fetcher.seconds_left_for_hub = lambda name: 150 - trio.current_time()
+    await fetcher.fetch_file(file.digest, file.size, prefer=[ORIGIN])
+    assert set(fetcher.received) - {THIRD} == (set() if hub_has_it_after < 150 else {ORIGIN})
+    assert (ORIGIN in carrier.opened) == (hub_has_it_after > 150)
+    assert len(carrier.opened) < 100
+    assert trio.current_time() < min(hub_has_it_after, 150) + 5
+
+
 async def test_concurrent_fetches_share_one_download(make: Make, nursery: trio.Nursery) -> None:
     serve, file = holder(make("origin"))
     mine, carrier = make("mine"), Memory(nursery, {ORIGIN: serve})

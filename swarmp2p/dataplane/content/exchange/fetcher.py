@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.retries import Backoff, RetryPolicy
+from swarmp2p.common.retries import RetryPolicy
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, NobodyAnswers, PeerUnreachable, SwarmError
@@ -29,7 +29,12 @@ from swarmp2p.dataplane.content.exchange.client import (
 )
 from swarmp2p.dataplane.content.exchange.compression import ZSTD_ENCODING, ZSTD_ZEROS_ONLY_ENCODING
 from swarmp2p.dataplane.content.exchange.delta import DeltaEncodingBaseFile
-from swarmp2p.dataplane.content.exchange.forwarding import MAX_REQUESTS_PER_FORWARDER, ForwarderQueue, forwarded_file_id
+from swarmp2p.dataplane.content.exchange.forwarding import (
+    MAX_REQUESTS_PER_FORWARDER,
+    ForwarderQueue,
+    HubPoller,
+    forwarded_file_id,
+)
 from swarmp2p.dataplane.content.exchange.io import (
     CONNECTION_ERRORS,
     BadMessage,
@@ -103,8 +108,6 @@ STALL_TIMEOUTS_PER_CHUNK = 4
 """The stall timeouts without a whole chunk after which a planned source that trickles gets company."""
 MAX_SINGLE_SOURCE_SECONDS = 60.0
 """Seconds after which it gets company in any case, so that it cannot keep a member from the next round."""
-MIN_HUB_POLL_INTERVAL, MAX_HUB_POLL_INTERVAL = 0.05, 1.0
-"""The range of seconds between two requests for a leaf list that the hub is about to have."""
 
 
 class Fetcher:
@@ -155,10 +158,12 @@ class Fetcher:
         """A function that returns whether the links are slow enough to make compressing every chunk worthwhile."""
         self.find_hub: Callable[[], Address | None] = lambda: None
         """A function that returns another member through which all content passes. It follows the preferred sources."""
+        self.seconds_left_for_hub: Callable[[Digest], float] = lambda name: 0.0
+        """A function that returns for how much longer the hub is the only source of an object."""
         self.avoids_probing: Callable[[], bool] = lambda: False
         """A function that returns whether a slow source is awaited, because asking further members only adds load."""
         self._forwarders: defaultdict[Address, ForwarderQueue] = defaultdict(ForwarderQueue)
-        self._hub_requests = trio.CapacityLimiter(MAX_REQUESTS_PER_FORWARDER)
+        self._hub_poller = HubPoller(self._usable_hub)
 
     def banned_peers(self) -> set[Address]:
         """Return the peers that are not used at present because they recently sent invalid data."""
@@ -266,6 +271,7 @@ class Fetcher:
                     and self._speeds.is_slow(prefer[0], len(indexes) * CHUNK_SIZE)
                 ):
                     await self._download_cooperatively(scheduler, prefer[0], await get_share())
+                await self._download_from_hub(scheduler)
                 if not scheduler.finished:
                     await self._download(scheduler, prefer)
             if not other_fetches:
@@ -388,6 +394,10 @@ class Fetcher:
 
     # Internals
 
+    def _usable_hub(self) -> Address | None:
+        hub = self.find_hub()
+        return None if hub in self.banned_peers() else hub
+
     def _rank_sources(self, prefer: Sequence[Address]) -> list[Address]:
         """List the preferred and then the reachable peers, with stalled peers last and banned peers omitted."""
         banned, now = self.banned_peers(), trio.current_time()
@@ -506,18 +516,24 @@ class Fetcher:
                 outcomes[peer] = result or _SOURCE_LACKS_CONTENT_LABEL
             done.set()
 
-        if awaits_hub and (hub := self.find_hub()) is not None and hub not in self.banned_peers():
-            deadline = trio.current_time() + timeouts.scale_for_load(self._limits.stall_timeout)
-            delays = Backoff(MIN_HUB_POLL_INTERVAL, MAX_HUB_POLL_INTERVAL)
-            answer: bytes | str | None = None
-            while answer is None and trio.current_time() < deadline:
-                async with self._hub_requests:
-                    if hub in self._stalled or trio.current_time() >= deadline:
-                        break
-                    answer = await self._with_connection(hub, read, is_preferred=True)
-                if isinstance(answer, bytes):
-                    return answer
-                await trio.sleep(delays.next_delay())
+        async def ask_hub(hub: Address) -> bool:
+            nonlocal short_wait_until
+            answer = await self._with_connection(hub, read, is_preferred=True)
+            if isinstance(answer, bytes):
+                results.append(answer)
+            elif answer is not None:
+                short_wait_until = trio.current_time()
+            return bool(results)
+
+        def seconds_left() -> float:
+            is_stalled = self.find_hub() in self._stalled
+            return max(self.seconds_left_for_hub(name), 0.0 if is_stalled else short_wait_until - trio.current_time())
+
+        short_wait = timeouts.scale_for_load(self._limits.stall_timeout) if awaits_hub else 0.0
+        short_wait_until = trio.current_time() + short_wait
+        await self._hub_poller.poll(ask_hub, seconds_left)
+        if results:
+            return results[0]
 
         async with trio.open_nursery() as nursery:
             for peer in self._rank_sources(prefer):
@@ -528,6 +544,15 @@ class Fetcher:
         if not results:
             raise self._unavailable_error(f"the chunk hashes of the file {name.hex()}", outcomes)
         return results[0]
+
+    async def _download_from_hub(self, scheduler: ChunkDownloadScheduler) -> None:
+        """Ask only the hub for the scheduler's chunks, for as long as `seconds_left_for_hub` allows."""
+
+        async def ask(hub: Address) -> bool:
+            await self._download_from(scheduler, hub, range(scheduler.total))
+            return scheduler.finished
+
+        await self._hub_poller.poll(ask, partial(self.seconds_left_for_hub, scheduler.target.object))
 
     async def _download(self, scheduler: ChunkDownloadScheduler, prefer: Sequence[Address]) -> None:
         """Make one pass over all sources for the scheduler's chunks, using several at a time if one is not enough."""

@@ -5,19 +5,22 @@ could not fetch from the same store a moment later.
 """
 
 import hashlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 
 import trio
 
+from swarmp2p.common.retries import Backoff
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.exchange.server import ArrivalTracker, LiveObject
 from swarmp2p.dataplane.content.interface import StoreWithOptionalMethods
 
 MAX_REQUESTS_PER_FORWARDER = 3
 """The number of requests that wait at one forwarder at a time. Each takes a connection, and a thread at both ends."""
+MIN_HUB_POLL_INTERVAL, MAX_HUB_POLL_INTERVAL = 0.05, 2.0
+"""The range of seconds for which a request that the hub could not answer keeps its turn."""
 
 
 def forwarded_file_id(digest: Digest) -> Digest:
@@ -53,6 +56,30 @@ class ForwarderQueue:
             del self._waiting[granted]
             self._active += 1
             granted.set()
+
+
+class HubPoller:
+    """The requests for content that the hub is about to have.
+
+    They share a few turns and one backoff, so a slow hub gets fewer requests, however many files a member waits for.
+    """
+
+    def __init__(self, find_hub: Callable[[], Address | None]) -> None:
+        self._find_hub = find_hub
+        self._turns = trio.CapacityLimiter(MAX_REQUESTS_PER_FORWARDER)
+        self._backoff = Backoff(MIN_HUB_POLL_INTERVAL, MAX_HUB_POLL_INTERVAL)
+
+    async def poll(self, ask: Callable[[Address], Awaitable[bool]], seconds_left: Callable[[], float]) -> None:
+        """Call `ask` with the hub until it returns True, no time is left, or there is no hub."""
+        while (seconds := seconds_left()) > 0 and self._find_hub() is not None:
+            with trio.move_on_after(seconds):
+                async with self._turns:
+                    if (hub := self._find_hub()) is None or seconds_left() <= 0:
+                        return
+                    if await ask(hub):
+                        self._backoff.reset()
+                        return
+                    await trio.sleep(self._backoff.next_delay())
 
 
 class ArrivingFile(LiveObject):
