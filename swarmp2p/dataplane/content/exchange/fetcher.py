@@ -502,6 +502,8 @@ class Fetcher:
         """
         results: list[bytes] = []
         outcomes: dict[Address, str] = {}
+        short_wait = timeouts.scale_for_load(self._limits.stall_timeout) if awaits_hub else 0.0
+        short_wait_until = trio.current_time() + short_wait
 
         async def read(connection: ContentExchangeConnection, timeout: float) -> tuple[bytes | None, bool]:
             return await connection.run(lambda pipe: request_chunk_hashes(pipe, name, chunks, digest_of, timeout)), True
@@ -529,8 +531,6 @@ class Fetcher:
             is_stalled = self.find_hub() in self._stalled
             return max(self.seconds_left_for_hub(name), 0.0 if is_stalled else short_wait_until - trio.current_time())
 
-        short_wait = timeouts.scale_for_load(self._limits.stall_timeout) if awaits_hub else 0.0
-        short_wait_until = trio.current_time() + short_wait
         await self._hub_poller.poll(ask_hub, seconds_left)
         if results:
             return results[0]
