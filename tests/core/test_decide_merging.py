@@ -184,11 +184,13 @@ def test_aggregator_set_grows_while_matching_claims_are_missing() -> None:
     view = merging(8, 2)
     for me in range(8):
         store = a_store(me)
-        in_round(view, store)
+        current = in_round(view, store)
+        merged = []
         for doublings in range(4):
-            now = T0 + doublings * TIMEOUT
-            merges = [merge.slice for merge in of(Merge, wanted(view, store, now))]
-            assert merges == assigned_slices(me, doublings=doublings, n=8)
+            while merges := of(Merge, wanted(view, store, T0 + doublings * TIMEOUT)):
+                merged.append(merges[0].slice)
+                compute(current, merges[0].slice)
+            assert sorted(merged) == assigned_slices(me, doublings=doublings, n=8)
 
 
 def test_conflicting_claims_do_not_form_a_quorum() -> None:
