@@ -6,7 +6,7 @@ from swarmp2p import timeouts
 from swarmp2p.control.chain.interface import Receipt
 from swarmp2p.core.actions import SendAdvance, SendFinalize, SendReady, SendReport, SendStop, SendUpdate
 from swarmp2p.core.errors import TransactionFailed
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import Digest, Phase
 from swarmp2p.peer.context import Context
 
 COMPETING_TRANSACTION_TIMEOUT = 1.0
@@ -51,9 +51,17 @@ class TransactionSender:
         # This is usually a repeat. However, an update that was trained before its round, or in an aborted round, is new
         # to the others.
         self._announce(action.round, action.digest)
-        receipt = await ctx.contract.submit_update(
-            action.round, action.digest, action.weight, action.metric, action.flags
-        )
+        try:
+            receipt = await ctx.contract.submit_update(
+                action.round, action.digest, action.weight, action.metric, action.flags
+            )
+        except TransactionFailed as failure:
+            is_late = failure.error in ("WrongPhase", "WrongRound")
+            if is_late and await self._sees(
+                lambda: (ctx.view.round, ctx.view.phase) != (action.round, Phase.COLLECTING)
+            ):
+                return  # The round's log says why it lacks this update.
+            raise
         ctx.emit("submitted", action.round, gas=receipt.gas_used)
         if receipt.sealed:
             self._changed(action.round)
@@ -83,14 +91,17 @@ class TransactionSender:
         try:
             receipt = await sending
         except TransactionFailed:
-            ctx.contract.look()
-            timeout = timeouts.adapt(COMPETING_TRANSACTION_TIMEOUT)
-            if await ctx.wait_for_view(lambda: self._round_state() != before, timeout):
+            if await self._sees(lambda: self._round_state() != before):
                 return
             raise
         ctx.emit("sent", before[0], gas=receipt.gas_used)
         self._changed(before[0])
         await ctx.wait_for_block(receipt.block_number)
+
+    async def _sees(self, condition: Callable[[], bool]) -> bool:
+        """Return whether the contract's state soon shows that another member's transaction came first."""
+        self._ctx.contract.look()
+        return await self._ctx.wait_for_view(condition, timeouts.adapt(COMPETING_TRANSACTION_TIMEOUT))
 
     def _round_state(self) -> tuple[int, ...]:
         """Return the fields of the contract's state that change when any member advances or finalizes a round, or stops
