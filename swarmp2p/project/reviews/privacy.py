@@ -19,6 +19,12 @@ RESULT_SHARING_DESCRIPTIONS = {
     "sums": "this site's test counts, but only as part of a sum over at least three sites",
 }
 _RECIPIENT_DATA_RETENTION_TEXT = "Each recipient, for as long as it chooses"
+_SPEED_ROW = (
+    "This site's approximate upload rate and, unless rounds have a deadline, how long it downloads, validates and trains",
+    "Every round",
+    "All members",
+    _RECIPIENT_DATA_RETENTION_TEXT,
+)
 
 
 def describe_test_result_sharing(sharing: EvaluationDisclosureSettings) -> str:
@@ -138,6 +144,7 @@ def data_disclosure_section(
             ["Data", "When", "Who can read it", "Who keeps it"],
             [
                 *_model_rows(terms, has_statistics, is_founder, in_study, uses_auto),
+                _SPEED_ROW,
                 *_on_chain_rows(terms, in_study),
                 *_test_result_rows(terms, sharing, in_study),
             ],
