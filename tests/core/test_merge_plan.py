@@ -86,6 +86,11 @@ def test_hub_leads_every_slice_and_the_others_share_the_second_attestation(capac
     assert plan.forwarder(0, 0, verifier) is plan.forwarder(5, 0, 0) is None
 
 
+def test_slow_member_is_relieved_behind_a_relay_that_only_trains():
+    plan = plan_for([link(20, merges=False), *[link(20, **BEHIND_FOUNDER)] * 4, link(4, **BEHIND_FOUNDER)])
+    assert set(duties(plan)) == {1, 2, 3, 4}
+
+
 @pytest.mark.parametrize("poor", [link(4), link(100, **BEHIND_FOUNDER)], ids=["slow", "relayed"])
 def test_one_poorly_connected_member_merges_only_as_a_last_resort(poor):
     plan = plan_for([*[link(100)] * 5, poor])

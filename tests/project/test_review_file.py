@@ -80,6 +80,12 @@ def test_review_opens_with_one_page_and_ends_with_the_technical_lists(review):
     assert all(text in appendix and text not in body for text in ("`ptrace`", "| `/usr` |", "Listening ports"))
 
 
+def test_review_says_that_members_learn_the_speed_of_the_site(review):
+    (row,) = (line for line in review().splitlines() if "upload rate" in line)
+    assert "validates and trains" in row
+    assert "All members" in row
+
+
 def test_summary_follows_the_settings_and_bounds_foreign_text():
     terms = replace(DRAFT, purpose="a\n# <b>" * 500, epsilon=2.0, public=True, rule="weighted_mean/1;wire=masked")
     sharing = resolve_evaluation_disclosure(terms, None, False)
