@@ -156,7 +156,7 @@ assert not missing, missing
 """
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [*RELEASES, "HEAD"])
 def test_every_import_path_that_a_release_showed_resolves(release: str, run_with_frameworks) -> None:
     """JAX is not in the `dev` extra, so only the recorded signatures check the names in its adapter."""
     paths = documented_import_paths(release)
