@@ -142,6 +142,17 @@ def complete_draft_manifest(manifest: Manifest, model: Path) -> Manifest:
         SchemaMismatch: If the model cannot be used as the first model.
     """
     rule = rule_from_draft(manifest.rule)
+    manifest = normalize_draft_manifest(manifest)
+    with initial_model_file(rule, model) as genesis:
+        schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
+        hashed = hash_file(genesis)
+    update = rule.update_schema(schema)
+    return derive_timeouts(manifest.with_genesis(hashed.digest, hashed.size, schema.digest, update.size, update.digest))
+
+
+def normalize_draft_manifest(manifest: Manifest) -> Manifest:
+    """Do the part of `complete_draft_manifest` that needs no initial model. This blocks."""
+    rule = rule_from_draft(manifest.rule)
     require_rule_suits_update_codec(rule)
     if manifest.min_updates < rule.min_updates:
         raise ConfigError(
@@ -163,17 +174,12 @@ def complete_draft_manifest(manifest: Manifest, model: Path) -> Manifest:
         manifest = replace(
             manifest, program_folder=None, program=TrainingScriptBundle.read(Path(manifest.program_folder)).cid
         )
-    with initial_model_file(rule, model) as genesis:
-        schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
-        hashed = hash_file(genesis)
-    update = rule.update_schema(schema)
-    manifest = replace(
+    return replace(
         manifest,
         rule=rule.id,
         apply=parse_model_adoption_rule(manifest.apply, complete=False).id,
         k_max=min(manifest.k_max, rule.max_leaders),
     )
-    return derive_timeouts(manifest.with_genesis(hashed.digest, hashed.size, schema.digest, update.size, update.digest))
 
 
 LINE_ENDING_MISMATCH_HINT = (

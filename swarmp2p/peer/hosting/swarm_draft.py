@@ -9,11 +9,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from swarmp2p.control.admin.founding import complete_draft_manifest
+from swarmp2p.control.admin.founding import complete_draft_manifest, normalize_draft_manifest
 from swarmp2p.control.terms.draft import APP_DEFAULTS, Draft, Layer
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
 from swarmp2p.control.terms.roster_facts import Origin
+from swarmp2p.control.terms.timeouts import derive_timeouts
 from swarmp2p.core.config import SWARM_FACTS, UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
@@ -107,7 +108,8 @@ class SwarmDraft:
     def differences_from(self, stored: Manifest, model: Path, origin: Origin | None = None) -> Iterator[str]:
         """Describe each stated setting that a founded swarm does not have. This blocks.
 
-        `model` is its initial model, and `origin` says whether that came from another swarm.
+        `model` is the home's copy of its initial model, which a fleet of 0.2.0 lacks. `origin` says whether that model
+        came from another swarm.
         """
         stored_codec = codec_of_rule(stored.rule) or "plain"
         if (codec := self.draft.value("codec", stored_codec)) != stored_codec:
@@ -122,11 +124,17 @@ class SwarmDraft:
         is_later_part = origin is not None and origin.earlier_merges and stored.max_rounds < UNLIMITED_ROUNDS
         if self.rounds and (self.rounds > stored.max_rounds or is_later_part):
             draft = replace(draft, max_rounds=stored.max_rounds)
-        with TemporaryDirectory(prefix="swarmp2p-") as folder:
-            source = model if is_derived else self.draft.initial_model or model
-            if source != model and source.is_file() and model.is_file():
-                source = add_method_tensors(source, read_schema(model), Path(folder) / model.name)
-            wanted = complete_draft_manifest(draft, source)
+        source = self.draft.initial_model
+        if source is None or is_derived:
+            wanted = normalize_draft_manifest(draft).with_genesis(
+                stored.genesis, stored.size, stored.schema, stored.update_size, stored.update_schema
+            )
+            wanted = derive_timeouts(wanted)
+        else:
+            with TemporaryDirectory(prefix="swarmp2p-") as folder:
+                if source != model and source.is_file() and model.is_file():
+                    source = add_method_tensors(source, read_schema(model), Path(folder) / model.name)
+                wanted = complete_draft_manifest(draft, source)
         for stated, setting in compared.items():
             section, name = _HASHED_AS.get(stated, stated)
             key = MANIFEST_SCHEMA[section][name]

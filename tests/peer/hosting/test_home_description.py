@@ -15,6 +15,7 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.peer.hosting.experiments import select_experiment
 from swarmp2p.peer.hosting.home_description import describe_home, find_manifest, remember_manifest, remember_role
 from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
+from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.roster_file import RosterFile
 
 RELEASED = Path(__file__).parents[3] / "interop/released"
@@ -143,3 +144,13 @@ def test_the_archived_location_of_a_manifest_opens(disks):
     shutil.copy(RELEASED / "manifest_locations/1.json", home / "manifest.json")
     (disks / "fleet/press").rename(disks / "press")
     assert find_manifest(home) == disks / "press/swarm.toml"
+
+
+def test_settings_are_compared_in_a_home_without_the_initial_model(tmp_path):
+    unpack("fleets/f080f565", tmp_path)
+    stored = load_manifest(tmp_path / "founder/swarm.toml")
+    model = tmp_path / "founder/.swarmp2p/first_model.safetensors"
+    assert not model.exists()
+    assert not [*SwarmDraft({"rounds": 6}).differences_from(stored, model)]
+    (difference,) = SwarmDraft({"sync_interval": 2}).differences_from(stored, model)
+    assert "sync_interval" in difference
