@@ -60,7 +60,7 @@ def read_site_minimum(folder: ProjectDir, program: TrainingScriptBundle, terms: 
     def read_answer(key: str, action: str) -> tuple[bool, str]:
         codes = [str(each) for settings in found for each in settings.get(key, ())]
         line = f"{key} = {json.dumps([*dict.fromkeys([*codes, code])])}"
-        return code in codes, f"To {action}, put this line at the top of {file}: {line}"
+        return code in codes, f"To {action}, put this line at the top of the project folder's {file}: {line}"
 
     has_consent, consent_hint = read_answer("send_small_groups", "consent to sending everything")
     stays_out, stay_out_hint = read_answer("stay_out", "stay out and only evaluate")

@@ -193,7 +193,7 @@ async def _listen(ctx: ServiceContext, nursery: trio.Nursery, endpoint: Endpoint
     except OSError as error:
         raise PortInUse(
             f"Cannot listen on {format_host_port(*endpoint)}: {error.strerror}.",
-            "Stop `swarmp2p run` if it is running in this folder, or choose another address with --listen.",
+            "Stop `swarmp2p open` or `swarmp2p run` if it is running here, or choose another address with --listen.",
         ) from None
     nursery.start_soon(trio.serve_listeners, ctx.network.accept, listeners)
 

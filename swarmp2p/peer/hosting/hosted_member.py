@@ -363,7 +363,8 @@ def _warn_if_swarm_had_stopped(description: HomeDescription) -> None:
     if description.role is Role.TICKET_HOLDER and read_last_phase(description.path) == "stopped":
         _log.warning(
             "This swarm has already finished, and load_weights(%r) reads its model. The peer waits for the "
-            "blockchain, usually at the founder, in case the members have reopened the swarm",
+            "blockchain, usually at the founder, in case the members have reopened the swarm. Start the founder, or "
+            "stop this program",
             str(description.path),
         )
 

@@ -32,7 +32,7 @@ ANSWER_DESCRIPTIONS = {
 """What the inviter is told about a site, by the result of `read_answer`."""
 _CONSENTED = (
     "This site has consented for this script, so it sends sums from which other members may recover its patients' whole "
-    "rows. To withdraw that, remove the code from `send_small_groups` in own.toml."
+    "rows. To withdraw that, remove the code from send_small_groups in own.toml."
 )
 _POOLED = (
     "This site's small groups are used if all sites together have enough such patients, and are otherwise left out. You need "
@@ -40,7 +40,7 @@ _POOLED = (
 )
 _STAYS_OUT = (
     "Wherever this site would have to consent, it stays out and only evaluates. To change that, remove the code from "
-    "`stay_out` in own.toml."
+    "stay_out in own.toml."
 )
 
 
