@@ -1,6 +1,7 @@
 """Text that describes what a peer is doing and whom it is waiting for, so that waiting does not look like a hang."""
 
 import logging
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -161,6 +162,7 @@ async def log_long_waits(
     describe_wait: Callable[[], tuple[int, str]],
     check_isolation: Callable[[float], bool] = lambda now: False,
     is_usual: Callable[[], bool] = lambda: False,
+    name_of: Callable[[Address], str] = lambda key: f"0x{key.hex()}",
 ) -> None:
     """Log reminders while a round keeps waiting for members, until cancelled.
 
@@ -169,6 +171,7 @@ async def log_long_waits(
         check_isolation: A function of the trio time that returns whether no member is reachable. In that case, no other
             reason is logged.
         is_usual: A function that returns whether the wait is part of a healthy round, and so deserves no warning.
+        name_of: A function that returns the name to log in place of a member's address.
     """
     schedule = LogReminderSchedule()
     while True:
@@ -176,6 +179,7 @@ async def log_long_waits(
         elapsed = schedule.check(round_ if awaited else None, now)
         if not check_isolation(now) and elapsed is not None:
             level = logging.INFO if is_usual() else logging.WARNING
+            awaited = re.sub(r"\b0x([0-9a-f]{40})\b", lambda found: name_of(bytes.fromhex(found[1])), awaited)
             _log.log(level, "Round %d is still waiting for %s (%s so far)", round_, awaited, format_duration(elapsed))
         await trio.sleep(timeouts.scale_for_load(FIRST_WAIT_REMINDER_DELAY / 4))
 

@@ -492,7 +492,11 @@ class SwarmPeer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._drive)
             nursery.start_soon(
-                log_long_waits, self._describe_wait, self._connectivity.check, self._driver.pace.is_wait_usual
+                log_long_waits,
+                self._describe_wait,
+                self._connectivity.check,
+                self._driver.pace.is_wait_usual,
+                ctx.name_of,
             )
             nursery.start_soon(publish_own_multiaddr_changes, ctx.contract, ctx.host, self._members)
             nursery.start_soon(maintain_status_file, ctx, self._status_in_contract)

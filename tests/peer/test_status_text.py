@@ -66,3 +66,9 @@ async def test_nothing_is_logged_without_awaited_members(
     with trio.move_on_after(3600):
         await log_long_waits(lambda: (1, ""))
     assert not caplog.records
+
+
+async def test_wait_message_names_the_member(caplog, autojump_clock):
+    with trio.move_on_after(60):
+        await log_long_waits(lambda: (5, f"0x{address(1).hex()} (not connected)"), name_of={address(1): "south"}.get)
+    assert "waiting for south (not connected)" in caplog.text

@@ -81,8 +81,8 @@ def _describe_agreed_swarm_settings(manifest: Manifest, names: Mapping[Address, 
         secure_aggregation_stall_warning(manifest),
     )
     yield (
-        f"  rounds      aggregate every {manifest.sync_interval} local batches, using at most "
-        f"{_pluralize(manifest.k_max, 'aggregator')}"
+        f"  rounds      aggregate every {manifest.sync_interval} local batch{'es' * (manifest.sync_interval != 1)}, "
+        f"using at most {_pluralize(manifest.k_max, 'aggregator')}"
     )
     yield from _indent_notes(
         f"A round needs at least {_pluralize(manifest.min_updates, 'update')}, and updates from"
