@@ -48,7 +48,7 @@ SERIALIZED_CLASSES["632d3d0e"] = (  # 0.4.0
     SERIALIZED_CLASSES["35df93b1"]
     + " ExportedModel.has_stopped _Checkpoint.block RoundTimes.transferring StandingResponse.standing"
 )
-SERIALIZED_CLASSES["d3c50e10"] = (  # 0.5.0
+SERIALIZED_CLASSES["a87c65c7"] = (  # 0.5.0
     SERIALIZED_CLASSES["632d3d0e"]
     + " Contribution.merge_share PretrainedLayout.is_peft_model LinePosition.salt StandingRequest.observer"
     + " HistoryRequest.roster_digest HistoryResponse.is_outdated _Progress.tally MergeTally.owners MemberTally.key"
