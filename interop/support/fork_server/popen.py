@@ -10,8 +10,8 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from multiprocessing import forkserver
 from pathlib import Path
@@ -28,10 +28,14 @@ UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "pass_fds", "shell", "uid", "
 
 
 class ForkServer(forkserver.ForkServer):
-    """A server that starts on first use with `environment`, and ends at `close` or with its last client."""
+    """A server that starts on first use with `environment`, and ends at `close` or with its last client.
 
-    def __init__(self, environment: Mapping[str, str], process_group: int) -> None:
+    It imports `libraries` in addition to swarmp2p.
+    """
+
+    def __init__(self, environment: Mapping[str, str], process_group: int, libraries: Sequence[str] = ()) -> None:
         super().__init__()
+        self._libraries = libraries
         self.environment = dict(environment)
         self.process_group = process_group
         self.mount_namespace: str | None = None
@@ -49,7 +53,13 @@ class ForkServer(forkserver.ForkServer):
                 listener.listen()
                 descriptors = listener.fileno(), alive
                 self._process = REAL_POPEN(
-                    [sys.executable, "-m", "interop.support.fork_server.server", *map(str, descriptors)],
+                    [
+                        sys.executable,
+                        "-m",
+                        "interop.support.fork_server.server",
+                        *map(str, descriptors),
+                        *self._libraries,
+                    ],
                     cwd=ROOT,
                     env=self.environment,
                     stdin=subprocess.DEVNULL,
@@ -194,3 +204,18 @@ def forking(server: ForkServer) -> Iterator[None]:
         yield
     finally:
         subprocess.Popen = REAL_POPEN
+
+
+@contextmanager
+def separate_fork_server(*libraries: str, **variables: str) -> Iterator[None]:
+    """Fork from a new server during the block, which also imports `libraries` and starts with the given `variables`.
+
+    This pays off from about three programs that need them. It has no effect on a test that uses real starts.
+    """
+    shared = ForkedPopen.server
+    with closing(ForkServer(os.environ | variables, os.getpgrp(), libraries)) as server:
+        ForkedPopen.server = server
+        try:
+            yield
+        finally:
+            ForkedPopen.server = shared

@@ -5,6 +5,7 @@ import ctypes
 import os
 import runpy
 import signal
+import subprocess
 import sys
 import tempfile
 import threading
@@ -18,17 +19,21 @@ from typing import Self
 
 OWN_NETWORK_NAMESPACE = "/proc/thread-self/ns/net"
 OWN_PACKAGES = ("swarmp2p", "examples", "interop", "tests")
+WITH_HOSTS_FILE = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/hosts; exec "$@"']
+"""The command prefix that gives a program its own /etc/hosts. The path of that file follows it."""
+CLONE_NEWNS = 0x20000
 
 
 @dataclass(frozen=True)
 class PythonCommand:
-    """A command of the form `[nsenter --net=PATH] python [-P] (-m MODULE | SCRIPT.py) ARGUMENT...`."""
+    """A command of the form `[nsenter --net=PATH] [WITH_HOSTS_FILE PATH] python [-P] (-m MODULE | SCRIPT.py) ARGUMENT...`."""
 
     network_namespace: str
     options: list[str]
     """The interpreter's options, which are `-P` and `-m`, one of them or neither."""
     argv: list[str]
     """The module or script, and its arguments."""
+    hosts_file: str | None = None
 
     @classmethod
     def parse(cls, command: Sequence[str]) -> Self | None:
@@ -38,14 +43,17 @@ class PythonCommand:
         if len(words) > 2 and words[0] == "nsenter" and words[1].startswith("--net="):
             namespace = words[1].removeprefix("--net=")
             del words[:2]
+        hosts_file = None
+        if words[: len(WITH_HOSTS_FILE)] == WITH_HOSTS_FILE:
+            hosts_file, *words = words[len(WITH_HOSTS_FILE) :]
         if words[:1] != [sys.executable]:
             return None
         options = ["-P"] if words[1:2] == ["-P"] else []
         match words[1 + len(options) :]:
             case ["-m", module, *arguments] if module.partition(".")[0] in OWN_PACKAGES:
-                return cls(namespace, [*options, "-m"], [module, *arguments])
+                return cls(namespace, [*options, "-m"], [module, *arguments], hosts_file)
             case [script, *arguments] if script.endswith(".py"):
-                return cls(namespace, options, [script, *arguments])
+                return cls(namespace, options, [script, *arguments], hosts_file)
         return None
 
     @property
@@ -83,6 +91,8 @@ class ForkedProgram:
         _enter_network_namespace(namespace)
         self._imitate_start()
         self.prepare()
+        if self.command.hosts_file is not None:
+            _use_hosts_file(self.command.hosts_file)
         os.close(ready)
         code = self._run()
         threading._shutdown()
@@ -132,6 +142,14 @@ class ForkedProgram:
             sys.excepthook(*sys.exc_info())
             return -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
         return 0
+
+
+def _use_hosts_file(path: str) -> None:
+    """Do what `WITH_HOSTS_FILE` does, for this process."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
+        raise OSError(ctypes.get_errno(), "Could not create a mount namespace")
+    subprocess.run(["mount", "--make-rprivate", "/"], check=True)  # Other processes must not see the next mount.
+    subprocess.run(["mount", "--bind", path, "/etc/hosts"], check=True)
 
 
 def _enter_network_namespace(descriptor: int) -> None:

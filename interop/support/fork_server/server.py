@@ -1,4 +1,7 @@
-"""Runs the standard library's fork server. The arguments are its listening socket and a pipe whose end stops it."""
+"""Runs the standard library's fork server.
+
+The arguments are its listening socket, a pipe whose end stops it, and any further modules to preload.
+"""
 
 import gc
 import importlib
@@ -39,9 +42,11 @@ def preload() -> None:
 
 
 def main() -> None:
-    listener, alive = map(int, sys.argv[1:])
+    listener, alive = map(int, sys.argv[1:3])
     gc.disable()
     preload()
+    for name in sys.argv[3:]:
+        importlib.import_module(name)
     gc.freeze()  # A collection in a fork would copy every page that it visits.
     gc.enable()
     del sys.path[0]  # The repository, which `python -m` has added.
