@@ -6,7 +6,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from interop.released import app
 from interop.released.make_hosted import (
@@ -17,15 +19,15 @@ from interop.released.make_hosted import (
     ROUNDS,
     SEATS,
     found_fleet,
+    start_apps,
     start_device,
     start_fleet,
-    start_founding_app,
-    start_joining_app,
     start_relay,
     start_site,
 )
 from interop.released.make_studies import extract_archive
-from interop.support.cli_runner import use_code
+from interop.support.cli_runner import Site, use_code
+from interop.support.fork_server.popen import separate_fork_server
 from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
 from swarmp2p import load_weights
@@ -79,6 +81,33 @@ def test_apps_finish_their_second_experiment_and_keep_the_first(tmp_path: Path, 
         assert load_weights(home, "best", experiment="default")["rounds"] == pytest.approx(7)
 
 
+@each_archive("continued_apps")
+def test_continued_apps_with_the_method_auto_end_with_the_weights_of_their_release(tmp_path: Path, path: Path) -> None:
+    extract_archive(path, tmp_path)
+    (tmp_path / "continue").touch()
+    with separate_fork_server("torch._dynamo"), ExitStack() as stack:
+        sites = Consortium(stack, tmp_path, APP_MEMBERS, namespaces=True).sites
+        for each in start_apps(sites, "--auto"):
+            each.ends()
+        audit = audit_app(sites[0])
+    assert audit["finding"] is None
+    assert read_archived_status(tmp_path)["head"] in [round_["merged"] for round_ in audit["rounds"]]
+    for site in sites:
+        home = site.folder / app.HOME
+        latest = load_weights(home, framework="numpy")
+        for name, expected in load_file(tmp_path / "finished.safetensors").items():
+            np.testing.assert_allclose(latest[name], expected, atol=1e-4, err_msg=name)
+        assert latest["rounds"].item() == pytest.approx(app.ROUNDS)
+        assert load_weights(home, "best", framework="numpy")["rounds"].item() == pytest.approx(7)
+        first_best = load_weights(home, "best", experiment="default.1", framework="numpy")
+        assert first_best["rounds"].item() == pytest.approx(2)
+
+
+def audit_app(site: Site) -> Any:
+    output = site("audit", f"{app.HOME}/swarm.toml", "--home", app.HOME, "--json")
+    return json.loads(output.splitlines()[-1])  # A note on the local record may precede it.
+
+
 def finish_apps(tmp_path: Path, *options: str) -> None:
     def saved_rounds(which: ModelKind) -> list[int]:
         return [round(load_weights(tmp_path / name / app.HOME, which)["rounds"].item()) for name in APP_MEMBERS]
@@ -86,15 +115,13 @@ def finish_apps(tmp_path: Path, *options: str) -> None:
     assert saved_rounds("latest") == [app.ARCHIVED_ROUNDS] * 3
     assert saved_rounds("best") == [2] * 3
     with ExitStack() as stack:
-        founder, *members = Consortium(stack, tmp_path, APP_MEMBERS, namespaces=True).sites
-        north = start_founding_app(founder, *options)
-        apps = [north, *(start_joining_app(member, north, *options) for member in members)]
+        sites = Consortium(stack, tmp_path, APP_MEMBERS, namespaces=True).sites
+        apps = start_apps(sites, *options)
         for each in apps:
             each.until("best 2")
         (tmp_path / "continue").touch()
         outputs = [each.ends() for each in apps]
-        output = founder("audit", f"{app.HOME}/swarm.toml", "--home", app.HOME, "--json")
-        audit = json.loads(output.splitlines()[-1])  # A note on the local record may precede it.
+        audit = audit_app(sites[0])
     for output in outputs:
         assert re.findall(r"(?m)^best (\d+)", output) == ["2", "7"]
     assert saved_rounds("latest") == [app.ROUNDS] * 3
@@ -103,7 +130,6 @@ def finish_apps(tmp_path: Path, *options: str) -> None:
     assert audit["rounds"][app.ARCHIVED_ROUNDS - 1]["merged"] == read_archived_status(tmp_path)["head"]
 
 
-@pytest.mark.real_start
 @pytest.mark.parametrize("not_upgraded", [("lathe",), *long_cases([((),), (("founder", "lathe"),)])], ids=str)
 @each_archive("fleets_with_orders")
 def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path, path, not_upgraded):

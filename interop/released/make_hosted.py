@@ -8,7 +8,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -86,6 +86,12 @@ def start_joining_app(member: Hospital, founding_app: Command, *options: str) ->
     return member.start("python", "-P", app.__file__, "--ticket", ticket, *options)
 
 
+def start_apps(sites: Sequence[Hospital], *options: str) -> list[Command]:
+    founder, *members = sites
+    founding_app = start_founding_app(founder, *options)
+    return [founding_app, *(start_joining_app(member, founding_app, *options) for member in members)]
+
+
 def save_status(site: Site, disks: Path, *arguments: str) -> None:
     status = site("status", *arguments, "--json")
     assert 0 < json.loads(status)["merged_rounds"] < ROUNDS - 1
@@ -95,28 +101,55 @@ def save_status(site: Site, disks: Path, *arguments: str) -> None:
 def train_apps(stack: ExitStack, disks: Path, code: Path, *, experiment: str | None = None) -> list[str]:
     """Stop three apps during training. With an `experiment`, they first train the default one to its end."""
     consortium = Consortium(stack, disks, APP_MEMBERS, namespaces=True)
-    founder, *members = sites = consortium.sites
+    sites = consortium.sites
     for site in sites:
         use_code(site, code)
     options = []
     if experiment:
         options = ["--experiment", experiment]
         (disks / "continue").touch()
-        north = start_founding_app(founder)
-        for command in [north, *(start_joining_app(member, north) for member in members)]:
+        for command in start_apps(sites):
             command.ends()
         (disks / "continue").unlink()
-    north = start_founding_app(founder, *options)
-    south, east = (start_joining_app(member, north, *options) for member in members)
+    north, south, east = start_apps(sites, *options)
     for command in (north, south, east):
         command.until("best 2")
     homes = [site.folder / app.HOME for site in sites]
     consortium.wait(lambda: all(load_weights(home)["rounds"] == app.ARCHIVED_ROUNDS for home in homes))
-    save_status(founder, disks, f"{app.HOME}/swarm.toml")
+    save_status(sites[0], disks, f"{app.HOME}/swarm.toml")
     east.kill()
     south.interrupt()
     north.interrupt()
     return [*APP_MEMBERS]
+
+
+def train_continued_apps(stack: ExitStack, disks: Path, code: Path) -> list[str]:
+    """Stop three apps with the method `auto` in their second contract, and record how the release finishes them."""
+    consortium = Consortium(stack, disks, APP_MEMBERS, namespaces=True)
+    sites = consortium.sites
+    for site in sites:
+        use_code(site, code)
+    for command in start_apps(sites, "--auto", "--rounds", str(app.AUTO_FIRST_ROUNDS)):
+        command.ends()
+    north, south, east = start_apps(sites, "--auto")
+    for command in (north, south, east):
+        command.until("(?m)^waiting$")
+    homes = [site.folder / app.HOME for site in sites]
+    consortium.wait(lambda: all(load_weights(home)["rounds"] == app.AUTO_ARCHIVED_ROUNDS for home in homes))
+    assert (homes[0] / "experiments/default.1").is_dir(), "The swarm has continued in its first contract."
+    save_status(sites[0], disks, f"{app.HOME}/swarm.toml")
+    east.kill()
+    south.interrupt()
+    north.interrupt()
+
+    copies = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    (copies / "continue").touch()
+    for site in sites:
+        site.folder = shutil.copytree(site.folder, copies / site.name, symlinks=True)
+    for command in start_apps(sites, "--auto"):
+        command.ends()
+    save_file(load_weights(sites[0].folder / app.HOME, framework="numpy"), disks / "finished.safetensors")
+    return [*APP_MEMBERS, "finished.safetensors"]
 
 
 def found_fleet(
@@ -220,6 +253,7 @@ def main(kind: str, commit: str) -> None:
     trainers: dict[str, Callable[[ExitStack, Path, Path], list[str]]] = {
         "apps": train_apps,
         "apps_with_experiments": partial(train_apps, experiment="second"),
+        "continued_apps": train_continued_apps,
         "fleets": train_fleet,
         "relayed_fleets": partial(train_fleet, relayed=True),
         "paced_fleets": partial(train_fleet, paced=True),
