@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmp2p.core.best_model import MAX_GAIN, count_votes, score_gain, select_score_senders, vote_for_model
+from swarmp2p.core.best_model import MAX_GAIN, count_votes, gain_sign, score_gain, select_score_senders, vote_for_model
 
 GAINS = st.sampled_from([-50.0, -3.0, -1.0, 0.0, 0.0, 1.0, 2.0, 50.0])
 LIES = st.sampled_from([-MAX_GAIN * 2**32, -50.0, -1.0, 0.0, 1.0, 50.0, MAX_GAIN * 2**32])
@@ -79,3 +79,42 @@ def test_gains_are_floats_of_any_size():
     assert score_gain(1e-12, 2e-12, maximize=False) == 1e-12
     assert score_gain(0.75, 0.5, maximize=True, min_delta=0.25) == 0
     assert score_gain(1e308, -1e308, maximize=False) == -MAX_GAIN
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "colluders", "is_better"),
+    [
+        (-1, [9, 9], 2, False),
+        (-1, [9, 9, 9], 2, True),
+        (1, [-9, -9], 2, True),
+        (1, [-9, -9, -9], 2, False),
+        (-1, [9, 9, 0], 2, False),
+        (1, [-9, -9, 0], 2, True),
+        (-0.25, [0.5, 0.5], 1, True),
+        (0.25, [-0.5, -0.5], 1, False),
+        (1, [1, -1, -1], 1, True),
+        (-1, [-1, 1, 1], 1, False),
+    ],
+)
+def test_only_more_members_than_can_collude_overrule_a_members_own_score(own, others, colluders, is_better):
+    assert vote_for_model(own, others, colluders=colluders) is is_better
+
+
+def test_a_tie_is_no_improvement():
+    assert not vote_for_model(0, [], colluders=1)
+
+
+@pytest.mark.parametrize(("score", "gain"), [(0.5, -0.75), (1, 0), (1.25, 0), (2, 0.75)])
+def test_a_gain_must_exceed_min_delta(score, gain):
+    assert score_gain(score, 1, maximize=True, min_delta=0.25) == gain
+
+
+def test_the_sign_of_a_gain_hides_its_size():
+    assert [gain_sign(gain) for gain in (-7, -0.5, 0, 0.5, 7)] == [-1, -1, 0, 1, 1]
+
+
+def test_a_single_report_decides_only_in_earlier_contracts_and_never_reaches_the_target():
+    assert count_votes(1, 1, 1, colluders=1, contracts=2) == (True, False, False)
+    assert count_votes(1, 1, 1, colluders=1, contracts=3) == (False, False, False)
+    assert count_votes(3, 0, 2, colluders=1, contracts=3) == (True, False, True)
+    assert count_votes(4, 0, 2, colluders=1, contracts=3) == (False, True, False)

@@ -6,25 +6,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmp2p.core.contract_model import ContractModel
 from swarmp2p.core.types import NO_DIGEST, Phase, StopReason
 from tests.core.builders import contract
-from tests.core.contract_model_support import CONFIG, MEMBERS, START, STRANGER, enrol, keccak, refused, swarm
-
-
-def submit(model: ContractModel, *members: int, flags: int = 0) -> None:
-    for member in members:
-        model.submit_update(MEMBERS[member], model.round, keccak(bytes([model.round, member])), 1, 0, flags)
-
-
-def finalize(model: ContractModel, excluded: int = 0, merged: bytes = b"m" * 32) -> None:
-    signatures = [((1 << model.k) - 1, member) for member in MEMBERS[:2]]
-    model.finalize(STRANGER, model.round, excluded, merged, (b"s" * 32,) * model.k, signatures)
-
-
-def one_round(model: ContractModel, *members: int) -> None:
-    submit(model, *members)
-    finalize(model)
+from tests.core.contract_model_support import (
+    CONFIG,
+    MEMBERS,
+    START,
+    STRANGER,
+    enrol,
+    finalize,
+    one_round,
+    refused,
+    submit,
+    swarm,
+)
 
 
 def test_a_round_goes_from_collecting_to_the_next_head() -> None:

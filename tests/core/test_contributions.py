@@ -3,11 +3,19 @@
 import pytest
 
 from swarmp2p.core import contract_events as events
-from swarmp2p.core.contributions import UNWEIGHTED_RULES, RoleNotice, describe_shortfall, list_contributions
-from swarmp2p.core.merge_tally import tally_events
+from swarmp2p.core.contributions import (
+    UNWEIGHTED_RULES,
+    RoleNotice,
+    describe_shortfall,
+    format_share,
+    list_contributions,
+)
+from swarmp2p.core.merge_tally import MemberTally, MergeTally, tally_events
+from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
 from swarmp2p.core.types import ValidationReportFlag, bitmap_of
 from swarmp2p.ml.merge.registry import BUILTIN_RULES
 from swarmp2p.ml.merge.robust_rules import MeanOfSelectedValuesRule
+from tests.core.builders import MERGED, collecting, stopped
 
 
 class History:
@@ -145,3 +153,111 @@ def test_a_rollback_does_not_count_as_a_judgment(validating, is_unjudged):
     history.merge(3, a=1, b=1, validating=validating)
     history.roll_back(1)
     assert tally_events(history.events, 1).has_returned_unjudged == is_unjudged
+
+
+def contribution_of(notice=None, *, is_endless=False, **counts):
+    """Return the contribution of the only member of a swarm whose head is from round 5."""
+    entry = MemberTally("61", **counts)
+    tally = MergeTally(members={"61": entry}, merges=entry.merges, head_round=5)
+    options = {"rule": "weighted_mean/1", "is_paced": False, "is_endless": is_endless}
+    return list_contributions(tally, {b"a": notice}, {b"a": "a"}, **options)[0]
+
+
+@pytest.mark.parametrize(
+    ("merges", "possible", "is_missing"), [(0, 1, False), (0, 2, True), (2, 4, False), (2, 5, True)]
+)
+def test_a_member_is_mostly_missing_after_two_merges_and_more_than_half(merges, possible, is_missing):
+    contribution = contribution_of(merges=merges, possible_merges=possible)
+    assert contribution.is_mostly_missing is is_missing
+    assert bool(describe_shortfall(contribution)) is is_missing
+
+
+@pytest.mark.parametrize(
+    ("merges", "is_endless", "role"),
+    [(1, False, "trains"), (2, False, "unchanged"), (4, True, "trains"), (5, True, "unchanged")],
+)
+def test_the_first_unchanged_updates_cause_no_warning(merges, is_endless, role):
+    contribution = contribution_of(
+        merges=merges, unchanged_merges=merges, is_endless=is_endless, weight=1, last_merged_weight=1
+    )
+    assert contribution.role == role
+    assert ("changed nothing" in describe_shortfall(contribution)) is (role == "unchanged")
+
+
+@pytest.mark.parametrize(("since", "until", "role"), [(5, 5, "no_data"), (6, 6, "trains"), (4, 4, "trains")])
+def test_a_notice_includes_its_first_and_last_round(since, until, role):
+    assert contribution_of(RoleNotice("no_data", since, until), last_merged_round=5).role == role
+
+
+def test_a_summary_leaves_out_what_does_not_apply():
+    assert str(contribution_of()) == "a: in 0 of 0 merges"
+    assert str(contribution_of(is_observer=True)) == "a: only observes or evaluates"
+    assert [format_share(share) for share in (0, 0.009, 0.01)] == ["0%", "under 1%", "1%"]
+
+
+def test_one_merge_is_shared_by_weight_or_equally():
+    history = History("a", "b", "c")
+    history.merge(a=3, b=1)
+    assert [each.merge_share for each in history.count()] == [0.75, 0.25, 0]
+    assert [each.merge_share for each in history.count(rule="krum/1")] == [0.5, 0.5, 0]
+    assert [each.data_share for each in history.count()] == [0.75, 0.25, None]
+
+
+def test_a_member_that_joins_during_the_second_round_is_expected_in_the_third():
+    history = History("a", "b")
+    history.merge(a=1)
+    history.enroll("c")
+    history.merge(2, a=1)
+    assert [each.possible_merges for each in history.count()] == [3, 3, 1]
+
+
+def test_a_tally_is_stale_only_after_a_merge_was_discarded():
+    history = History("a")
+    history.merge(3, a=1)
+    tally = tally_events(history.events, 3)
+    assert (tally.is_stale, tally.discarded) == (False, [])
+    tally.return_to(1)
+    assert (tally.is_stale, tally.discarded) == (True, [(2, 3)])
+
+
+@pytest.mark.parametrize("is_final", [False, True])
+@pytest.mark.parametrize(("reports", "has_judged"), [(1, False), (2, True)])
+def test_a_merged_model_is_judged_once_it_has_enough_reports(is_final, reports, has_judged):
+    history = History("a", "b")
+    history.merge(a=1, b=1, validating="ab")
+    if is_final:
+        history.events[-1:] = [events.Reported(b"", b"a", ValidationReportFlag.HAS_REPORT)] * reports
+    else:
+        history.merge(a=1, b=1, validating="ab"[:reports])
+    tally = tally_events(history.events, history.head)
+    assert (tally.has_judged, tally.has_returned_unjudged) == (has_judged, False)
+
+
+def test_a_restored_model_is_not_judged():
+    history = History("a", "b")
+    history.merge(2, a=1, b=1)
+    history.roll_back(1)
+    tally = tally_events(history.events, 1)
+    assert not is_best_judged(collecting(round=4, judged_round=2), 3, tally)
+    assert is_best_judged(collecting(round=5, judged_round=2), 3, tally)
+    history.merge(a=1, b=1, validating="ab")
+    assert not tally_events(history.events, history.head).has_judged
+
+
+@pytest.mark.parametrize(
+    ("view", "explanation"),
+    [
+        (collecting(merged_rounds=1, judged_round=2), ""),
+        (collecting(best=MERGED, best_round=1), ""),
+        (stopped(judged_round=3), ""),
+        (stopped(best=MERGED, best_round=1), "after round 1"),
+        (collecting(merged_rounds=0, head_round=0, judged_round=0), "validated yet"),
+        (collecting(merged_rounds=1), "validated yet"),
+        (stopped(merged_rounds=1), "Too few members validate "),
+        (collecting(), "Too few members validate "),
+    ],
+)
+def test_a_missing_judgment_is_explained(view, explanation):
+    text = explain_missing_judgment(view, 3, MergeTally(round=3))
+    assert explanation in text
+    assert bool(text) == bool(explanation)

@@ -4,11 +4,30 @@ from dataclasses import replace
 
 import pytest
 
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import MAX_MESSAGES_PER_SIGNER, LocalState, RoundMergeState
-from swarmp2p.core.local_state_updates import update_state_from_contract
+from swarmp2p.core.local_state_updates import excluded_updates_bitmap, has_head_moved_back, update_state_from_contract
 from swarmp2p.core.messages import Attestation, Claim, Objection, RoundMessage, Signed
 from swarmp2p.core.types import NO_DIGEST, UpdateObjectionReason
-from tests.core.builders import CONFIG, INPUTS, MERGED, T0, address, merging, slice_of
+from tests.core.builders import (
+    CONFIG,
+    GENESIS,
+    HEAD,
+    INPUTS,
+    MERGED,
+    T0,
+    a_store,
+    address,
+    attestation,
+    claim,
+    collecting,
+    in_round,
+    member,
+    merging,
+    objection,
+    own_update,
+    slice_of,
+)
 
 CLAIM = Claim(3, INPUTS, 0b1000, 1, slice_of(1))
 ATTESTATION = Attestation(3, INPUTS, 0b1000, MERGED, (slice_of(0), slice_of(1)), 0b11)
@@ -83,3 +102,82 @@ def test_messages_are_interleaved_across_signers() -> None:
         current.add(signed(replace(CLAIM, slice=slice_), signer=1))
     current.add(signed(CLAIM, signer=2))
     assert [each.signer for each in current.messages()] == [address(1), address(2), address(1)]
+
+
+def test_objections_are_listed_by_their_reason():
+    current = round_state()
+    current.add(objection(0, 2, UpdateObjectionReason.INVALID))
+    current.add(objection(0, 3, UpdateObjectionReason.UNAVAILABLE))
+    current.add(claim(0, slice_=1))  # The slice has the same number as the reason UNAVAILABLE.
+    assert current.objected_members(UpdateObjectionReason.INVALID) == 0b0100
+    assert current.objected_members(UpdateObjectionReason.UNAVAILABLE) == 0b1000
+
+
+def test_attestations_of_former_members_are_not_listed():
+    current = round_state()
+    current.add(attestation(1, 0b11))
+    current.uncounted = {address(1)}
+    assert current.attestations(0) == {}
+
+
+def test_a_late_action_cannot_read_another_round_or_an_absent_member():
+    store = a_store()
+    with pytest.raises(SwarmError, match="round 3"):
+        store.sealed_round(3)
+    in_round(merging(roster=0b0101), store)
+    assert store.sealed_round(3).member(2) == member(2)
+    with pytest.raises(SwarmError, match="index 1"):
+        store.sealed_round(3).member(1)
+    with pytest.raises(SwarmError, match="round 2"):
+        store.sealed_round(2)
+
+
+def test_a_slice_is_present_once_it_is_computed_or_downloaded():
+    current = round_state()
+    current.computed[0, 0] = slice_of(0)
+    current.slices_held.add((0, 1, slice_of(1)))
+    assert current.has_slice(0, 0, slice_of(0))
+    assert current.has_slice(0, 1, slice_of(1))
+    assert not current.has_slice(0, 0, slice_of(1))
+
+
+@pytest.mark.parametrize(
+    ("head_round", "merges", "has_moved"), [(1, 2, True), (2, 2, False), (2, 3, True), (3, 3, False)]
+)
+def test_a_rollback_is_noticed_even_if_the_discarded_merge_was_not(head_round, merges, has_moved):
+    assert has_head_moved_back(collecting(head_round=head_round, merged_rounds=merges), 2, 2) is has_moved
+
+
+@pytest.mark.parametrize(("round_", "closed", "is_kept"), [(3, True, True), (2, True, False), (3, False, False)])
+def test_a_masked_update_is_kept_only_during_its_closed_round(round_, closed, is_kept):
+    store = a_store(update=replace(own_update(base=GENESIS), round=round_))
+    update_state_from_contract(collecting(closed=closed), store, CONFIG, T0)
+    assert (store.update is not None) is is_kept
+    assert store.applied == HEAD
+
+
+@pytest.mark.parametrize("changes", [{"held": set()}, {"applied": None}])
+def test_a_head_that_is_stored_or_applied_is_not_missing(changes):
+    store = a_store(**changes)
+    update_state_from_contract(collecting(), store, CONFIG, T0)
+    assert store.head_missing is None
+
+
+@pytest.mark.parametrize(("excluded", "can_finalize"), [(0, False), (0b1000, True), (0b1100, True), (0b1110, False)])
+def test_a_merge_must_exclude_banned_updates_and_include_half_of_the_others(excluded, can_finalize):
+    view = merging(5, banned=0b1000, roster=0b0111, submitted=0b1111)
+    store = a_store()
+    current = in_round(view, store)
+    current.add(attestation(0, 0b11, excluded=excluded))
+    current.add(attestation(1, 0b11, excluded=excluded))
+    update_state_from_contract(view, store, CONFIG, T0)
+    assert bool(current.covers) is can_finalize
+    assert excluded_updates_bitmap(view, current, CONFIG) == 0b1000
+
+
+def test_messages_stop_counting_when_their_signer_expires_in_unix_time():
+    view = merging(members=(member(0), member(1, expires=int(T0) + 10)))
+    store = a_store(unix_offset=T0)
+    in_round(view, store, 0).add(claim(1, 0))
+    assert in_round(view, store, 10).uncounted == set()
+    assert in_round(view, store, 11).uncounted == {address(1)}

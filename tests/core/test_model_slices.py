@@ -5,7 +5,15 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmp2p.core.model_slices import chunk_range_of_slice, contiguous_ranges, slice_count, slice_of_chunk
+from swarmp2p.core.model_slices import (
+    chunk_range_of_slice,
+    contiguous_ranges,
+    first_aggregator_of_each_slice,
+    members_aggregating_from_the_start,
+    slice_count,
+    slice_of_chunk,
+    slices_assigned_to_member,
+)
 
 
 @given(st.integers(1, 255), st.integers(1, 256), st.integers(1, 5000))
@@ -30,3 +38,10 @@ def test_contiguous_ranges_cover_the_chunks_minimally(chunks: set[int]) -> None:
     ranges = list(contiguous_ranges(chunks))
     assert [chunk for first, end in ranges for chunk in range(first, end)] == sorted(chunks)
     assert all(end < first for (_, end), (first, _) in itertools.pairwise(ranges))
+
+
+def test_each_slice_starts_with_its_leader_and_the_next_member_in_the_order():
+    order = (7, 3, 5, 1, 9)
+    assert first_aggregator_of_each_slice(order, k=2) == (7, 5)
+    assert members_aggregating_from_the_start(order, k=2, q=2) == [7, 5, 3, 1]
+    assert [slices_assigned_to_member(order, index, k=2, q=2) for index in (*order, 0)] == [[0], [0], [1], [1], [], []]

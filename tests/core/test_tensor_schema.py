@@ -130,6 +130,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.integration
 @deterministic
 @given(st.dictionaries(st.text(max_size=5) | st.just("__metadata__"), json_values, max_size=3))
 def test_random_json_raises_only_malformed_model(entries: dict[str, object]) -> None:

@@ -43,3 +43,8 @@ def test_zero_interval_does_not_hang() -> None:
     count, at = count_elapsed_intervals(1.8e9, 0.0, 1.8e9 + 10)
     assert count > 1000
     assert at > 1.8e9 + 10
+
+
+def test_rounding_never_counts_an_interval_before_its_end() -> None:
+    """In floating point, 1.7 / 0.1 is exactly 17, but 17 * 0.1 is more than 1.7."""
+    assert count_elapsed_intervals(0, 0.1, 1.7) == (16, 1.7000000000000002)

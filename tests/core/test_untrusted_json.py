@@ -16,3 +16,12 @@ def test_integer_too_long_for_a_float_is_refused() -> None:
     assert parse_untrusted_json(f'[{2**256}, "{"9" * 400}"]')[0] == 2**256
     with pytest.raises(ValueError, match="number is too long"):
         parse_untrusted_json("9" * 400)
+
+
+def test_the_limits_are_500_levels_and_200_digits() -> None:
+    assert parse_untrusted_json("[[]," + "[" * 499 + "]" * 500)
+    with pytest.raises(ValueError, match="nested too deeply"):
+        parse_untrusted_json('{"a":' + "[" * 500 + "]" * 500 + "}")
+    assert parse_untrusted_json("9" * 200) == 10**200 - 1
+    with pytest.raises(ValueError, match="too long"):
+        parse_untrusted_json("9" * 201)

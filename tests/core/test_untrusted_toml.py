@@ -33,3 +33,18 @@ def test_limits_ignore_the_content_of_strings_and_comments(quote: str) -> None:
     content = "a." * 99 + "[" * 99 + "9" * 999
     text = f"{'a.' * 15}a = {quote}{content}{quote} # {content}\nb = [{'0.5, ' * 99}]"
     assert parse_untrusted_toml(text) == tomllib.loads(text)
+
+
+@pytest.mark.parametrize(
+    ("largest", "excessive"),
+    [
+        ("#" * 2048, "#" * 2049),
+        ("a = " + "[" * 16 + "]" * 16, "a = " + "[" * 17 + "]" * 17),
+        ("a = [" + "{}," * 63 + "]", "a = [" + "{}," * 64 + "]"),
+    ],
+    ids=["length", "depth", "tables"],
+)
+def test_a_text_may_reach_each_limit(largest: str, excessive: str) -> None:
+    assert parse_untrusted_toml(largest, max_length=2048) == tomllib.loads(largest)
+    with pytest.raises(TomlLimitError):
+        parse_untrusted_toml(excessive, max_length=2048)
