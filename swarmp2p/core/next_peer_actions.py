@@ -197,8 +197,6 @@ class _AggregationActionPlanner:
         view = self.view
         if (view.submitted & ~self.excluded).bit_count() < min_updates_in_merge(view.roster.bit_count()):
             return []
-        if bitmap_of(self.current.invalid) & ~self.excluded or self.current.blamed & ~self.excluded:
-            return []  # The mergers are about to find the same, and to exclude those updates.
         return _merge_whole_model(self.current, self.excluded)
 
     def exchange_messages(self) -> list[Action]:
