@@ -186,6 +186,15 @@ accept-control: $(NODE) ## Check the contracts with Slither, invariant tests and
 	cd contracts && npm run --silent mutants $(if $(LONG),,-- --sample)
 	$(if $(LONG),cd contracts && npm run --silent coverage)
 
+COSMIC_RAY := .tools/cosmic-ray/installed
+
+$(COSMIC_RAY): tools/mutations/requirements.txt | $(VENV)
+	$(BIN)/python tools/uv pip install --quiet --no-deps --target $(@D) -r $<
+	@touch $@
+
+accept-mutations: $(VENV) $(COSMIC_RAY) ## Check that quick tests catch mutations of the rules and guards, e.g. ARGS="--sample 100 --seed 7"
+	OMP_NUM_THREADS=1 PYTHONPATH=.tools/cosmic-ray $(BIN)/python -m tools.mutations $(or $(ARGS),$(if $(LONG),,--sample 500))
+
 accept-content: $(VENV) $(NODE) $(KUBO) $(JAVASCRIPT) ## Transfer and merge a gigabyte, and kill Kubo in every phase
 	$(BIN)/python -m pytest interop/acceptance/large_content.py -rP $(ARGS)
 	$(BIN)/python -m interop.acceptance.resource_bounds

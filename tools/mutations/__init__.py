@@ -1,0 +1,1 @@
+"""Mutation testing of the rules and guards. See docs/development/acceptance.md."""
