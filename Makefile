@@ -20,9 +20,8 @@ BIN := .venv/bin
 CORES := $(shell env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # Many tests wait for protocol timeouts, the disk or other programs, so one extra worker keeps all cores busy.
 WORKERS := $(shell expr $(CORES) + 1)
-# pytest imports a module before it looks at its markers, so the tests that import many frameworks are selected by directory.
-FRAMEWORK_TESTS := tests/adapters tests/sandbox
-QUICK_TESTS := tests/control/audit tests/core tests/ml/merge tests/dataplane/network tests/money tests/control/terms
+# tests/harness selects a tier's files, and reports their CPU time.
+TIER = $(BIN)/python -m pytest --quiet --dist loadfile --tier $@
 VENV := .venv/installed
 DEMO := .venv/installed-demo
 INTEROP := .venv/installed-interop
@@ -137,33 +136,34 @@ $(SITE_TOOLS): tools/docs/requirements.txt constraints.txt | $(DEMO)
 demo: $(DEMO) ## Run a swarm on this machine, e.g. ARGS="--rounds 10 --kill leader --at claim"
 	@$(BIN)/swarmp2p demo $(ARGS)
 
-test: $(VENV) ## Run lint, contracts and unit, two at a time
-	@$(MAKE) --no-print-directory --jobs=2 lint contracts unit
+test: $(VENV) ## Run lint and the quick tests, in about three minutes
+	@$(MAKE) --no-print-directory lint quick
+	@echo 'These were the quick checks. `make affected` runs all that your changes affect, and `.ci/run` runs everything.'
 
-quick: $(VENV) ## Test the protocol's rules in about a minute
-	$(BIN)/python -m pytest -n $(CORES) --dist worksteal -m "not long and not integration" $(QUICK_TESTS) $(ARGS)
+affected: $(VENV) ## Run the checks that uncommitted changes affect, or those since a commit with ARGS="--since main"
+	@$(BIN)/python -m tests.harness.affected $(ARGS)
 
-lint: $(VENV) ## Check style, types and the direction of imports
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
+lint: $(VENV) ## Check style and the direction of imports
+	@$(BIN)/ruff check --quiet .
+	@$(BIN)/ruff format --quiet --check .
+	@output="$$($(BIN)/lint-imports)" || { echo "$$output"; exit 1; }
+
+types: $(VENV) ## Check the source's types with mypy
 	$(BIN)/python -m tools.run_mypy
-	$(BIN)/lint-imports
 
 lint-workflows: ## Check the GitHub Actions workflow with actionlint, which needs Go
 	@tools/system-packages go 25
 	go run github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
 
-unit: $(VENV) ## Run the fast Python tests, e.g. ARGS="tests/core -k slices"
-	@$(BIN)/python -m pytest -n $(CORES) --dist loadfile -m "not long and not integration" $(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
+quick: $(VENV) ## Run the quick tests, e.g. ARGS="tests/core -k slices"
+	@$(TIER) -n $(CORES) $(ARGS)
 
-integration: $(VENV) ## Run the tests that start swarms, chains and processes
-	@$(if $(ARGS),,$(BIN)/python -m pytest -n $(CORES) --dist worksteal -m "independent and not long" tests/studies)
-	@$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile -m "integration and not long$(if $(ARGS),, and not independent)" \
-		$(FRAMEWORK_TESTS:%=--ignore %) $(ARGS)
+integration: $(VENV) ## Run the slow tests, most of which start swarms, chains or processes
+	@$(TIER) -n $(WORKERS) $(ARGS)
 
 frameworks: $(VENV) ## Test the framework adapters and the sandbox
 	$(if $(filter --skip-missing,$(ARGS)),,@tools/system-packages bubblewrap)
-	@$(BIN)/python -m pytest $(FRAMEWORK_TESTS) $(ARGS)
+	@$(TIER) $(ARGS)
 
 migration-test: $(VENV) $(MIGRATION) ## Run the short tests that need Flower or NVIDIA FLARE
 	@tools/system-packages bubblewrap
@@ -196,12 +196,12 @@ kubo: $(KUBO) ## Install the Kubo IPFS node with micromamba, or else build it
 
 # The options in ARGS decide what `make interop` installs and runs. See interop/README.md.
 OWN_SERVICES := $(filter --kubo-api% --chain-rpc% --relay% --peer-command%,$(ARGS))
-SELECTION := $(filter-out --skip-missing --kubo-binary=%,$(ARGS))
 
 interop-programs: $(NODE) $(if $(filter --kubo-binary%,$(ARGS)),,$(KUBO)) $(JAVASCRIPT) $(VALIDATOR)
 	@tools/system-packages nginx
 	@tools/system-packages chromium
 	@tools/system-packages network
+	@tools/system-packages bubblewrap
 
 interop: ## Test against anvil, Kubo, Helia, js-libp2p and Chromium, or test your own peer and services
 ifdef OWN_SERVICES
@@ -210,8 +210,7 @@ interop: $(INTEROP) $(if $(findstring interop/member/run,$(ARGS)),$(JAVASCRIPT))
 else
 interop: $(VENV) $(if $(filter --skip-missing,$(ARGS)),,interop-programs)
 	@tools/system-packages bubblewrap
-	$(if $(SELECTION),,$(BIN)/python -m pytest interop -m "serial and not long" $(ARGS))
-	$(BIN)/python -m pytest interop -n $(WORKERS) --dist loadfile $(if $(SELECTION),,-m "not serial and not long") $(ARGS)
+	@$(TIER) -n $(WORKERS) $(if $(filter interop/%,$(ARGS)),,interop) $(ARGS)
 endif
 
 docs: $(DEMO) $(SITE_TOOLS) ## Build the documentation in site/, and fail on any warning

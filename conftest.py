@@ -6,18 +6,21 @@ import sys
 from contextlib import nullcontext
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from interop.support.fork_server.popen import ForkServer, forking
-from swarmp2p import timeouts
-from swarmp2p.cpu_load import LoadMeter
 
-# Timeouts in the tests' own process must not depend on the machine's load. Its child processes still measure it.
-timeouts._load_meter = LoadMeter(lambda: (0.0, 0.0))
+pytest_plugins = ["tests.harness.clocks", "tests.harness.tiers", "tests.harness.cpu_time", "tests.harness.progress"]
 
-# The duration of an example depends on the machine's load. Finding slow code is left to the benchmarks.
-settings.register_profile("swarmp2p", deadline=None)
+# Every property test is seeded. The duration of an example depends on the machine's load, so it fails no test.
+settings.register_profile(
+    "swarmp2p", derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("swarmp2p")
+# Hypothesis also draws the constants of all imported modules, so a test's examples would depend on the tests before it.
+# It has no setting for that.
+providers._get_local_constants = lambda: providers._local_constants
 
 # A script's background job starts with SIGINT ignored, which every process that a test starts would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -23,6 +23,19 @@ def read_scheduler_times() -> tuple[float, float]:
         return 0.0, 0.0
 
 
+def is_another_thread_runnable() -> bool:
+    """Return whether another thread of this process runs, or waits for a CPU or the disk. Outside Linux, return False."""
+    own_id = str(threading.get_native_id())
+    for thread in Path("/proc/self/task").glob("*"):
+        try:
+            state = (thread / "stat").read_bytes().rpartition(b") ")[2][:1]
+        except OSError:  # The thread has ended.
+            continue
+        if state in (b"R", b"D") and thread.name != own_id:
+            return True
+    return False
+
+
 class LoadMeter:
     """A moving average of the scheduling delay of the threads that ask for it. It needs no background task."""
 

@@ -8,7 +8,6 @@ import pytest
 
 from swarmp2p.cli.gc_tuning import reduce_gc_frequency
 from swarmp2p.common import retries
-from swarmp2p.control.devchain.embedded.process import chain_process
 from tests.limits.cap import capped  # noqa: F401 (a fixture)
 
 
@@ -42,6 +41,8 @@ def collect_garbage_after_test() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def chain_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """An embedded chain that is shared by all tests that only found a swarm on it, because starting one takes a second."""
+    from swarmp2p.control.devchain.embedded.process import chain_process  # Most tests do not need this slow import.
+
     with chain_process(tmp_path_factory.mktemp("chain")) as url:
         yield url
 

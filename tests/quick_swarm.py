@@ -1,15 +1,19 @@
 """The in-memory swarm of the protocol's tests, which train one batch per round and do not wait long for anybody."""
 
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import pytest
+import trio
+import trio.testing
 
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
+from swarmp2p.testing.virtual_time import VirtualTime
 
 QUICK_TERMS = {
     "name": "a swarm on one machine",
@@ -23,17 +27,34 @@ QUICK_TERMS = {
 WEIGHT = 10
 without_grace = pytest.mark.filterwarnings("ignore:An in-memory swarm with a setting that `create` refuses")
 """The mark of a test with `grace=0`, which saves a second per round, but which no real swarm can have."""
+REAL_TIME_TERMS = {"grace": 300, "collect_timeout": 600, "merge_timeout": 600}
+REAL_TIME_SETTINGS = replace(LOCAL_SETTINGS, leader_timeout=120.0, fetch_timeout=120.0, linger=120.0)
+"""The defaults in real time, with which nobody gives up on a member that is only short of CPU time."""
 
 
 @asynccontextmanager
 async def open_quick_swarm(
-    weights: Mapping[str, Any], members: Sequence[str], **options: Any
+    weights: Mapping[str, Any], members: Sequence[str], *, real_time: bool = False, **options: Any
 ) -> AsyncIterator[MemorySwarm]:
-    """Call `open_memory_swarm` with short timeouts. All members have the same weight unless `peer` is given one."""
-    if options.get("settings") is None:
-        options["settings"] = LOCAL_SETTINGS if options.get("real_layers") else SHORT_TIMEOUT_PEER_SETTINGS
-    async with open_memory_swarm(weights, members, **(QUICK_TERMS | options)) as swarm:
-        swarm.peer = partial(swarm.peer, weight=WEIGHT)
-        swarm.max_weight = MAX_MEMBER_AGGREGATION_WEIGHT
-        swarm.saves_models = False
-        yield swarm
+    """Call `open_memory_swarm` on virtual time and with short timeouts.
+
+    With `real_time` or `real_layers`, time is real and the timeouts are patient instead. All members have the same weight
+    unless `peer` is given one.
+    """
+    if real_time or options.get("real_layers"):
+        time_control = nullcontext()
+        terms = QUICK_TERMS | REAL_TIME_TERMS
+        settings = REAL_TIME_SETTINGS
+    else:
+        clock = trio.lowlevel.current_clock()
+        assert isinstance(clock, trio.testing.MockClock), "Start the event loop with `tests.harness.clocks.run_trio`."
+        time_control = VirtualTime.of(clock).running()
+        terms = QUICK_TERMS
+        settings = SHORT_TIMEOUT_PEER_SETTINGS
+    options["settings"] = options.get("settings") or settings
+    with time_control:
+        async with open_memory_swarm(weights, members, **(terms | options)) as swarm:
+            swarm.peer = partial(swarm.peer, weight=WEIGHT)
+            swarm.max_weight = MAX_MEMBER_AGGREGATION_WEIGHT
+            swarm.saves_models = False
+            yield swarm

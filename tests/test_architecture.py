@@ -97,10 +97,9 @@ async def run(swarm: LocalSwarm, tracer: Tracer) -> None:
                 if name == "alice" and round_.number == TRACED_ROUND:
                     tracer.switch(False)
 
-    with trio.fail_after(120):
-        async with trio.open_nursery() as nursery:
-            for name, number in MEMBERS.items():
-                nursery.start_soon(run_learner, name, number)
+    async with trio.open_nursery() as nursery:
+        for name, number in MEMBERS.items():
+            nursery.start_soon(run_learner, name, number)
 
 
 def modules_of_a_round(folder: Path, chain_url: str) -> set[str]:

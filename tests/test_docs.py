@@ -5,6 +5,7 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import fields
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -111,6 +112,7 @@ def test_relative_links_and_anchors_resolve(page: Path) -> None:
             assert not heading or heading in headings(there), f"{page.name} links to {target}"
 
 
+@cache
 def headings(page: Path) -> set[str]:
     """Return the anchors that Markdown hosts generate for a page's headings."""
     titles = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
@@ -120,9 +122,10 @@ def headings(page: Path) -> set[str]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_pages_use_no_old_import_paths(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    assert [old for old in old_paths.MODULES if re.search(rf"{re.escape(old)}\b", text)] == []
+    assert [old for old in old_paths.MODULES if old in text and re.search(rf"{re.escape(old)}\b", text)] == []
 
 
+@pytest.mark.integration
 def test_troubleshooting_messages_exist_in_the_source() -> None:
     """A message is a code span that contains a space and is in the first column of a table."""
     said = "\n".join(messages())

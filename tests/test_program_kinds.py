@@ -22,6 +22,7 @@ KIND_CHECK = re.compile(
 )
 
 
+@pytest.mark.integration
 def test_only_the_kinds_recognize_a_statistics_program() -> None:
     checks = [
         (str(path), match[0])

@@ -26,6 +26,8 @@ jobs:
         command:
           - .ci/run demo
           - .ci/run test
+          - .ci/run types
+          - .ci/run contracts
           - .ci/run docs
           - .ci/run integration
           - .ci/run validator-test
@@ -35,7 +37,7 @@ jobs:
           - make lint-workflows dist
         include:
           - python: "3.13"
-            command: .ci/run unit
+            command: .ci/run test
     env:
       TORCH_INDEX_URL: https://download.pytorch.org/whl/cpu # The default build would fill the runner's disk.
     steps:
@@ -60,7 +62,7 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: /tmp/xdg-cache/swarmp2p-dev/builds
-          key: builds-${{ matrix.command }}-${{ matrix.python }}-${{ steps.go.outputs.go-version }}-${{ hashFiles('LICENSE', 'Makefile', 'constraints.txt', 'pyproject.toml', 'contracts/**', 'interop/kubo/*', 'tools/*', 'validator/**', matrix.command == '.ci/run test' && 'swarmp2p/**/*.py' || 'LICENSE') }}
+          key: builds-${{ matrix.command }}-${{ matrix.python }}-${{ steps.go.outputs.go-version }}-${{ hashFiles('LICENSE', 'Makefile', 'constraints.txt', 'pyproject.toml', 'contracts/**', 'interop/kubo/*', 'tools/*', 'validator/**', matrix.command == '.ci/run types' && 'swarmp2p/**/*.py' || 'LICENSE') }}
           restore-keys: builds-${{ matrix.command }}-${{ matrix.python }}-
       - name: Allow the sandbox to create user namespaces
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

@@ -7,6 +7,7 @@ import json
 import socket
 import subprocess
 import sys
+import time
 import uuid
 import zipfile
 from collections.abc import Iterator
@@ -29,8 +30,6 @@ from swarmp2p.sandbox.dry_run import (
 )
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 from tests.long_runs import long_cases
-
-pytestmark = pytest.mark.real_start
 
 
 def find_processes(mark: str) -> list[str]:
@@ -137,7 +136,7 @@ def test_hanging_script_times_out_and_its_workers_are_killed(folder: ProjectDir,
             learner.train(1)
     assert (folder / "results/hangs").exists()
     while find_processes(mark):  # Killed processes take a moment to disappear.
-        pass
+        time.sleep(0.05)
 
 
 def test_leftover_worker_processes_are_terminated(folder: ProjectDir) -> None:
@@ -149,9 +148,10 @@ def test_leftover_worker_processes_are_terminated(folder: ProjectDir) -> None:
             "run", "--local-only"
         )
     while find_processes(mark):
-        pass
+        time.sleep(0.05)
 
 
+@pytest.mark.real_start
 @pytest.mark.parametrize("flags", [[], ["--no-sandbox"]])
 def test_script_workers_exit_when_the_node_is_killed(folder: ProjectDir, flags: list[str]) -> None:
     mark = uuid.uuid4().hex
@@ -162,7 +162,7 @@ def test_script_workers_exit_when_the_node_is_killed(folder: ProjectDir, flags: 
         assert find_processes(mark)
         command.kill()
     while find_processes(mark):
-        pass
+        time.sleep(0.05)
 
 
 @pytest.fixture
@@ -310,40 +310,23 @@ def test_restarted_script_keeps_spending_the_same_privacy_budget(folder: Project
     assert spent <= 1 < with_one_more
 
 
-@pytest.mark.parametrize(
-    "returned",
-    [
-        'ClassificationResults([1, 0, 1], [0.9, 0.3, 0.1], threshold=0.2, groups={"sex": ["f", '
-        'None, "f"], "ward": [1, 2, 3]})',
-        "ClassificationResults([1, 0, 1], [0.9, 0.3, 0.1], calibration=True)",
-        'SampleScores({"accuracy": [1, 0, 1], "Dice": [0.5, 0.75]}, metrics={"F1": 0.5})',
-    ],
+RESULTS_WITH_DETAILS = [
+    'ClassificationResults([1, 0, 1], [0.9, 0.3, 0.1], threshold=0.2, groups={"sex": ["f", None, "f"], "ward": [1, 2, 3]})',
+    "ClassificationResults([1, 0, 1], [0.9, 0.3, 0.1], calibration=True)",
+    'SampleScores({"accuracy": [1, 0, 1], "Dice": [0.5, 0.75]}, metrics={"F1": 0.5})',
+]
+RESULTS_WITH_ROWS = (
+    'ClassificationResults(["ill", "well"], [0.9, 0.2], classes=["well", "ill"], rows=[7, 3], metrics={"F1": 0.5})'
 )
-def test_evaluation_details_reach_the_node(folder: ProjectDir, returned: str) -> None:
-    text = PROGRAM.format("").replace("float(self.count[0])", returned)
+
+
+def test_per_case_results_package_list_and_evaluation_details_reach_the_node(folder: ProjectDir) -> None:
+    """The script returns other results after each batch."""
+    results = ", ".join([RESULTS_WITH_ROWS, *RESULTS_WITH_DETAILS])
+    text = PROGRAM.format("").replace("float(self.count[0])", f"[{results}][int(self.count[0])]")
     (folder / "program/train.py").write_text(
         text.replace("import run_learner", "import ClassificationResults, SampleScores, run_learner")
     )
-    with TrainingScriptRunner(folder, folder / "me").trial(
-        TrainingScriptBundle.read(folder / "program"), load_project_swarm_settings(folder)
-    ) as make:
-        found, expected = (
-            make().evaluate(),
-            eval(returned, {"ClassificationResults": ClassificationResults, "SampleScores": SampleScores}),
-        )
-    assert (dict(found), found.details, found.shares_details) == (dict(expected), expected.details, True)
-
-
-def test_per_case_results_and_package_list_reach_the_node(folder: ProjectDir) -> None:
-    cases = (
-        'ClassificationResults(["ill", "well"], [0.9, 0.2], classes=["well", "ill"], rows=[7, 3], metrics={"F1": 0.5})'
-    )
-    text = (
-        PROGRAM.format("")
-        .replace("float(self.count[0])", cases)
-        .replace("import run_learner", "import ClassificationResults, run_learner")
-    )
-    (folder / "program/train.py").write_text(text)
     with TrainingScriptRunner(folder, folder / "me").trial(
         TrainingScriptBundle.read(folder / "program"), load_project_swarm_settings(folder)
     ) as make:
@@ -351,3 +334,8 @@ def test_per_case_results_and_package_list_reach_the_node(folder: ProjectDir) ->
         found = learner.evaluate()
         assert (found["F1"], found["accuracy"], found.rows.tolist(), found.scores.cases) == (0.5, 1, [7, 3], (1, 1))
         assert {"Python", "numpy", "swarmp2p"} == learner.packages_in_use().keys()
+        for returned in RESULTS_WITH_DETAILS:
+            learner.train(1)
+            found = learner.evaluate()
+            expected = eval(returned, {"ClassificationResults": ClassificationResults, "SampleScores": SampleScores})
+            assert (dict(found), found.details, found.shares_details) == (dict(expected), expected.details, True)

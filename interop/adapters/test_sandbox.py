@@ -13,9 +13,7 @@ import stat
 import subprocess
 import sys
 import textwrap
-import time
 import zipfile
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -23,7 +21,7 @@ import numpy as np
 import pytest
 
 from interop.adapters.confined_support import PROGRAM, folder, training_by, tried  # noqa: F401
-from interop.support.cli_runner import Site, edit
+from interop.support.cli_runner import Site, edit, wait_until
 from swarmp2p import ConfigError, LearnerFailed
 from swarmp2p.common.project_dir import ACCEPTED_MEMBERSHIP_OFFER_FILE, ProjectDir, save_command_state
 from swarmp2p.control.devchain.embedded.process import chain_process
@@ -66,13 +64,6 @@ def run(folder: ProjectDir, lines: str) -> list[str]:
         finally:
             print(*printed, sep="\n")
     return printed
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def make_wheel(directory: Path) -> str:

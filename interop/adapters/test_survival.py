@@ -56,9 +56,10 @@ def test_masked_kaplan_meier_curves_match_pooled_data(stack: ExitStack, tmp_path
 
     for name, own in SITES.items():
         np.save(tmp_path / f"{name}.npy", own[["months", "died", "treated"]].to_numpy(float).T)
+    (tmp_path / "member.py").write_text(MEMBER)
     first = KaplanMeierLearner([1], [0], [0], groups=[0, 1], sites=3, times=range(1, 61)).get_weights()
     with local_swarm(first, [*SITES], rounds=20, folder=tmp_path, rule=rule_from_draft(MASKED).id):
-        members = [Site(stack, tmp_path).start("python", "-c", MEMBER, name) for name in SITES]
+        members = [Site(stack, tmp_path).start("python", "member.py", name) for name in SITES]
         said = [json.loads(member.ends().splitlines()[-1]) for member in members]
     statistic, _ = survdiff(PATIENTS.months, PATIENTS.died, PATIENTS.treated)
     assert said == [["vote", 1, pytest.approx(statistic, rel=1e-9)]] * 3

@@ -127,7 +127,7 @@ class Page:
         browser.open(self._url)
         for width in (400, 1600):
             browser.look(width)
-            browser.until(lambda: all(text in browser.run(top) for text in texts), 120)
+            browser.until(lambda: all(text in browser.run(top) for text in texts))
             assert browser.run("return document.documentElement.scrollWidth") <= width
             if pictures:
                 browser.picture(Path(pictures, f"{name}-{width}.png"))

@@ -7,7 +7,6 @@ from contextlib import ExitStack
 
 import numpy as np
 import pytest
-import torch
 from safetensors.numpy import load_file
 
 from interop.acceptance.embedding.hosts import firewalled_sites
@@ -38,13 +37,15 @@ def assert_same_weights(first, second):
 
 @pytest.mark.needs("ip", "namespaces")
 def test_the_python_example(tmp_path, monkeypatch):
+    import torch
+
+    script = tmp_path / "digits.py"
+    script.write_text(SEEDED_EXAMPLE)
     with ExitStack() as stack:
         sites, _ = firewalled_sites(stack, tmp_path, "012", open_ports="0")
-        founder = sites["0"].start("python", "-c", SEEDED_EXAMPLE, 0)
+        founder = sites["0"].start("python", script, 0)
         tickets = founder.until(r"(swarm-\w+)\n(swarm-\w+)\n").groups()
-        members = [
-            sites[n].start("python", "-c", SEEDED_EXAMPLE, n, ticket) for n, ticket in zip("12", tickets, strict=True)
-        ]
+        members = [sites[n].start("python", script, n, ticket) for n, ticket in zip("12", tickets, strict=True)]
         for process in (founder, *members):
             process.ends()
     homes = [tmp_path / name / f"state-{name}" for name in sites]

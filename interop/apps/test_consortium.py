@@ -14,8 +14,6 @@ from interop.acceptance.consortium import enter_own_network
 from interop.acceptance.consortium_hosts import CHAIN, NAMES, PROXY, Cast, ConsortiumHosts
 from interop.support.namespaces import require_tools
 
-pytestmark = pytest.mark.serial
-
 DIAL = """
 import json, socket, sys
 from concurrent.futures import ThreadPoolExecutor

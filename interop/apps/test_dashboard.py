@@ -29,6 +29,7 @@ from tests.reporting.told_swarm import ToldSwarm, merging
 
 pytestmark = needs_chromium
 
+ROUNDS = 7
 KILLED_IN = 3
 """The round in which `swarmp2p demo --kill` kills a peer."""
 EVIL = "<script>document.title='caught'</script><img src=x onerror=\"document.title='caught'\">"
@@ -53,11 +54,9 @@ def command(*arguments: object) -> Iterator[subprocess.Popen[str]]:
 
 
 @contextmanager
-def suspend_peers(demo: subprocess.Popen[str]) -> Iterator[None]:
+def suspend_peers(demo_output: str) -> Iterator[None]:
     """Suspend the demo's peer processes until the context exits."""
-    # A child belongs to the thread that started it.
-    children = [pid for each in Path(f"/proc/{demo.pid}/task").glob("*/children") for pid in each.read_text().split()]
-    peers = [int(pid) for pid in children if b"swarmp2p.apps.demo.peer" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    peers = [int(pid) for pid in re.findall(r"started as process (\d+)", demo_output)]
     assert len(peers) == 4
     for pid in peers:
         os.kill(pid, signal.SIGSTOP)
@@ -83,19 +82,19 @@ def rows(browser: Browser, selector: str) -> list[str]:
     return found
 
 
-@pytest.mark.real_start
 def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, tmp_path: Path) -> None:
     folder = tmp_path / "demo"
     killed = ("--kill", "leader", "--at", "claim", "--hidden", 4096)  # With this model size, the others wait 15 s.
-    with command("demo", "--rounds", 12, "--swarm-only", "--folder", folder, *killed) as demo:
+    with command("demo", "--rounds", ROUNDS, "--swarm-only", "--folder", folder, *killed) as demo:
         assert demo.stdout is not None
         said: list[str] = []
-        next(line for line in demo.stdout if "has joined" in line)  # swarm.toml exists by now.
+        while "has joined" not in "".join(said) or sum("started as process" in line for line in said) < 4:
+            said.append(next(demo.stdout))
         reader = threading.Thread(target=said.extend, args=(demo.stdout,))  # Keeps the pipe from filling up.
         reader.start()
         options = ("--home", folder / "peer0", "--listen", "127.0.0.1:0", "--json")
         with ExitStack() as stack:
-            with suspend_peers(demo):  # Otherwise the kill could come before the page has loaded.
+            with suspend_peers("".join(said)):  # Otherwise the kill could come before the page has loaded.
                 dashboard = stack.enter_context(command("dashboard", folder / "swarm.toml", *options))
                 assert dashboard.stdout is not None
                 browser.look(1600)
@@ -116,19 +115,16 @@ def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, 
             members = rows(browser, "#members-rows tr")
             assert [victim in row for row in members if "submitted" not in row] == [True]
             save_screenshot(browser, "killed")
-            for round_ in range(KILLED_IN + 1, 13):  # On a busy machine, these rounds do not fit in one timeout.
-                browser.until(lambda round_=round_: f"Round {round_}" in browser.text("#models-rows"))
+            browser.until(lambda: f"Round {ROUNDS}" in browser.text("#models-rows"))
             browser.until(lambda: "All planned rounds are complete." in browser.text("#ended"))
             counts = {
-                victim in row: int(row.removesuffix("of 12").split()[-1]) for row in rows(browser, "#members-rows tr")
+                victim in row: int(row.removesuffix(f"of {ROUNDS}").split()[-1])
+                for row in rows(browser, "#members-rows tr")
             }
-            assert counts[False] == 12 > counts[True], "rounds that its update is in"
+            assert counts[False] == ROUNDS > counts[True], "rounds that its update is in"
             models = rows(browser, "#models-rows tr")
-            browser.run("document.querySelector('#models-pages [data-key=older]').click()")
-            browser.until(lambda: "Initial model" in browser.text("#models-rows"))
-            models += rows(browser, "#models-rows tr")
             by_round = {int(row.split()[1]): row for row in models if row.startswith("Round")}
-            assert sorted(by_round) == list(range(1, 13))
+            assert sorted(by_round) == list(range(1, ROUNDS + 1))
             assert "3 updates" in by_round[KILLED_IN + 1]
             assert victim not in by_round[KILLED_IN].partition(" updates ")[2], "others merged in its place"
             assert browser.complaints() == []
@@ -218,6 +214,17 @@ def test_learning_curves_are_keyboard_accessible(browser: Browser, told: ToldSwa
         )
 
 
+def test_older_models_are_on_the_next_page(browser: Browser) -> None:
+    with serve_dashboard(ToldSwarm(2, 12).board()) as url:
+        browser.open(url)
+        browser.until(lambda: "Round 12" in browser.text("#models-rows"))
+        models = rows(browser, "#models-rows tr")
+        browser.run("document.querySelector('#models-pages [data-key=older]').click()")
+        browser.until(lambda: "Initial model" in browser.text("#models-rows"))
+        models += rows(browser, "#models-rows tr")
+    assert [int(row.split()[1]) for row in models if row.startswith("Round")] == list(range(12, 0, -1))
+
+
 def test_local_curve_is_drawn_if_members_only_vote(browser: Browser) -> None:
     told = ToldSwarm(2, 9, stops=True, only_votes=True)
     metrics = {cid_text(told.model(round_), told.manifest.size): told.metric(round_, 0) for round_ in range(1, 10)}
@@ -288,7 +295,7 @@ def test_page_reconnects_after_a_proxy_returns_502(browser: Browser, told: ToldS
     with ThreadingHTTPServer(("127.0.0.1", port), Proxy) as proxy:
         thread = threading.Thread(target=proxy.serve_forever)
         thread.start()
-        assert asked.wait(60)
+        asked.wait()
         proxy.shutdown()
         thread.join()
     assert "connection lost, retrying" in browser.text("#live")

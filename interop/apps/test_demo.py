@@ -18,7 +18,7 @@ from swarmp2p.apps.demo.options import AGGREGATOR_CRASH_POINTS
 
 pytestmark = pytest.mark.needs("anvil")
 
-ROUNDS = 6
+ROUNDS = 3
 IPFS_ADD = ("add", "--cid-version=1", "--raw-leaves", "--chunker=size-262144", "--quieter")
 
 

@@ -3,13 +3,12 @@
 import site
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, suppress
 
 import psutil
 import pytest
 
-from interop.support.cli_runner import LIMIT, Site
+from interop.support.cli_runner import Site, wait_until
 from interop.support.namespaces import ROOT
 from swarmp2p.control.devchain.embedded.process import is_chain_running
 
@@ -45,8 +44,5 @@ def test_a_killed_bundled_app_with_a_forked_worker_resumes(tmp_path):
             stack.callback(kill, worker)
             assert is_chain_running(tmp_path / "home/chain")
             app.kill()
-            deadline = time.monotonic() + LIMIT
-            while is_chain_running(tmp_path / "home/chain"):
-                assert time.monotonic() < deadline
-                time.sleep(0.05)
+            wait_until(lambda: not is_chain_running(tmp_path / "home/chain"))
             assert worker.is_running()

@@ -8,7 +8,7 @@ import json
 import shutil
 import tarfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from click.testing import CliRunner
 from safetensors.numpy import save_file
 
 from interop.support.chain_rewind import chain_before
+from interop.support.cli_runner import LIMIT, wait_until
 from interop.support.organisations import Organisation
 from swarmp2p.cli import cli
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER, KEY_FILE, Home
@@ -47,8 +48,6 @@ KILLED = "c"
 MEMBERS = ("a", "b", KILLED)
 MORE = 2
 """The minimum number of rounds that each member merges with this release."""
-LIMIT = 120.0
-"""The timeout in seconds."""
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.partition(".")[0])
@@ -90,13 +89,6 @@ def member_args(member: Organisation) -> tuple[str | Path, ...]:
     return (member.manifest, "--home", member.home)
 
 
-def until(condition: Callable[[], bool]) -> None:
-    limit = time.monotonic() + LIMIT
-    while not condition():
-        assert time.monotonic() < limit
-        time.sleep(0.05)
-
-
 def test_members_resume_in_the_middle_of_a_round(disks: Path, members: list[Organisation]) -> None:
     then = json.loads((disks / "a" / "status.json").read_text())
     assert without_new_fields(json.loads(command("status", members[0].manifest, "--json")), then) == then
@@ -105,9 +97,9 @@ def test_members_resume_in_the_middle_of_a_round(disks: Path, members: list[Orga
     for member in members:
         with contextlib.chdir(member.folder):
             member.start("learner:Mean", 0.0)
-    until(lambda: all(merges(member) >= MORE for member in members))
+    wait_until(lambda: all(merges(member) >= MORE for member in members))
     stop(disks / "mail" / "stop.json", *members[:2])
-    assert [member.wait(LIMIT) for member in members] == [0, 0, 0]
+    assert [member.wait() for member in members] == [0, 0, 0]
 
     rounds = check_history(members)
     assert len(rounds) >= then["merged_rounds"] + MORE
@@ -158,7 +150,7 @@ def stop(paper: Path, first: Organisation, second: Organisation) -> None:
     if time.time() > ballot.vote.deadline:
         with pytest.raises(BallotRefused, match="voting deadline has passed"):
             command("vote", "send", *member_args(second), paper)
-        until(lambda: not (first.home / INVITATIONS_AND_BALLOTS_FOLDER / f"{vote}.json").exists())
+        wait_until(lambda: not (first.home / INVITATIONS_AND_BALLOTS_FOLDER / f"{vote}.json").exists())
         vote = command("vote", "stop", *member_args(first)).partition(":")[0]
     assert command("vote", "list", *member_args(second), "--wait", str(LIMIT)).startswith(vote)
     command("vote", "sign", *member_args(second), vote)
@@ -212,8 +204,8 @@ def test_new_swarm_with_latest_contracts_shares_a_chain_with_the_old_swarm(
         for member in (*members, *newcomers):
             with contextlib.chdir(member.folder):
                 member.start("learner:Mean", 0.0)
-        assert [member.wait(LIMIT) for member in newcomers] == [0, 0]
-        until(lambda: all(merges(member) >= 1 for member in members))
+        assert [member.wait() for member in newcomers] == [0, 0]
+        wait_until(lambda: all(merges(member) >= 1 for member in members))
     finally:
         for member in newcomers:
             member.stop()
@@ -257,18 +249,17 @@ def check_founding_again(disks: Path, first: Organisation) -> None:
 async def test_archived_invitations_are_still_accepted(disks: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The chain and the clock are rewound to before any member joined."""
     manifest = load_manifest(disks / "a" / "swarm.toml")
-    with trio.fail_after(LIMIT):
-        async with chain_before(disks / "chain", lambda sent: sent.to == manifest.contract) as (url, then):
-            monkeypatch.setattr(time, "time", lambda: float(then))
-            for index, name in enumerate(MEMBERS):
-                invitation = Invitation.load(disks / "mail" / f"{name}.invitation.json")
-                assert await join(replace(manifest, rpc=(url,)), _key(disks, name), invitation) == index
+    async with chain_before(disks / "chain", lambda sent: sent.to == manifest.contract) as (url, then):
+        monkeypatch.setattr(time, "time", lambda: float(then))
+        for index, name in enumerate(MEMBERS):
+            invitation = Invitation.load(disks / "mail" / f"{name}.invitation.json")
+            assert await join(replace(manifest, rpc=(url,)), _key(disks, name), invitation) == index
 
 
 async def test_pending_transaction_in_an_archived_journal_is_resent(disks: Path) -> None:
     """The chain is rewound to before the last transaction in the killed member's journal."""
     manifest = load_manifest(disks / KILLED / "swarm.toml")
-    with trio.fail_after(LIMIT), Home.open(disks / KILLED / "home", create=False) as home:
+    with Home.open(disks / KILLED / "home", create=False) as home:
         pending = home.journal.pending()
         if not pending:
             pytest.skip("nothing was on its way when this member was killed")

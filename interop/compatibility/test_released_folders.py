@@ -13,6 +13,7 @@ import pytest
 from interop.compatibility.released_folders_support import ARCHIVES, CLOCK
 from interop.released.make_folders import FIRST_ROUNDS, MORE_ROUNDS, TELL
 from interop.support.cli_runner import Site
+from interop.support.fork_server.popen import separate_fork_server
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p.common.home import key_of
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore
@@ -38,7 +39,7 @@ def test_folders_resume_admit_the_holder_of_a_ticket_and_finish(tmp_path, path):
     clock.mkdir()
     (clock / "sitecustomize.py").write_text(CLOCK.format(offset=next_day - time.time()))
 
-    with Namespace() as host, ExitStack() as stack:
+    with separate_fork_server(PYTHONPATH=str(clock)), Namespace() as host, ExitStack() as stack:
         sites = [Site(stack, tmp_path / name, within=host.within) for name in ("founder", "partner", "west")]
         founder, partner, west = sites
         for site in sites:

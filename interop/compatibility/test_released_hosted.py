@@ -27,7 +27,6 @@ from interop.released.make_hosted import (
 )
 from interop.released.make_studies import extract_archive
 from interop.support.cli_runner import Site, use_code
-from interop.support.fork_server.popen import separate_fork_server
 from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
 from swarmp2p import load_weights
@@ -85,7 +84,7 @@ def test_apps_finish_their_second_experiment_and_keep_the_first(tmp_path: Path, 
 def test_continued_apps_with_the_method_auto_end_with_the_weights_of_their_release(tmp_path: Path, path: Path) -> None:
     extract_archive(path, tmp_path)
     (tmp_path / "continue").touch()
-    with separate_fork_server("torch._dynamo"), ExitStack() as stack:
+    with ExitStack() as stack:
         sites = Consortium(stack, tmp_path, APP_MEMBERS, namespaces=True).sites
         for each in start_apps(sites, "--auto"):
             each.ends()

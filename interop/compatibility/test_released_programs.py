@@ -71,32 +71,6 @@ def test_program_for_an_earlier_release_runs_unchanged(program: Path) -> None:
     assert all(line.startswith(f"{program}:") for line in told)
 
 
-SAME_MODULES = """
-import importlib, json, sys
-for old_path, new_path in json.load(sys.stdin).items():
-    module = importlib.import_module(new_path)
-    assert importlib.import_module(old_path) is module, old_path
-    package, _, name = old_path.rpartition(".")
-    assert getattr(__import__(package, fromlist=[name]), name) is module, old_path
-files = [module.__file__ for module in {module for name, module in sys.modules.items() if name.startswith("swarmp2p")}]
-assert len(files) == len(set(files)), "a module was loaded twice"
-"""
-RUN_ON_IMPORT = (
-    r".*\.(templates\.\w+|private_inference\.(worker|mpc_circuits|mpc_arithmetic)|_leaves|_receiving|_steps)"
-)
-"""Modules that this test only locates: scripts, modules that let MPyC parse the command line, and optional C extensions."""
-
-
-def test_every_old_path_yields_the_module_at_the_new_path() -> None:
-    imported = {old: new for old, new in MODULES.items() if not re.fullmatch(RUN_ON_IMPORT, new)}
-    assert len(imported) > 300
-    command = [sys.executable, "-c", SAME_MODULES]
-    run = subprocess.run(command, input=json.dumps(imported), capture_output=True, text=True, check=False)
-    assert run.returncode == 0, run.stderr
-    for old_path in MODULES.keys() - imported.keys():
-        assert list(ROOT.glob(MODULES[old_path].replace(".", "/") + ".py*")), old_path
-
-
 FIND_MODULES = """
 import importlib.util, sys, swarmp2p
 missing = [path for path in sys.argv[1:] if importlib.util.find_spec(path) is None]
@@ -140,6 +114,30 @@ def test_documented_names_import_without_deprecation_warnings(run_with_framework
     """This uses the shared process first, because an old path warns only once. JAX is not in the `dev` extra."""
     without = set() if find_spec("jax") else {"swarmp2p.adapters.jax"}
     run_with_frameworks(IMPORT_NAMES, names=sorted(pair for pair in supported() if pair[0] not in without))
+
+
+SAME_MODULES = """
+import importlib, sys
+for old_path, new_path in moved.items():
+    module = importlib.import_module(new_path)
+    assert importlib.import_module(old_path) is module, old_path
+    package, _, name = old_path.rpartition(".")
+    assert getattr(__import__(package, fromlist=[name]), name) is module, old_path
+files = [module.__file__ for module in {module for name, module in sys.modules.items() if name.startswith("swarmp2p")}]
+assert len(files) == len(set(files)), "a module was loaded twice"
+"""
+RUN_ON_IMPORT = (
+    r".*\.(templates\.\w+|private_inference\.(worker|mpc_circuits|mpc_arithmetic)|_leaves|_receiving|_steps)"
+)
+"""Modules that this test only locates: scripts, modules that let MPyC parse the command line, and optional C extensions."""
+
+
+def test_every_old_path_yields_the_module_at_the_new_path(run_with_frameworks) -> None:
+    imported = {old: new for old, new in MODULES.items() if not re.fullmatch(RUN_ON_IMPORT, new)}
+    assert len(imported) > 300
+    run_with_frameworks(SAME_MODULES, moved=imported)
+    for old_path in MODULES.keys() - imported.keys():
+        assert list(ROOT.glob(MODULES[old_path].replace(".", "/") + ".py*")), old_path
 
 
 RESOLVE_PATHS = """

@@ -45,7 +45,7 @@ def test_the_project_and_its_study_give_the_same_estimates(folder):
 def test_the_dashboard_links_to_the_verified_report_of_a_finished_study(folder):
     with ExitStack() as stack:
         url = Site(stack, folder).start("dashboard", "--listen", "127.0.0.1:0").until(r"(http://\S+/)\n")[1]
-        client = stack.enter_context(httpx.Client(base_url=url, trust_env=False, timeout=120))
+        client = stack.enter_context(httpx.Client(base_url=url, trust_env=False, timeout=None))
         page = client.get("/").text
         assert not re.search("No run has a result|no site has disclosed|accuracy", page)
         link = re.search(r'href="(\S+)/report.html">Open the report', page)[1]

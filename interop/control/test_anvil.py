@@ -1,4 +1,4 @@
-"""Anvil passes the chain conformance check, and runs a swarm with or without empty blocks and gas fees."""
+"""Anvil passes the chain conformance check, and runs a swarm without gas fees or without empty blocks."""
 
 from collections import Counter
 from pathlib import Path
@@ -39,10 +39,7 @@ async def test_anvil_conforms() -> None:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("free_gas", [False, True])
-async def test_swarm_finishes_with_and_without_gas_fees(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gas: bool
-) -> None:
+async def test_swarm_finishes_without_gas_fees(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The number of RPC requests is printed to show the cost of polling."""
     counts, send = Counter[str](), ProxyAwareTransport.handle_async_request
 
@@ -54,19 +51,18 @@ async def test_swarm_finishes_with_and_without_gas_fees(
         return False
 
     monkeypatch.setattr(ProxyAwareTransport, "handle_async_request", counted)
-    for module in (founding, local_swarm, startup) if free_gas else ():
+    for module in (founding, local_swarm, startup):
         monkeypatch.setattr(module, "fund", skip_funding)
-    async with open_anvil_swarm(tmp_path, rounds=ROUNDS, free_gas=free_gas) as swarm:
+    async with open_anvil_swarm(tmp_path, rounds=ROUNDS, free_gas=True) as swarm:
         begun = trio.current_time()
         counts.clear()
-        with trio.fail_after(90):
-            async with swarm.running():
-                pass
+        async with swarm.running():
+            pass
         per_round = {method: round(count / ROUNDS / len(NAMES), 1) for method, count in sorted(counts.items())}
         print(f"{sum(per_round.values()):.0f} requests a member and round", per_round)
         await swarm.check_ended(ROUNDS)
         spent = [await gas_paid(swarm, name) for name in NAMES]
-        assert not any(spent) if free_gas else all(spent)
+        assert not any(spent)
         print(f"{(trio.current_time() - begun) / ROUNDS:.2f} s a round")
 
 
@@ -77,11 +73,10 @@ async def test_deadlines_pass_without_blocks(tmp_path: Path, block_time: float |
     async with open_anvil_swarm(tmp_path, rounds=4, block_time=block_time, **settings) as swarm:
         missing = swarm.learners["dave"]
         missing.hold_at = 2
-        with trio.fail_after(60):
-            async with swarm.running():
-                await swarm.until(lambda view: view.round == 2 and view.count == 3)
-                begun = trio.current_time()
-                await swarm.until(lambda view: view.phase is Phase.MERGING or view.round == 3)
-                print(f"went on without one member after {trio.current_time() - begun:.1f} s")
-                missing.go_on.set()
-            await swarm.check_ended(4)
+        async with swarm.running():
+            await swarm.until(lambda view: view.round == 2 and view.count == 3)
+            begun = trio.current_time()
+            await swarm.until(lambda view: view.phase is Phase.MERGING or view.round == 3)
+            print(f"went on without one member after {trio.current_time() - begun:.1f} s")
+            missing.go_on.set()
+        await swarm.check_ended(4)

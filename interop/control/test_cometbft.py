@@ -34,8 +34,6 @@ from swarmp2p.testing.local_swarm import LocalSwarm, create_local_swarm, local_d
 from tests.peer.swarm_support import Average
 
 MEMBERS = {"alice": 1.0, "bob": 2.0, "carol": 3.0}
-PATIENCE = 150.0
-"""The timeout in seconds, which allows for a busy machine."""
 ROUNDS = 4
 """The number of rounds to wait for after each change to the validators."""
 
@@ -50,9 +48,8 @@ pytestmark = [
 
 
 async def until(condition: Callable[[], Awaitable[object]]) -> None:
-    with trio.fail_after(PATIENCE):
-        while not await condition():
-            await trio.sleep(0.1)
+    while not await condition():
+        await trio.sleep(0.1)
 
 
 def are_free(first: int) -> bool:
@@ -78,8 +75,7 @@ class Chain:
             [sys.executable, "-m", "swarmp2p", *self._words], stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )
         assert self.command.stdout is not None
-        with trio.fail_after(2 * PATIENCE):
-            line = await self.command.stdout.receive_some()
+        line = await self.command.stdout.receive_some()
         assert line, await self.read_stderr()
         said = json.loads(line)
         assert tuple(said["urls"]) == self.urls
@@ -93,9 +89,8 @@ class Chain:
     async def read_stderr(self) -> str:
         """Wait for the command to exit, and return its stderr."""
         assert self.command.stderr is not None
-        with trio.fail_after(PATIENCE):
-            await self.command.wait()
-            return b"".join([chunk async for chunk in self.command.stderr]).decode()
+        await self.command.wait()
+        return b"".join([chunk async for chunk in self.command.stderr]).decode()
 
     async def ports_are_free(self) -> bool:
         return are_free(self.port)

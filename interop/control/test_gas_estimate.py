@@ -5,10 +5,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import trio
 
 from interop.support.swarm_on_anvil import needs_anvil, open_anvil_swarm
 from swarmp2p.common.home import key_of
+from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI
 from swarmp2p.control.chain.json_rpc import to_hex
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.types import Phase
@@ -21,9 +21,13 @@ ROUNDS = 4
 
 async def test_the_estimate_follows_from_the_members_own_transactions(tmp_path: Path) -> None:
     async with open_anvil_swarm(tmp_path, rounds=ROUNDS, block_time=None) as swarm:
-        with trio.fail_after(120):
-            async with swarm.running():
-                pass
+        async with swarm.running():
+            pass
+        await swarm.check_ended(ROUNDS)
+        for name in NAMES:
+            address = to_hex(key_of(swarm.founded.home(name)).address)
+            assert 0 < await swarm.rpc.number("eth_getBalance", address, "latest") < TOP_UP_TARGET_BALANCE_WEI
+
         rpc, account = swarm.rpc, key_of(swarm.founded.home(NAMES[0])).address
         first, last = [(await swarm.contract.result(round_)).block_number for round_ in (1, ROUNDS)]
         gas = 0

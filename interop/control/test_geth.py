@@ -32,8 +32,7 @@ from tests.control.chain.swarm_on_chain import Swarm, Wall, config
 
 CONFIRMATIONS = 3
 """The depth at which a block is final with four validators: floor(4 / 2) + 1."""
-PATIENCE = 30.0
-"""The timeout in seconds, which allows for a busy machine."""
+POLL_SECONDS = 30.0
 
 
 pytestmark = [pytest.mark.long, pytest.mark.deprecated_chain, pytest.mark.needs("geth")]
@@ -44,13 +43,12 @@ async def height(node: GethNode) -> int:
         return await rpc.block_number()
 
 
-async def wait_for_height(number: int, *nodes: GethNode, within: float = PATIENCE) -> None:
-    """Wait at most `within` seconds until all nodes have block `number`."""
-    with trio.fail_after(within):
-        for node in nodes:
-            async with RpcClient([node.url]) as rpc:
-                while await rpc.wait_for_block(number - 1, PATIENCE) < number:
-                    pass
+async def wait_for_height(number: int, *nodes: GethNode) -> None:
+    """Wait until all nodes have block `number`."""
+    for node in nodes:
+        async with RpcClient([node.url]) as rpc:
+            while await rpc.wait_for_block(number - 1, POLL_SECONDS) < number:
+                pass
 
 
 async def assert_same_block(number: int, *nodes: GethNode) -> None:
@@ -64,12 +62,11 @@ async def assert_same_block(number: int, *nodes: GethNode) -> None:
 async def signs_again(node: GethNode, since: int) -> None:
     """Wait until a validator has made a block above `since`."""
     assert node.signer is not None
-    with trio.fail_after(PATIENCE):
-        while True:
-            since += 1
-            await wait_for_height(since, node)
-            if await node.ipc_call("clique_getSigner", hex(since)) == "0x" + node.signer.hex():
-                return
+    while True:
+        since += 1
+        await wait_for_height(since, node)
+        if await node.ipc_call("clique_getSigner", hex(since)) == "0x" + node.signer.hex():
+            return
 
 
 async def test_geth_conforms_and_makes_a_block_each_second(tmp_path: Path) -> None:
@@ -116,7 +113,7 @@ async def test_network_converges_after_a_partition_stalls_both_forks(tmp_path: P
                 for other in others:
                     await node.ipc_call("admin_removePeer", other.enode)
         apart = await height(net.nodes[0])
-        await wait_for_height(apart + 2 * CONFIRMATIONS, *net.nodes, within=2 * PATIENCE)
+        await wait_for_height(apart + 2 * CONFIRMATIONS, *net.nodes)
         await assert_same_block(apart + CONFIRMATIONS, *net.nodes)
 
 
@@ -138,9 +135,9 @@ async def test_round_completes_after_an_rpc_node_is_killed(tmp_path: Path) -> No
             for member, contract in enumerate(contracts)
         )
         view = await contracts[0].state()
-        with trio.fail_after(PATIENCE):  # The latest state can lag one block behind the receipts.
-            while view.phase is Phase.COLLECTING:
-                view = await contracts[0].wait_for_change(view, PATIENCE)
+        # The latest state can lag one block behind the receipts.
+        while view.phase is Phase.COLLECTING:
+            view = await contracts[0].wait_for_change(view, POLL_SECONDS)
         assert view.phase is Phase.MERGING
         merged = b"\x09" * 32
         slices = [bytes([number]) * 32 for number in range(view.k)]
@@ -174,7 +171,7 @@ def test_command_keeps_the_chain_over_restarts(tmp_path: Path) -> None:
             process.send_signal(signal.SIGHUP)
             assert _ignores(process, signal.SIGHUP)
             process.send_signal(ending)
-            assert process.wait(PATIENCE) == code
+            assert process.wait() == code
         with pytest.raises(ChainUnreachable):
             trio.run(_read_height_and_balance, said["urls"], account)
         assert balance == TOP_UP_TARGET_BALANCE_WEI

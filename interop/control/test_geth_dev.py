@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-import trio
 
 from interop.support.cli_lifecycle import Commands, live
 from interop.support.geth_dev import CHAIN_ID, geth_dev, needs_geth_dev
@@ -33,14 +32,13 @@ async def test_cli_lifecycle_works_and_audit_passes_after_a_node_restart(
 ) -> None:
     """The audit starts immediately, while the restarted node may still be indexing transactions."""
     run = Commands(tmp_path)
-    with trio.fail_after(300):
-        async with geth_dev(tmp_path, period=1) as url:
-            monkeypatch.setenv("SWARMP2P_RPC", url)
-            manifest = await live(run)
-        async with geth_dev(tmp_path, period=1) as url:
-            monkeypatch.setenv("SWARMP2P_RPC", url)
-            assert "Audit passed" in await run("audit", str(manifest))
-            await _deployments_fit(url, manifest)
+    async with geth_dev(tmp_path, period=1) as url:
+        monkeypatch.setenv("SWARMP2P_RPC", url)
+        manifest = await live(run)
+    async with geth_dev(tmp_path, period=1) as url:
+        monkeypatch.setenv("SWARMP2P_RPC", url)
+        assert "Audit passed" in await run("audit", str(manifest))
+        await _deployments_fit(url, manifest)
 
 
 async def _deployments_fit(url: str, manifest: Path) -> None:

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from interop.support.cli_lifecycle import Commands, found, train
+from interop.support.cli_runner import LIMIT
 from interop.support.hosted_node import MOST_BLOCKS, SECRETS, HostedNode, hosted_node
 from interop.support.swarm_on_anvil import needs_anvil
 from swarmp2p.control.chain.rpc import RpcClient
@@ -31,7 +32,7 @@ async def over_a_hosted_node(folder: Path, work: Callable[[HostedNode], Awaitabl
         endpoint = await nursery.start(run_anvil)
         async with RpcClient([endpoint.url]) as rpc:
             for _ in range(0, blocks, PORTION):
-                await rpc.call("anvil_mine", hex(PORTION), timeout=120)
+                await rpc.call("anvil_mine", hex(PORTION), timeout=LIMIT)
         with hosted_node(endpoint.url, folder) as node:
             await work(node)
         nursery.cancel_scope.cancel()
@@ -60,8 +61,7 @@ async def test_cli_lifecycle_respects_provider_limits_and_leaks_no_secrets(
         assert node.refused["span"] < 10
         print(f"{len(node.spans)} spans of logs; refused {node.refused}")
 
-    with trio.fail_after(240):
-        await over_a_hosted_node(tmp_path, live)
+    await over_a_hosted_node(tmp_path, live)
 
 
 async def test_authentication_error_does_not_reveal_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

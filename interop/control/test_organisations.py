@@ -42,7 +42,6 @@ VALIDATOR_DIES, NODE_DIES, EXPULSION = 3, 5, 7
 VICTIM = 4
 """The index of the expelled member."""
 ROUND_CALLS = ("submitUpdate", "advance", "finalize", "ready")
-LIMIT = 420.0
 
 DRAFT = """
 name = "six organisations"
@@ -171,9 +170,8 @@ async def expel(scenario: Scenario) -> None:
     said = await command("vote", "expel", first.manifest, victim.address, "--home", first.home, "--slash")
     id_ = said.partition(":")[0]
     for organisation in others:
-        with trio.fail_after(30):
-            while not (organisation.home / "papers" / f"{id_}.json").exists():
-                await trio.sleep(0.2)
+        while not (organisation.home / "papers" / f"{id_}.json").exists():
+            await trio.sleep(0.2)
         await command("vote", "sign", organisation.manifest, id_, "--home", organisation.home)
 
 
@@ -187,34 +185,31 @@ async def test_swarm_finishes_and_pays_exactly_despite_expulsion_and_node_failur
     expelled = tmp_path / "expelled"
     monkeypatch.setenv("WAIT_IN", str(ROUNDS))
     monkeypatch.setenv("WAIT_FOR", str(expelled))
-    with trio.fail_after(LIMIT):
-        async with founded(tmp_path) as scenario:
-            await all_of(*(partial(enrol, scenario, number) for number in range(MEMBERS)))
-            victim = scenario.organisations[VICTIM].account
-            for number, organisation in enumerate(scenario.organisations):
-                organisation.start("interop.support.mean_learner:MeanLearner", float(number))
-            await scenario.state(lambda view: view.round >= VALIDATOR_DIES)
-            await scenario.net.kill(scenario.net.validators[0])
-            await scenario.state(lambda view: view.round >= NODE_DIES)
-            await scenario.net.kill(scenario.net.rpc_nodes[0])
-            await scenario.state(lambda view: view.round >= EXPULSION)
-            await expel(scenario)
-            await scenario.state(
-                lambda view: victim not in {each.address for each in view.members if each.status.enrolled}
-            )
-            expelled.touch()
-            view = await scenario.state(lambda view: view.phase is Phase.STOPPED)
-            assert view.merged_rounds == ROUNDS
-            await check_exits(scenario, view)
-            await check_transaction_counts(scenario)
-            await check_payouts(scenario)
+    async with founded(tmp_path) as scenario:
+        await all_of(*(partial(enrol, scenario, number) for number in range(MEMBERS)))
+        victim = scenario.organisations[VICTIM].account
+        for number, organisation in enumerate(scenario.organisations):
+            organisation.start("interop.support.mean_learner:MeanLearner", float(number))
+        await scenario.state(lambda view: view.round >= VALIDATOR_DIES)
+        await scenario.net.kill(scenario.net.validators[0])
+        await scenario.state(lambda view: view.round >= NODE_DIES)
+        await scenario.net.kill(scenario.net.rpc_nodes[0])
+        await scenario.state(lambda view: view.round >= EXPULSION)
+        await expel(scenario)
+        await scenario.state(lambda view: victim not in {each.address for each in view.members if each.status.enrolled})
+        expelled.touch()
+        view = await scenario.state(lambda view: view.phase is Phase.STOPPED)
+        assert view.merged_rounds == ROUNDS
+        await check_exits(scenario, view)
+        await check_transaction_counts(scenario)
+        await check_payouts(scenario)
 
 
 async def check_exits(scenario: Scenario, view: View) -> None:
     """Check that the expelled member exits with an explanation, and all others with the contract's head model."""
     head = str(cid(view.head, model_size(scenario)))
     for number, organisation in enumerate(scenario.organisations):
-        code = await trio.to_thread.run_sync(lambda organisation=organisation: organisation.wait(60.0))
+        code = await trio.to_thread.run_sync(organisation.wait)
         if number == VICTIM:
             assert code == 1
             assert "no longer a member" in "".join(organisation.errors)

@@ -36,8 +36,7 @@ async def test_qbft_passes_the_conformance_check() -> None:
 async def test_cli_lifecycle_works_on_qbft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with qbft_chain() as node:
         monkeypatch.setenv("SWARMP2P_RPC", node.url)
-        with trio.fail_after(300):
-            await live(Commands(tmp_path))
+        await live(Commands(tmp_path))
         print(f"refused {node.refused}, replaced {node.replaced}")
 
 
@@ -50,9 +49,8 @@ async def test_contract_lifecycle_works_with_unfunded_accounts(tmp_path: Path) -
                 await anvil.call("evm_increaseTime", seconds)
                 await anvil.call("evm_mine")
 
-        with trio.fail_after(300):
-            swarm = await found_paid(rpc, tmp_path, 5, Wall(), **SETTINGS)
-            await whole_life(swarm, later)
+        swarm = await found_paid(rpc, tmp_path, 5, Wall(), **SETTINGS)
+        await whole_life(swarm, later)
         for key in swarm.keys:
             assert await rpc.number("eth_getBalance", f"0x{key.address.hex()}", "latest") == 0
 
@@ -65,14 +63,13 @@ async def test_deadlines_pass_between_empty_blocks(tmp_path: Path) -> None:
     ):
         missing = swarm.learners[NAMES[-1]]
         missing.hold_at = 2
-        with trio.fail_after(120):
-            async with swarm.running():
-                await swarm.until(lambda view: view.round == 2 and view.count == 3)
-                begun = trio.current_time()
-                await swarm.until(lambda view: view.phase is Phase.MERGING or view.round == 3)
-                assert trio.current_time() - begun < EMPTY_PERIOD / 2
-                missing.go_on.set()
-            await swarm.check_ended(3)
+        async with swarm.running():
+            await swarm.until(lambda view: view.round == 2 and view.count == 3)
+            begun = trio.current_time()
+            await swarm.until(lambda view: view.phase is Phase.MERGING or view.round == 3)
+            assert trio.current_time() - begun < EMPTY_PERIOD / 2
+            missing.go_on.set()
+        await swarm.check_ended(3)
 
 
 class NoPendingTransport(httpx.AsyncHTTPTransport):
@@ -91,15 +88,14 @@ async def test_transaction_replaced_by_another_sender_with_the_same_key_is_resen
         RpcClient([node.url], transport=NoPendingTransport()) as deaf,
     ):
         peer, command = (TransactionSender(each, key.secret, load_compiled_contract()) for each in (rpc, deaf))
-        with trio.fail_after(60):
-            node.rests = True
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(peer.send, "submit:1", to, b"peer")
-                while await rpc.number("eth_getTransactionCount", to_hex(key.address), "pending") == 0:
-                    await trio.sleep(0.01)
-                nursery.start_soon(command.send, "vote:1", to, b"command")
-                while not node.replaced:
-                    await trio.sleep(0.01)
-                node.rests = False
+        node.rests = True
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(peer.send, "submit:1", to, b"peer")
+            while await rpc.number("eth_getTransactionCount", to_hex(key.address), "pending") == 0:
+                await trio.sleep(0.01)
+            nursery.start_soon(command.send, "vote:1", to, b"command")
+            while not node.replaced:
+                await trio.sleep(0.01)
+            node.rests = False
         assert node.replaced == 1
         assert await rpc.number("eth_getTransactionCount", to_hex(key.address), "latest") == 2

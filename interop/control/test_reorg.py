@@ -62,15 +62,14 @@ async def test_updates_are_resubmitted_after_a_reorg(tmp_path: Path, shorter: bo
     async with open_anvil_swarm(tmp_path, rounds=ROUNDS, block_time=block_time, min_updates=4) as swarm:
         slow = swarm.learners["dave"]
         slow.hold_at = HIT
-        with trio.fail_after(90):
-            async with swarm.running():
-                await swarm.until(lambda view: view.round == HIT and view.count == 3)
-                await reorganise(swarm, await block_of(swarm, "Updated", HIT), shorter=shorter)
-                begun = trio.current_time()
-                await swarm.until(lambda view: view.round == HIT and view.count == 3)
-                print(f"submissions back after {trio.current_time() - begun:.2f} s")
-                slow.go_on.set()
-            await swarm.check_ended(ROUNDS)
+        async with swarm.running():
+            await swarm.until(lambda view: view.round == HIT and view.count == 3)
+            await reorganise(swarm, await block_of(swarm, "Updated", HIT), shorter=shorter)
+            begun = trio.current_time()
+            await swarm.until(lambda view: view.round == HIT and view.count == 3)
+            print(f"submissions back after {trio.current_time() - begun:.2f} s")
+            slow.go_on.set()
+        await swarm.check_ended(ROUNDS)
 
 
 @pytest.mark.parametrize("event", ["Sealed", *long_cases(["Updated"])])
@@ -85,15 +84,14 @@ async def test_round_is_sealed_again_after_a_reorg(tmp_path: Path, monkeypatch: 
 
     monkeypatch.setattr(SwarmContract, "finalize", held)
     async with open_anvil_swarm(tmp_path, rounds=ROUNDS) as swarm:
-        with trio.fail_after(90):
-            async with swarm.running():
-                await swarm.until(lambda view: view.round == HIT and view.phase is Phase.MERGING)
-                await reorganise(swarm, await block_of(swarm, event, HIT))
-                begun = trio.current_time()
-                await swarm.until(lambda view: view.round == HIT and view.phase is Phase.MERGING)
-                print(f"sealed again after {trio.current_time() - begun:.2f} s")
-                go_on.set()
-            await swarm.check_ended(ROUNDS)
+        async with swarm.running():
+            await swarm.until(lambda view: view.round == HIT and view.phase is Phase.MERGING)
+            await reorganise(swarm, await block_of(swarm, event, HIT))
+            begun = trio.current_time()
+            await swarm.until(lambda view: view.round == HIT and view.phase is Phase.MERGING)
+            print(f"sealed again after {trio.current_time() - begun:.2f} s")
+            go_on.set()
+        await swarm.check_ended(ROUNDS)
 
 
 @pytest.mark.parametrize("event", ["Merged", "Updated", *long_cases(["Sealed"])])
@@ -103,14 +101,13 @@ async def test_round_is_finalized_again_after_a_reorg(tmp_path: Path, event: str
     async with open_anvil_swarm(tmp_path, rounds=ROUNDS, settings=settings) as swarm:
         for learner in swarm.learners.values():
             learner.hold_at = HIT + 1
-        with trio.fail_after(90):
-            async with swarm.running():
-                await swarm.until(lambda view: view.round == HIT + 1)
-                await _until_applied(swarm, HIT)
-                await reorganise(swarm, await block_of(swarm, event, HIT))
-                begun = trio.current_time()
-                for learner in swarm.learners.values():
-                    learner.go_on.set()
-                await swarm.until(lambda view: view.round == HIT + 1)
-                print(f"finalized again after {trio.current_time() - begun:.2f} s")
-            await swarm.check_ended(ROUNDS)
+        async with swarm.running():
+            await swarm.until(lambda view: view.round == HIT + 1)
+            await _until_applied(swarm, HIT)
+            await reorganise(swarm, await block_of(swarm, event, HIT))
+            begun = trio.current_time()
+            for learner in swarm.learners.values():
+                learner.go_on.set()
+            await swarm.until(lambda view: view.round == HIT + 1)
+            print(f"finalized again after {trio.current_time() - begun:.2f} s")
+        await swarm.check_ended(ROUNDS)

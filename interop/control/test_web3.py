@@ -185,14 +185,13 @@ async def read_typed(swarm: PaidSwarm, addresses: list[bytes], rounds: int) -> d
 
 @pytest.mark.parametrize("chain", [pytest.param("anvil", marks=needs_anvil), *long_cases(["embedded"])])
 async def test_view_results_match_web3(tmp_path: Path, chain: str) -> None:
-    with trio.fail_after(300):
-        async with open_paid_swarm(chain, tmp_path, MEMBERS) as (swarm, later):
-            contracts = await in_thread(open_web3, swarm, tmp_path)
+    async with open_paid_swarm(chain, tmp_path, MEMBERS) as (swarm, later):
+        contracts = await in_thread(open_web3, swarm, tmp_path)
 
-            async def look(part: str) -> None:
-                print(f"{part}: {await check_views(swarm, contracts)} answers are the same")
+        async def look(part: str) -> None:
+            print(f"{part}: {await check_views(swarm, contracts)} answers are the same")
 
-            await whole_life(swarm, later, look)
+        await whole_life(swarm, later, look)
 
 
 # ---- Transactions
@@ -229,19 +228,18 @@ async def test_calldata_and_event_history_match_web3(
 ) -> None:
     changing = {kind: functions(kind, views=False) for kind in COMPILED}
     calls = record_calls(monkeypatch, changing)
-    with trio.fail_after(300):
-        async with open_paid_swarm(chain, tmp_path, MEMBERS) as (swarm, later):
-            await whole_life(swarm, later)
-            contracts = await in_thread(open_web3, swarm, tmp_path)
-            sent = await in_thread(sent_to, contracts)
-            for (kind, data), call in zip(sent, calls, strict=True):
-                assert kind == call.contract, call
-                assert contracts[kind].encode_abi(call.function, kwargs=call.arguments) == data.to_0x_hex(), call
-            config, terms = solidity_value(swarm.manifest.config()), solidity_value(await swarm.treasury(0).terms())
-            by = swarm.manifest.transaction, swarm.rewards.treasury_transaction
-            await in_thread(check_creation, contracts["swarm"], "swarm", by[0], config)
-            await in_thread(check_creation, contracts["treasury"], "treasury", by[1], terms)
-            assert await check_past(swarm, contracts) == (event_names("swarm") | event_names("treasury")) - NOT_RECORDED
+    async with open_paid_swarm(chain, tmp_path, MEMBERS) as (swarm, later):
+        await whole_life(swarm, later)
+        contracts = await in_thread(open_web3, swarm, tmp_path)
+        sent = await in_thread(sent_to, contracts)
+        for (kind, data), call in zip(sent, calls, strict=True):
+            assert kind == call.contract, call
+            assert contracts[kind].encode_abi(call.function, kwargs=call.arguments) == data.to_0x_hex(), call
+        config, terms = solidity_value(swarm.manifest.config()), solidity_value(await swarm.treasury(0).terms())
+        by = swarm.manifest.transaction, swarm.rewards.treasury_transaction
+        await in_thread(check_creation, contracts["swarm"], "swarm", by[0], config)
+        await in_thread(check_creation, contracts["treasury"], "treasury", by[1], terms)
+        assert await check_past(swarm, contracts) == (event_names("swarm") | event_names("treasury")) - NOT_RECORDED
     everything = {(kind, name) for kind, names in changing.items() for name in names}
     assert everything - {(call.contract, call.function) for call in calls} == WITH_PERMITS
 
@@ -314,15 +312,14 @@ async def test_members_can_enrol_merge_claim_and_vote_with_only_web3(tmp_path: P
         vote(members[:2], STOP)
         return paid
 
-    with trio.fail_after(300):
-        async with open_paid_swarm(chain, tmp_path, 3) as (swarm, _):
-            contracts = await in_thread(open_web3, swarm, tmp_path)
-            # Of a pot of 1000 a round, 100 are for the two that attested.
-            assert await in_thread(live, swarm) == [2 * 350, 2 * 350, 2 * 300]
-            view = await swarm.contract(0).state()
-            assert (view.phase, view.merged_rounds, view.stop_reason) == (Phase.STOPPED, 2, StopReason.VOTE)
-            await check_views(swarm, contracts)
-            assert {"Enrolled", "Merged", "Expelled", "Stopped", "Claimed"} < await check_past(swarm, contracts)
+    async with open_paid_swarm(chain, tmp_path, 3) as (swarm, _):
+        contracts = await in_thread(open_web3, swarm, tmp_path)
+        # Of a pot of 1000 a round, 100 are for the two that attested.
+        assert await in_thread(live, swarm) == [2 * 350, 2 * 350, 2 * 300]
+        view = await swarm.contract(0).state()
+        assert (view.phase, view.merged_rounds, view.stop_reason) == (Phase.STOPPED, 2, StopReason.VOTE)
+        await check_views(swarm, contracts)
+        assert {"Enrolled", "Merged", "Expelled", "Stopped", "Claimed"} < await check_past(swarm, contracts)
 
 
 @pytest.mark.long
@@ -330,15 +327,14 @@ async def test_members_can_enrol_merge_claim_and_vote_with_only_web3(tmp_path: P
 @pytest.mark.needs("geth")
 async def test_open_contracts_supports_proof_of_authority_blocks(tmp_path: Path) -> None:
     """By default, web3.py rejects the long `extraData` of these blocks."""
-    with trio.fail_after(120):
-        async with trio.open_nursery() as nursery:
-            network = await nursery.start(partial(run_geth, tmp_path / "chain", validators=1))
-            async with RpcClient(network.urls, chain_id=network.chain_id) as rpc:
-                await network.fund(Key.from_seed("paid 0").address)
-                swarm = await found_paid(rpc, tmp_path, 1, Wall(), f=0, min_updates=1)
-                web3 = (await in_thread(open_web3, swarm, tmp_path))["swarm"].w3
-                block = await in_thread(web3.eth.get_block, "latest")
-                assert len(block["proofOfAuthorityData"]) == 32 + 65
-                with pytest.raises(ExtraDataLengthError):
-                    await in_thread(Web3(Web3.HTTPProvider(network.urls[0])).eth.get_block, "latest")
-            nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        network = await nursery.start(partial(run_geth, tmp_path / "chain", validators=1))
+        async with RpcClient(network.urls, chain_id=network.chain_id) as rpc:
+            await network.fund(Key.from_seed("paid 0").address)
+            swarm = await found_paid(rpc, tmp_path, 1, Wall(), f=0, min_updates=1)
+            web3 = (await in_thread(open_web3, swarm, tmp_path))["swarm"].w3
+            block = await in_thread(web3.eth.get_block, "latest")
+            assert len(block["proofOfAuthorityData"]) == 32 + 65
+            with pytest.raises(ExtraDataLengthError):
+                await in_thread(Web3(Web3.HTTPProvider(network.urls[0])).eth.get_block, "latest")
+        nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""A Bitswap peer, a file size and a timeout for transfers to and from other IPFS implementations."""
+"""A Bitswap peer and a file size for transfers to and from other IPFS implementations."""
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
@@ -10,7 +10,6 @@ from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.peer.ipfs import FetchFromIpfs, run_bitswap_service
 
 SIZE = 100_000_000
-LIMIT = 120.0
 
 
 @asynccontextmanager

@@ -24,7 +24,6 @@ from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 WITH_KUBO, WITHOUT = ("alice", "bob"), ("carol", "dave")
 NAMES = (*WITH_KUBO, *WITHOUT)
 ROUNDS = 6
-LIMIT = 180.0
 
 
 @contextlib.contextmanager
@@ -55,11 +54,10 @@ def wait_for(swarm: LocalSwarm, phase: Phase, round_: int) -> View:
         manifest = load_manifest(swarm.manifest)
         async with RpcClient(manifest.rpc, poll_interval=0.02) as rpc:
             contract = SwarmContract(rpc, manifest.contract, Key.generate().secret)
-            with trio.fail_after(LIMIT):
-                view = await contract.state()
-                while view.phase is not Phase.STOPPED and (view.round, view.phase) != (round_, phase):
-                    view = await contract.wait_for_change(view, 5.0)
-                return view
+            view = await contract.state()
+            while view.phase is not Phase.STOPPED and (view.round, view.phase) != (round_, phase):
+                view = await contract.wait_for_change(view, 5.0)
+            return view
 
     return trio.run(wait)
 
@@ -105,7 +103,7 @@ def check_ended(swarm: LocalSwarm, running: dict[str, Organisation], nodes: dict
     """Check that all members ended with the same head model, and that the Kubo nodes hold the models."""
     stopped = {}
     for name, one in running.items():
-        assert one.wait(LIMIT) == 0, f"{name}: {''.join(one.errors)}"
+        assert one.wait() == 0, f"{name}: {''.join(one.errors)}"
         last, said = one.last("round"), one.last("stopped")
         assert last is not None
         assert said is not None

@@ -9,6 +9,7 @@ All is in network namespaces. Both members have the same inner address, as behin
 import json
 import os
 import re
+import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from interop.support.fork_server.program import WITH_HOSTS_FILE
 from interop.support.namespaces import Namespace, require_tools
 
 PORT, ROUNDS = 4001, 6
@@ -117,16 +119,16 @@ def test_members_behind_nat_train_and_serve_content_over_tls(hosts: dict[str, Na
     (tmp_path / "learner.py").write_text(LEARNER)
     (tmp_path / "found.py").write_text(FOUND)
     founding = hosts["carol"].start(f"{sys.executable} found.py", tmp_path, "founding.log")
-    assert founding.wait(60) == 0, (tmp_path / "founding.log").read_text()
+    assert founding.wait() == 0, (tmp_path / "founding.log").read_text()
 
     members = {}
     for number, (name, where) in enumerate(ADDRESSES.items()):
         run = f"{sys.executable} -m swarmp2p run swarm.toml learner:Learner {where}"
         run += f" --home {name} --invitation {name}.invitation.json"
-        named = f"unshare --mount sh -c 'mount --bind hosts /etc/hosts && exec {run}'"
+        named = f"{shlex.join(WITH_HOSTS_FILE)} hosts {run}"
         members[name] = hosts[name].start(named, tmp_path, f"{name}.log", DATUM=str(number))
     for name, process in members.items():
-        code, log = process.wait(120), (tmp_path / f"{name}.log").read_text()
+        code, log = process.wait(), (tmp_path / f"{name}.log").read_text()
         assert code == 0, log
         assert re.findall(r"^round number \d+ merged \S+ included (\d)", log, re.MULTILINE) == ["3"] * ROUNDS, log
     for router in ("alice's", "bob's"):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from interop.dataplane.bitswap_kubo_support import LIMIT, SIZE, peer
+from interop.dataplane.bitswap_kubo_support import SIZE, peer
 from interop.support.kubo_node import KuboNode, kubo_node, needs_kubo
 from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
@@ -36,7 +36,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KuboNode]:
 
 async def ipfs(node: KuboNode, *arguments: str | Path) -> bytes:
     """Run an `ipfs` command without blocking the event loop."""
-    return await trio.to_thread.run_sync(lambda: node.raw(*arguments, limit=LIMIT))
+    return await trio.to_thread.run_sync(lambda: node.raw(*arguments))
 
 
 async def test_kubo_fetches_100_mb_from_a_peer(node: KuboNode, tmp_path: Path) -> None:
@@ -108,6 +108,6 @@ async def test_small_files_transfer_in_both_directions(node: KuboNode, tmp_path:
 def test_kubo_fetches_from_a_remote_peer_only_after_peering_add(tmp_path: Path) -> None:
     program = f"{sys.executable} -m interop.support.remote_kubo {FAR} {tmp_path}"
     command = f"{IN_A_NETWORK} 'ip link set lo up && ip address add {FAR}/32 dev lo && exec {program}'"
-    done = subprocess.run(command, shell=True, capture_output=True, text=True, timeout=LIMIT, check=False)
+    done = subprocess.run(command, shell=True, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == ["connect: context deadline exceeded", "peering add: got it"]

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import trio
 
+from interop.support.cli_runner import LIMIT
 from interop.support.kubo_node import kubo_node, needs_kubo
 from swarmp2p import SwarmPeer
 from swarmp2p.common.home import key_of
@@ -38,7 +39,7 @@ class Walker:
         self.may_train = threading.Event()
 
     def train(self, interval):
-        self.may_train.wait(120)
+        self.may_train.wait(LIMIT)
         self.weights = {"w": self.weights["w"] + self.step}
 
     def evaluate(self):
@@ -78,10 +79,9 @@ def train(folder, *, peer_settings=PEER_SETTINGS, ipfs=None):
             await all_announced.wait()
 
     async def main():
-        with trio.fail_after(240):
-            async with trio.open_nursery() as nursery:
-                for index, name in enumerate(NAMES):
-                    nursery.start_soon(member, index, name, nursery)
+        async with trio.open_nursery() as nursery:
+            for index, name in enumerate(NAMES):
+                nursery.start_soon(member, index, name, nursery)
 
     settings = {"min_updates": len(NAMES), "k_max": len(NAMES), "f": 1, "public": True}
     with local_swarm(Walker(0).weights, NAMES, rounds=ROUNDS, folder=folder, **settings) as swarm:
@@ -91,12 +91,11 @@ def train(folder, *, peer_settings=PEER_SETTINGS, ipfs=None):
     return rounds["ann"], announced
 
 
-def test_a_k_way_swarm_over_gossip_alone_gives_the_same_cids(tmp_path, monkeypatch):
-    _, direct = train(tmp_path / "direct")
+def check_gossip_alone_gives_the_same_cids(folder, monkeypatch, direct):
     send_directly = AsyncMock()
     monkeypatch.setattr(MessageDelivery, "_send_to_member", send_directly)
     monkeypatch.setattr(RoundMessenger, "_sync_with", AsyncMock())  # Nor can a member request what gossip has lost.
-    rounds, gossiped = train(tmp_path / "gossip", peer_settings=replace(PEER_SETTINGS, gossip=True))
+    rounds, gossiped = train(folder, peer_settings=replace(PEER_SETTINGS, gossip=True))
     assert gossiped == direct
     assert len({*direct.values()}) == ROUNDS
     assert {(len({*round_.leaders}), round_.included) for round_ in rounds} == {(3, 3)}
@@ -104,7 +103,7 @@ def test_a_k_way_swarm_over_gossip_alone_gives_the_same_cids(tmp_path, monkeypat
 
 
 @needs_kubo
-def test_kubo_returns_the_model_for_a_gossiped_cid_and_gets_no_update(tmp_path, monkeypatch):
+def test_kubo_gets_only_the_announced_models_and_gossip_alone_gives_the_same_ones(tmp_path, monkeypatch):
     monkeypatch.setattr(KuboStore, "withdraw", lambda store: False)  # The node keeps all that it was ever sent.
     with kubo_node(tmp_path / "own") as own, kubo_node(tmp_path / "other") as other:
         before = own("refs", "local").split()
@@ -117,6 +116,7 @@ def test_kubo_returns_the_model_for_a_gossiped_cid_and_gets_no_update(tmp_path, 
         assert {*map(parse_cid, pins)} <= {config.genesis, config.purpose, *map(parse_cid, announced.values())}
         expected = [*before, *pins, *own("refs", "--recursive", *pins).split()]
         assert {*map(parse_cid, own("refs", "local").split())} == {*map(parse_cid, expected)}
+    check_gossip_alone_gives_the_same_cids(tmp_path / "gossip", monkeypatch, announced)
 
 
 @pytest.mark.long

@@ -57,9 +57,10 @@ def test_members_that_meet_at_a_relay_send_their_models_directly(tmp_path):
         sites = [internet.add_host_behind_nat(name) for name in ("north", "south", "east")]
         for site in sites:
             (site.folder / "hold").touch()
-        apps = [sites[0].start("python", "-c", APP, "create", string)]
+            (site.folder / "app.py").write_text(APP)
+        apps = [sites[0].start("python", "app.py", "create", string)]
         tickets = apps[0].until(r"tickets (\S+) (\S+)\n").groups()
-        apps += [site.start("python", "-c", APP, "join", item) for site, item in zip(sites[1:], tickets, strict=True)]
+        apps += [site.start("python", "app.py", "join", item) for site, item in zip(sites[1:], tickets, strict=True)]
         for app in apps:
             app.until("round 2 ")
         relayed_before = bytes_sent(relay)

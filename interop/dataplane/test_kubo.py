@@ -13,6 +13,7 @@ import ipfshttpclient
 import pytest
 
 from interop.support.cid_sizes import COUNT, files
+from interop.support.cli_runner import LIMIT
 from interop.support.kubo_node import KuboNode, kubo_node, needs_kubo
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content import kubo
@@ -25,6 +26,7 @@ from tests.long_runs import long_cases
 
 pytestmark = needs_kubo
 
+SEED = 1
 SIZE = 5 * CHUNK_SIZE + 77
 PROFILE = ("--cid-version=1", "--raw-leaves", "--chunker=size-262144", "--max-file-links=174", "-Q")
 
@@ -117,15 +119,13 @@ def test_content_added_by_an_earlier_release_is_withdrawn(node: KuboNode, tmp_pa
 
 @pytest.mark.parametrize("large", [1, *long_cases([12])])
 def test_cids_match_kubo_for_random_file_sizes(node: KuboNode, tmp_path: Path, large: int) -> None:
-    seed = random.randrange(2**32)
-    print(f"seed {seed}")
     file = tmp_path / "file"
     count = 0
-    with ipfshttpclient.Client(node.api, timeout=60) as client:
-        for data in files(seed, large):
+    with ipfshttpclient.Client(node.api, timeout=LIMIT) as client:
+        for data in files(SEED, large):
             file.write_bytes(data)
             made = client.add(file, only_hash=True, cid_version=1, raw_leaves=True, chunker="size-262144", pin=False)
-            assert made["Hash"] == str(cid(hash_bytes(data).digest, len(data))), f"{len(data)} bytes, seed {seed}"
+            assert made["Hash"] == str(cid(hash_bytes(data).digest, len(data))), f"{len(data)} bytes"
             count += 1
     assert count == COUNT
     assert node("add", "--only-hash", *PROFILE, file) == str(cid(hash_bytes(data).digest, len(data)))
@@ -134,14 +134,14 @@ def test_cids_match_kubo_for_random_file_sizes(node: KuboNode, tmp_path: Path, l
 @pytest.mark.parametrize("how", [signal.SIGKILL, *long_cases([signal.SIGTERM])])
 def test_publish_waits_for_a_restarting_node(tmp_path: Path, how: signal.Signals) -> None:
     with kubo_node(tmp_path / "repo") as own:
-        store = KuboStore(tmp_path / "content", own.api, patience=60.0)
+        store = KuboStore(tmp_path / "content", own.api, patience=LIMIT)
         first, second = (store.put(pattern(SIZE, seed)).digest for seed in (6, 7))
         store.publish({first})
         own.stop(how)
         user = threading.Thread(target=store.publish, args=({first, second},))
         user.start()
         own.start()
-        user.join(60)
+        user.join()
         assert {str(cid(digest, SIZE)) for digest in (first, second)} <= pinned(own).keys()
         store.close()
 
@@ -185,9 +185,7 @@ for seed in range({first}, {first} + 1000):
 
 @pytest.mark.parametrize("kills", [2, *long_cases([5])])
 def test_killed_peer_leaves_no_untracked_blocks_in_kubo(node: KuboNode, tmp_path: Path, kills: int) -> None:
-    seed = random.randrange(2**32)
-    print(f"seed {seed}")
-    chance = random.Random(seed)
+    chance = random.Random(SEED)
     names = {"root": str(Path(__file__).parents[2]), "folder": str(tmp_path), "api": node.api}
     before = local_blocks(node)
     for attempt in range(kills):
@@ -202,8 +200,8 @@ def test_killed_peer_leaves_no_untracked_blocks_in_kubo(node: KuboNode, tmp_path
         writer.wait()
         store = KuboStore(tmp_path, node.api)
         digest = bytes.fromhex(last)
-        assert hash_bytes(store.read(digest)).digest == digest, f"seed {seed}"
+        assert hash_bytes(store.read(digest)).digest == digest
         store.publish(())
         withdraw_all(store)
         store.close()
-        assert local_blocks(node) <= before, f"seed {seed}"
+        assert local_blocks(node) <= before

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from interop.support.cli_runner import LIMIT
 from interop.support.kubo_node import KuboNode, kubo_node, needs_kubo
 from interop.support.programs import find_nginx
 from swarmp2p.common.ports import free_ports
@@ -74,7 +75,7 @@ def test_publish_through_nginx_waits_for_a_restarting_node(
 ) -> None:
     monkeypatch.setattr(kubo, "MAX_SECONDS_PER_BLOCK_REMOVAL", math.inf)
     before = set(node("refs", "local").split())
-    with closing(KuboStore(tmp_path / "content", front, auth=AUTH, patience=60.0)) as store:
+    with closing(KuboStore(tmp_path / "content", front, auth=AUTH, patience=LIMIT)) as store:
         model = store.put(b"".join(pattern(CHUNK_SIZE, seed) for seed in range(180)))
         node.stop()
         publisher = threading.Thread(target=store.publish, args=({model.digest},))

@@ -22,9 +22,7 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in 
 
 def run(*command: str | Path, folder: Path) -> subprocess.CompletedProcess[str]:
     """Run a command in `folder` with the clean environment."""
-    return subprocess.run(
-        command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, timeout=600, check=False
-    )
+    return subprocess.run(command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, check=False)
 
 
 def done(*command: str | Path, folder: Path) -> str:

@@ -39,7 +39,8 @@ def test_the_guides_script_adds_a_class_to_the_old_weights(tmp_path: Path, chain
     with BlockingSwarmPeer.create(home=tmp_path / "founder", learner=machine, **settings) as peer:
         peer.run()
     (script,) = (block for block in blocks_of(ROOT / "docs/guides/training/continual-learning.md") if block.file)
-    subprocess.run([sys.executable, "-c", script.body], cwd=tmp_path, check=True)
+    (tmp_path / script.file).write_text(script.body)
+    subprocess.run([sys.executable, script.file], cwd=tmp_path, check=True)
     settings["initial_model"] = tmp_path / "four-classes.safetensors"
     with BlockingSwarmPeer.create(home=tmp_path / "new", learner=None, **settings) as peer:
         weight = load_file(peer.export(tmp_path / "start.safetensors"))["weight"]

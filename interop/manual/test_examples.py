@@ -16,9 +16,7 @@ def run(name: str, folder: Path, *, draws: bool = True) -> str:
     """Run an example and return its stdout. With `draws`, check that it saved a figure."""
     environment = {"PYTHONPATH": str(Path(examples.__file__).parents[1]), "PATH": str(Path(sys.executable).parent)}
     command = [sys.executable, "-m", f"examples.{name}"]
-    done = subprocess.run(
-        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600, check=False
-    )
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert not draws or (folder / f"{name}.png").stat().st_size > 0
     return done.stdout

@@ -14,7 +14,7 @@ from swarmp2p import __version__
 from tests.long_runs import long_cases
 from tools.pythons import find_python
 
-pytestmark = [pytest.mark.serial, pytest.mark.packaging]
+pytestmark = pytest.mark.packaging
 
 OWN_CASE = f"wheel-{sys.version_info.major}.{sys.version_info.minor}"
 CASES = {f"{kind}-{python}" for kind in ("wheel", "sdist", "git") for python in ("3.11", "3.13")}
@@ -48,15 +48,23 @@ def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathF
     install = ("pip", "install", "--quiet", "--constraints", CONSTRAINTS, "--python", programs / "python")
     # The README passes the override. Without it, the hint for a missing extra uses pip, which one case has to test.
     overrides = () if request.param == OWN_CASE else ("--overrides", CHECKOUT / "swarmp2p" / "overrides.txt")
-    # As in the guide. Each member would otherwise compile scikit-learn again.
-    done(*UV, *install, "--compile-bytecode", *overrides, source, "uv", folder=folder)
+    # The guide compiles all bytecode. That takes longer than the test, so the case in CI compiles only what it imports.
+    bytecode = () if request.param == OWN_CASE else ("--compile-bytecode",)
+    done(*UV, *install, *bytecode, *overrides, source, "uv", folder=folder)
     if kind == "wheel":  # without the extra: the command says how to get it
         refused = run(programs / "swarmp2p", "demo", folder=folder)
         assert refused.returncode == 1
         advice = re.search("Install with: (.*)", refused.stderr)
         assert advice is not None, refused.stderr
-        done("sh", "-c", advice[1], folder=folder)
+        done("env", "PIP_COMPILE=0", "sh", "-c", advice[1], folder=folder)
+        compile_script_imports(programs, folder)
     return programs
+
+
+def compile_script_imports(programs: Path, folder: Path) -> None:
+    """Run the README's script without the sandbox, in which each member would compile scikit-learn again."""
+    done(programs / "swarmp2p", "new", "trial", "--for", "sklearn", folder=folder)
+    done(programs / "swarmp2p", "simulate", "--members", "1", "--rounds", "1", "--no-sandbox", folder=folder / "trial")
 
 
 def test_source_distribution_has_no_tests(built: Path) -> None:

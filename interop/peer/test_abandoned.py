@@ -64,7 +64,7 @@ def test_last_member_ends_an_abandoned_swarm_and_founds_a_new_one(tmp_path: Path
     time.sleep(ABANDON_AFTER)  # The contract uses real time, so there is no event to wait for.
     assert swarmp2p("end", last.manifest, *home).startswith("Stopped the abandoned swarm ")
     last.start(LEARNER, 0.0, "--export", tmp_path / "best.safetensors")
-    assert last.wait(60.0) == 0, last.errors
+    assert last.wait() == 0, last.errors
     assert last.said[-2]["reason"] == "abandoned"
     merged = json.loads(swarmp2p("status", last.manifest, "--json"))  # Includes the report on the last model.
     assert swarmp2p("cid", tmp_path / "best.safetensors").strip() == merged["best"]

@@ -114,7 +114,7 @@ def start(tmp_path, chain_url):
 
 def test_a_fork_is_refused_at_once_and_its_exit_leaves_the_parent_training(start):
     program = start(USES)
-    assert program.communicate(timeout=120)[0] == "done\n"
+    assert program.communicate()[0] == "done\n"
     assert program.returncode == 0
 
 

@@ -78,10 +78,9 @@ async def test_member_resumes_when_disk_space_is_freed(mounted: Path, tmp_path: 
         swarm.stores[VICTIM].close()
         swarm.stores[VICTIM] = store = EmbeddedStore(disk.folder)
         victim = Victim(swarm, disk, step)
-        with trio.fail_after(90):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(victim.run, heads)
-                nursery.start_soon(run_others, swarm, victim, heads)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(victim.run, heads)
+            nursery.start_soon(run_others, swarm, victim, heads)
         check_agreed(swarm, heads)
         check_took_part(swarm, victim, "fetch" if step == "claim" else step)
         store.collect([swarm.chain.model.state().head])

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import trio
 
+from interop.support.cli_runner import LIMIT
 from interop.support.node_proxy import forward, proxy
 from interop.support.programs import NODE, ROOT
 from swarmp2p import SwarmPeer
@@ -35,7 +36,6 @@ MEMBERS, ROUNDS = ("alice", "bob", "carol"), 3
 ELEMENTS = 600_000
 """The model's size, which gives ten chunks: three slices of unequal size, and more than one request."""
 FINALIZE_TYPES = ["uint32", "uint256", "bytes32", "bytes32[]", "(uint256,bytes)[]"]
-TIMEOUT = 300
 
 
 class RunningObserver:
@@ -56,16 +56,15 @@ class RunningObserver:
 async def run_observer(swarm, models, *options):
     """Start the observer, and wait until it follows the swarm."""
     command = [NODE, OBSERVER / "main.js", "follow", swarm.manifest, "--key", swarm.home("observer") / KEY_FILE]
-    command += ["--invitation", swarm.invitation("observer"), "--models", models, "--timeout", str(TIMEOUT), *options]
-    with trio.fail_after(TIMEOUT):
-        async with trio.open_nursery() as nursery:
-            observer = RunningObserver(
-                await nursery.start(partial(trio.run_process, command, stdout=subprocess.PIPE, check=False))
-            )
-            async with observer.process.stdout:
-                assert await observer.read() == {"event": "following", "account": address_of(swarm, "observer")}
-                yield observer
-                await observer.process.wait()
+    command += ["--invitation", swarm.invitation("observer"), "--models", models, "--timeout", f"{LIMIT:.0f}", *options]
+    async with trio.open_nursery() as nursery:
+        observer = RunningObserver(
+            await nursery.start(partial(trio.run_process, command, stdout=subprocess.PIPE, check=False))
+        )
+        async with observer.process.stdout:
+            assert await observer.read() == {"event": "following", "account": address_of(swarm, "observer")}
+            yield observer
+            await observer.process.wait()
 
 
 def key_of(swarm, name):
@@ -84,7 +83,7 @@ class PacedLearner(Average):
         self.permits = threading.Semaphore(0)
 
     def train(self, interval):
-        assert self.permits.acquire(timeout=TIMEOUT)
+        assert self.permits.acquire(timeout=LIMIT)
         super().train(interval)
 
 

@@ -33,11 +33,11 @@ def test_a_member_without_torch_needs_little_memory(tmp_path: Path) -> None:
             environment = os.environ | {"FOLDER": str(tmp_path), "PEER": str(number)}
             running.append(subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True))
         try:
-            said = [process.communicate(timeout=180)[0] for process in running]
+            said = [process.communicate()[0] for process in running]
         finally:
             for process in running:
-                process.kill()
-                process.communicate()
+                with process:
+                    process.kill()
     assert [process.returncode for process in running] == [0, 0, 0], said
     told = [json.loads((tmp_path / f"{name}.json").read_text()) for name in NAMES]
     peaks = [each["peak"] for each in told]

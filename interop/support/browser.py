@@ -2,7 +2,6 @@
 
 import base64
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any
 import httpx
 import pytest
 
+from interop.support.cli_runner import LIMIT, wait_until
 from interop.support.programs import find_chromedriver
 
 needs_chromium = pytest.mark.needs("chromium")
@@ -49,13 +49,9 @@ class Browser:
         """Return the visible text of the first matching element."""
         return str(self.run("return document.querySelector(arguments[0]).innerText", selector))
 
-    def until(self, condition: Callable[[], Any], seconds: float = 60.0) -> Any:
+    def until(self, condition: Callable[[], Any], seconds: float = LIMIT) -> Any:
         """Poll `condition` and return its first truthy result."""
-        deadline = time.monotonic() + seconds
-        while not (found := condition()):
-            assert time.monotonic() < deadline, self.text()
-            time.sleep(0.05)
-        return found
+        return wait_until(condition, self.text, interval=0.2, limit=seconds)
 
     def press(self, *keys: str) -> None:
         """Press the keys in order on the focused element."""
@@ -102,7 +98,7 @@ def open_browser() -> Iterator[Browser]:
             assert process.stdout is not None
             said = next(line for line in process.stdout if "started successfully on port" in line)
             port = int(said.rstrip(".\n").rpartition(" ")[2])
-            with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as driver:
+            with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=LIMIT, trust_env=False) as driver:
                 chrome = {"args": _OPTIONS}
                 wanted = {"goog:chromeOptions": chrome, "goog:loggingPrefs": {"browser": "ALL"}}
                 made = driver.post("/session", json={"capabilities": {"alwaysMatch": wanted}}).json()["value"]

@@ -7,16 +7,34 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, chdir
 from pathlib import Path
+from typing import TypeVar
 
 from click.testing import CliRunner
 
 from swarmp2p.cli import cli
 
 LIMIT = 600.0
-"""The timeout in seconds."""
+"""The seconds after which a wait counts as hung. Scripts and long runs need it, and other tests have a watchdog too."""
+
+ResultT = TypeVar("ResultT")
+
+
+def wait_until(
+    condition: Callable[[], ResultT], describe: Callable[[], str] = str, *, interval: float = 0.05, limit: float = LIMIT
+) -> ResultT:
+    """Poll `condition`, and return its first true value. Any failure, also the watchdog's, shows `describe()`."""
+    deadline = time.monotonic() + limit
+    try:
+        while not (result := condition()):
+            assert time.monotonic() < deadline, f"The condition does not hold after {limit:g} s."
+            time.sleep(interval)
+    except BaseException as error:
+        error.add_note(describe())
+        raise
+    return result
 
 
 class Command:
@@ -46,14 +64,11 @@ class Command:
 
     def says(self, pattern: str) -> re.Match[str] | None:
         """Wait until the output matches `pattern`. Return None if the process exits without a match."""
-        deadline = time.monotonic() + LIMIT
-        while True:
-            ended = self.process.poll() is not None
-            found = re.search(pattern, self.said)
-            if found or ended:
-                return found
-            assert time.monotonic() < deadline, f"{pattern!r} does not come:\n{self.said}"
-            time.sleep(0.05)
+        wait_until(
+            lambda: self.process.poll() is not None or re.search(pattern, self.said),
+            lambda: f"{pattern!r} does not come:\n{self.said}",
+        )
+        return re.search(pattern, self.said)
 
     def until(self, pattern: str) -> re.Match[str]:
         found = self.says(pattern)
@@ -62,7 +77,8 @@ class Command:
 
     def ends(self, code: int = 0) -> str:
         """Wait for the process, assert its exit code, and return its output."""
-        assert self.process.wait(LIMIT) == code, self.said
+        wait_until(lambda: self.process.poll() is not None, lambda: self.said)
+        assert self.process.returncode == code, self.said
         return self.said
 
     def interrupt(self) -> str:

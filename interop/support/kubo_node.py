@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from interop.support.cli_runner import LIMIT
 from interop.support.programs import find_kubo
 
 needs_kubo = pytest.mark.needs("kubo")
@@ -38,11 +39,11 @@ class KuboNode:
         for name, value in SETTINGS.items():
             self.configure(name, value)
 
-    def __call__(self, *arguments: str | Path, data: bytes = b"", limit: float = 120.0) -> str:
+    def __call__(self, *arguments: str | Path, data: bytes = b"", limit: float = LIMIT) -> str:
         """Run an `ipfs` command and return its stdout. Raise AssertionError with its stderr if it fails."""
         return self.raw(*arguments, data=data, limit=limit).decode().strip()
 
-    def raw(self, *arguments: str | Path, data: bytes = b"", limit: float = 120.0) -> bytes:
+    def raw(self, *arguments: str | Path, data: bytes = b"", limit: float = LIMIT) -> bytes:
         """Run an `ipfs` command and return its stdout as bytes."""
         done = subprocess.run(
             [find_kubo(), *map(str, arguments)],
@@ -112,7 +113,7 @@ class KuboNode:
             assert self._daemon.stdout is not None
             with self._daemon.stdout:
                 self._daemon.stdout.read()
-            self._daemon.wait(30)
+            self._daemon.wait()
             self._daemon = None
 
     def kill(self) -> None:

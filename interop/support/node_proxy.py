@@ -16,7 +16,7 @@ Answer: TypeAlias = Callable[[str, str | None, bytes], tuple[int, Mapping[str, s
 
 def forward(behind: str, content: bytes) -> bytes:
     """Send a request to the real node and return the response body."""
-    connection = HTTPConnection(urlsplit(behind).netloc, timeout=30)
+    connection = HTTPConnection(urlsplit(behind).netloc)
     try:
         connection.request("POST", "/", content, {"Content-Type": "application/json"})
         return connection.getresponse().read()

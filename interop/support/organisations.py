@@ -11,10 +11,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Self
 
+from interop.support.cli_runner import LIMIT
+
 LISTEN = "/ip4/127.0.0.1/tcp/0"
 
 
-def swarmp2p(*arguments: str | Path, limit: float = 120.0) -> str:
+def swarmp2p(*arguments: str | Path, limit: float = LIMIT) -> str:
     """Run a command and return its stdout. Raise AssertionError with its output if it fails."""
     command = [sys.executable, "-m", "swarmp2p", *map(str, arguments)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=limit, check=False)
@@ -83,7 +85,7 @@ class Organisation:
         code = None if self.process is None else self.process.poll()
         assert code is None, f"{self.address} ended with {code}: {''.join(self.errors)}"
 
-    def wait(self, limit: float) -> int:
+    def wait(self, limit: float = LIMIT) -> int:
         """Wait for the process and return its exit code."""
         assert self.process is not None
         code = self.process.wait(limit)
@@ -100,7 +102,7 @@ class Organisation:
             except subprocess.TimeoutExpired:
                 self.process.kill()
         if self.process is not None:
-            self.wait(15)
+            self.wait()
 
     def last(self, kind: str) -> dict[str, Any] | None:
         """Return the last JSON event of this kind that the process printed."""

@@ -8,12 +8,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from interop.support.cli_runner import wait_until
+from interop.support.fork_server.program import WITH_HOSTS_FILE
 from interop.support.nat import Internet
 from interop.support.study_sites import Hospital
 
 MEMBER = Path(__file__).with_name("roaming_member.py")
 RELAY_PORT = 443
-TIMEOUT = 400.0
 
 
 class RoamingSwarm:
@@ -35,7 +36,7 @@ class RoamingSwarm:
         self._unused_host_numbers = itertools.count(100)
         self._hosts_file = folder / "hosts"
         self._publish_names()
-        with_names = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/hosts; exec "$@"', self._hosts_file]
+        with_names = [*WITH_HOSTS_FILE, self._hosts_file]
         for name, site in self.members.items():
             site.within = [*site.within, *map(str, with_names)]
             # Like most firewalls, the router drops the packets of a connection that it does not know.
@@ -87,14 +88,14 @@ class RoamingSwarm:
         return [event for event in events if event["at"] >= since]
 
     def wait(self, condition: Callable[[], Any], interval: float = 0.25) -> Any:
-        deadline = time.monotonic() + TIMEOUT
-        while not (result := condition()):
-            services = [site.service for site in self.members.values() if site.service]
-            is_running = all(service.process.poll() is None for service in services)
-            if not is_running or time.monotonic() > deadline:
-                raise AssertionError("\n\n".join(service.said[-3000:] for service in services))
-            time.sleep(interval)
-        return result
+        services = [site.service for site in self.members.values() if site.service]
+
+        def check() -> Any:
+            result = condition()
+            assert result or all(service.process.poll() is None for service in services), "A member has exited."
+            return result
+
+        return wait_until(check, lambda: "\n\n".join(service.said[-3000:] for service in services), interval=interval)
 
     def next_merge(self, since: float | None = None) -> dict[str, Any]:
         """Wait for the first merge that starts after `since`, or from now on."""

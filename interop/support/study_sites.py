@@ -3,14 +3,13 @@
 import json
 import re
 import sys
-import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
-from interop.support.cli_runner import LIMIT, Command, Site, edit, tickets_of
+from interop.support.cli_runner import LIMIT, Command, Site, edit, tickets_of, wait_until
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p.common.ports import free_ports
 from swarmp2p.studies import site as site_module
@@ -189,13 +188,14 @@ class Consortium:
 
     def wait(self, condition: Callable[[], ResultT], limit: float = LIMIT) -> ResultT:
         """Poll until `condition` returns a true value, and fail with all services' output if it never does."""
-        deadline = time.monotonic() + limit
-        while not (result := condition()):
+
+        def check() -> ResultT:
+            result = condition()
             ended = [site.name for site in self.sites if site.service and (site.service.process.poll() or 0) > 0]
-            assert not ended, f"The service of {ended[0]} has failed.\n{self.logs()}"
-            assert time.monotonic() < deadline, f"The condition does not hold in time.\n{self.logs()}"
-            time.sleep(0.2)
-        return result
+            assert result or not ended, f"The service of {ended[0]} has failed."
+            return result
+
+        return wait_until(check, self.logs, interval=0.2, limit=limit)
 
     def logs(self) -> str:
         return "\n".join(f"--- {site.name}\n{site.service.said[-3000:]}" for site in self.sites if site.service)

@@ -262,8 +262,9 @@ class LearnerThread:
     concurrently. A peer that only follows the swarm has no learner and makes no calls.
     """
 
-    def __init__(self, learner: Learner | None) -> None:
+    def __init__(self, learner: Learner | None, clock: Callable[[], float] = time.monotonic) -> None:
         self._learner: Any = learner
+        self._clock = clock
         self.capabilities = LearnerCapabilities(learner)
         self._mutex = threading.Lock()
         self._limiter = trio.CapacityLimiter(2)
@@ -293,12 +294,17 @@ class LearnerThread:
     def busy_seconds(self) -> float:
         """Return the total seconds spent in all calls, such as training and validation, including a running one."""
         seconds, started_at = self._busy
-        return seconds if started_at is None else seconds + time.monotonic() - started_at
+        return seconds if started_at is None else seconds + self._clock() - started_at
 
     @property
     def is_training(self) -> bool:
         """Whether a call of `train` is running, even if its caller was cancelled."""
         return self._current_training is not None
+
+    @property
+    def has_running_calls(self) -> bool:
+        """Whether the event loop has yet to learn of the end of a call, even one whose caller was cancelled."""
+        return self._limiter.borrowed_tokens > 0
 
     @property
     def call_started_at(self) -> float | None:
@@ -341,7 +347,7 @@ class LearnerThread:
                 return 0
             with suppress(TypeError):  # A class with slots may allow no weak references.
                 _trained_learners[id(learner)] = learner
-            started_at = time.monotonic()
+            started_at = self._clock()
             self._current_training = batches, started_at
             try:
                 returned = learner.train(batches)
@@ -352,10 +358,10 @@ class LearnerThread:
                 raise LearnerFailed(error.args[0], error.hint) from error
             finally:
                 self._current_training = None
-                self.training_seconds += time.monotonic() - started_at
+                self.training_seconds += self._clock() - started_at
             trained = returned.batches if isinstance(returned, PartialTrainingResult) else batches
             if trained:
-                self.seconds_per_batch = (time.monotonic() - started_at) / trained
+                self.seconds_per_batch = (self._clock() - started_at) / trained
             self.state.on_batches_trained(base, trained)
             return trained
 
@@ -394,7 +400,7 @@ class LearnerThread:
         if training is None:
             return done
         batches, started_at = training
-        return done + (min(batches, int((time.monotonic() - started_at) / batch_seconds)) if batch_seconds else 0)
+        return done + (min(batches, int((self._clock() - started_at) / batch_seconds)) if batch_seconds else 0)
 
     async def call(self, method: Callable[[Learner], LearnerResultT]) -> LearnerResultT:
         """Run `method(learner)` in the worker thread and return its result.
@@ -406,7 +412,7 @@ class LearnerThread:
 
         def call_locked() -> LearnerResultT:
             with self._mutex, self._torch_state.applied():
-                self._busy = self.busy_seconds(), time.monotonic()
+                self._busy = self.busy_seconds(), self._clock()
                 try:
                     return method(self._learner)
                 finally:

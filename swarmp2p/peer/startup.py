@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -54,7 +54,7 @@ from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.progress import WaitRecord
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
-from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer, Fetcher
+from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer, Fetcher, LiveRegistry
 from swarmp2p.dataplane.content.interface import (
     ContentStore,
     OpenStore,
@@ -213,6 +213,8 @@ class OpenedPeerResources:
     before_enrolling: Callable[[], Awaitable[None]] | None = None
     """A callback that runs after an invitation has been verified and before enrollment."""
     roster: RosterFile = field(default_factory=RosterFile)
+    steady: Callable[[], float] = time.monotonic
+    """A function that returns monotonic seconds, by which the peer times its work and detects jumps of `now`."""
 
 
 @asynccontextmanager
@@ -224,6 +226,7 @@ async def open_on(
     host: Host,
     *,
     tls: TlsConnectionManager | None = None,
+    virtual_now: Callable[[], float] | None = None,
     **options: Any,
 ) -> AsyncIterator[Context]:
     """Create a peer's shared state on an already opened chain and network of any implementation.
@@ -235,6 +238,7 @@ async def open_on(
         contract: The client of the swarm's contract.
         host: The network host.
         tls: The preferred transport for content, or None to use only the host's streams.
+        virtual_now: A function that returns a test's virtual Unix time, or None to use the system's clocks.
         **options: Fields of `PeerOptions`. Those for the network and the home are ignored.
 
     Yields:
@@ -246,10 +250,11 @@ async def open_on(
         InvitationRefused: If the invitation is not valid.
     """
     peer_options = PeerOptions(**options)
+    layers = OpenedPeerResources(manifest, config, home, contract, host, tls)
+    if virtual_now is not None:
+        layers = replace(layers, now=virtual_now, steady=virtual_now)
     with timeouts.assume_round_trip_time(peer_options.local_settings(manifest.settings).round_trip):
-        async with open_context_from_resources(
-            OpenedPeerResources(manifest, config, home, contract, host, tls), peer_options
-        ) as context:
+        async with open_context_from_resources(layers, peer_options) as context:
             yield context
 
 
@@ -259,7 +264,7 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
     manifest, config, home = layers.manifest, layers.config, layers.home
     contract, host, tls = layers.contract, layers.host, layers.tls
     clock, rule, settings = (
-        ChainCorrectedClock(layers.now),
+        ChainCorrectedClock(layers.now, layers.steady),
         rule_from_id(manifest.rule),
         options.local_settings(manifest.settings).in_force(),
     )
@@ -291,7 +296,8 @@ async def open_context_from_resources(layers: OpenedPeerResources, options: Peer
             activity=host.activity if isinstance(host, Libp2pHost) else Activity(),
             content=store_with_fallback_methods(store),
             fetcher=Fetcher(store, FileTransferHostAdapter(host), direct=None if tls is None else tls.links),
-            learner=LearnerThread(options.learner),
+            learner=LearnerThread(options.learner, layers.steady),
+            live=LiveRegistry(layers.steady),
             store=LocalState(
                 me=contract.account,
                 weight=_declared_weight(options) or 1,

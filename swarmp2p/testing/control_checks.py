@@ -27,9 +27,9 @@ from swarmp2p.testing.round_checks import (
     ROUNDS,
     StepLearner,
     check_weighted_mean_rounds,
-    real_time,
     step_arguments,
 )
+from swarmp2p.testing.virtual_time import real_time
 
 OpenControl: TypeAlias = Callable[[Key], AbstractAsyncContextManager[Control]]
 """A function that connects an account to one swarm's ledger."""
@@ -68,11 +68,11 @@ async def check_control(deploy: DeployControl, *, timeout: float = DEFAULT_TIMEO
         ```
     """
     require_trio("check_control")
-    with simplify_user_facing_errors():
+    with simplify_user_facing_errors(), real_time():
         async with open_memory_swarm(StepLearner(), _NAMES, **step_arguments(len(_NAMES))) as swarm:
             async with deploy(swarm.manifest.config()) as connect, AsyncExitStack() as stack:
                 controls = [await stack.enter_async_context(connect(swarm.keys[name])) for name in _NAMES]
-                with real_time(), trio.move_on_after(timeout) as scope:
+                with trio.move_on_after(timeout) as scope:
                     await _check_enrollment(swarm, *controls)
                     await _check_round_calls(*controls)
                 assert not scope.cancelled_caught, "A call did not return within `timeout`"

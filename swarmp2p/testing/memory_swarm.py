@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from numbers import Real
 from pathlib import Path
@@ -54,6 +54,7 @@ from swarmp2p.testing.memory_arguments import MemoryArguments
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_network import MemoryNetwork, open_memory_network
 from swarmp2p.testing.running import describe_peers, run_blocking
+from swarmp2p.testing.virtual_time import VirtualTime, swarm_time, time_limit
 
 SHORT_TIMEOUT_PEER_SETTINGS = PeerSettings(
     leader_timeout=0.5, fetch_timeout=0.3, slack=0.2, stagger=0.05, announce_interval=0.2, linger=20.0
@@ -98,7 +99,9 @@ class MemorySwarm:
     chain: MemoryChain = field(init=False)
 
     def __post_init__(self) -> None:
-        self.chain = MemoryChain(self.manifest.config(), time.time)
+        self._virtual_time = VirtualTime.current()
+        self._now = time.time if self._virtual_time is None else self._virtual_time.now
+        self.chain = MemoryChain(self.manifest.config(), self._now)
 
     def invitation(self, name: str) -> Invitation:
         """Return a member's invitation.
@@ -115,7 +118,7 @@ class MemorySwarm:
         if name in self.invitations:
             return self.invitations[name]
         config = self.chain.model.config
-        until = int(time.time()) + SECONDS_PER_YEAR
+        until = int(self._now()) + SECONDS_PER_YEAR
         member = self.chain.model.member_of(self.keys[name].address)
         max_weight = self._max_weight_of(name, weight)
         return self._sign_as_founders(new_invitation_payload(member, config.purpose, max_weight, until, until))
@@ -183,6 +186,8 @@ class MemorySwarm:
             )
             options["weight"] = _DEPRECATED_DEFAULT_WEIGHT
         options.setdefault("invitation", self._invite(name, options.get("weight")))
+        virtual = self._virtual_time
+        options["virtual_now"] = None if virtual is None else virtual.now
         with Home.open(self.folder / name) as home:
             control = self.chain.control(home.key.address)
             async with (
@@ -194,7 +199,8 @@ class MemorySwarm:
                 self._save_models(peer),
             ):
                 context.member_names = lambda: {key.address: each for each, key in self.keys.items()}
-                yield peer
+                with nullcontext() if virtual is None else virtual.waiting_for(context.learner):
+                    yield peer
 
     @asynccontextmanager
     async def _save_models(self, peer: SwarmPeer) -> AsyncIterator[None]:
@@ -249,6 +255,9 @@ async def open_memory_swarm(
 
     The swarm has the settings that `SwarmPeer.create` would give it. Start its members with `MemorySwarm.peer`.
 
+    If the event loop has a jumping `trio.testing.MockClock`, such as pytest-trio's `autojump_clock`, time is virtual:
+    pauses are skipped, and computing takes no time. With `real_layers`, `content` or `ipfs`, time is always real.
+
     Args:
         weights: The founder's learner, whose weights become the initial model, or only those weights. With None, pass
             `initial_model`.
@@ -297,7 +306,8 @@ async def open_memory_swarm(
     )
     options = arguments.founder_options
     founder = members[0]
-    with ExitStack() as stack:
+    has_own_store = any(options.get(each) is not None for each in ("content", "ipfs"))
+    with swarm_time(has_real_io=real_layers or has_own_store), ExitStack() as stack:
         if folder is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="swarmp2p-"))
         folder = expand_user(folder).absolute()
@@ -307,8 +317,7 @@ async def open_memory_swarm(
                 _forget_signatures(folder / name, key)
             else:
                 save_key(key, folder / name / KEY_FILE)
-            has_own_store = name == founder and any(options.get(each) is not None for each in ("content", "ipfs"))
-            if not (real_layers or has_own_store):
+            if not (real_layers or (name == founder and has_own_store)):
                 stores[name] = MemoryStore()
         stack.callback(_close_stores, stores)
         with Home.open(folder / founder) as home:
@@ -396,12 +405,14 @@ def run_memory_swarm(
 ) -> Result:
     """Train learners in an in-memory swarm until it stops. This call blocks, and needs no event loop, chain or port.
 
-    The learners end with the model that they would get from `SwarmPeer.create` and `SwarmPeer.join`.
+    The learners end with the model that they would get from `SwarmPeer.create` and `SwarmPeer.join`. Time is
+    virtual, so a slow or busy machine gives the same result.
 
     Args:
         learners: The learner of each member by name, or None for a member that only follows. The first is the founder.
         folder: A directory in which to keep the members' homes, for `load_weights(folder / name)`.
-        timeout: The seconds after which a swarm that has not stopped fails the test.
+        timeout: The seconds after which a swarm that has not stopped fails the test. Computing and the skipped
+            pauses count, but waiting for a CPU does not.
         **options: The arguments of `SwarmPeer.create`, with the same defaults. `members` defaults to the number of
             learners. `open_memory_swarm` lists those that have no effect in memory.
 
@@ -452,7 +463,7 @@ def run_memory_swarm(
             for name, learner in learners.items():
                 peers[name] = await stack.enter_async_context(swarm.peer(name, learner))
                 events[name] = peers[name].events()
-            with trio.move_on_after(timeout):
+            with time_limit(trio.current_time() + timeout):
                 results = [await peer.run() for peer in peers.values()]
                 return results[0]
             raise SwarmWaiting(

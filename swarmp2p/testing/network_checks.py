@@ -21,6 +21,7 @@ from swarmp2p.testing.round_checks import (
     check_weighted_mean_rounds,
     step_arguments,
 )
+from swarmp2p.testing.virtual_time import real_time
 
 ExceptionT = TypeVar("ExceptionT", bound=Exception)
 
@@ -64,7 +65,7 @@ async def check_host(make: OpenHost, *, timeout: float = DEFAULT_TIMEOUT) -> Non
                 await check(a, b, c)
     with trio.fail_after(CHECK_TIMEOUT):
         await _check_restart(make)
-    with simplify_user_facing_errors():
+    with simplify_user_facing_errors(), real_time():
         async with open_memory_swarm(StepLearner(), MEMBER_NAMES, **step_arguments(len(MEMBER_NAMES))) as swarm:
             await check_weighted_mean_rounds(partial(swarm.peer, network=make), MEMBER_NAMES, timeout)
 

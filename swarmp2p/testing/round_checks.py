@@ -1,13 +1,11 @@
 """The last step of every layer's conformance check: real peers merge a round, restart, and merge another."""
 
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import trio
-import trio.testing
 
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.config import PeerSettings
@@ -16,6 +14,7 @@ from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.testing.running import describe_peers
+from swarmp2p.testing.virtual_time import real_time, time_limit
 
 LearnerT = TypeVar("LearnerT", bound=Learner)
 
@@ -105,7 +104,7 @@ async def _run_peers(
     peers: dict[str, SwarmPeer] = {}
     events = {}
     progress = "Not all peers could start or close."
-    with failing_as_assertion(f"A peer failed in {stage}"), trio.move_on_at(deadline) as whole:
+    with failing_as_assertion(f"A peer failed in {stage}"), time_limit(deadline) as whole:
         async with AsyncExitStack() as stack:
             for name, learner in zip(names, learners, strict=True):
                 weight = None if is_restart else _sit_out_after_first_merge(learner, peers, name)
@@ -144,21 +143,3 @@ def failing_as_assertion(problem: str) -> Iterator[None]:
         while isinstance(first, ExceptionGroup):
             first = first.exceptions[0]
         raise AssertionError(f"{problem}: {type(first).__name__}: {first}") from error
-
-
-@contextmanager
-def real_time() -> Iterator[None]:
-    """Let a test's mock clock follow the real one. Otherwise it would jump to each timeout while peers work in threads."""
-    clock = trio.lowlevel.current_clock()
-    if not isinstance(clock, trio.testing.MockClock):
-        yield
-        return
-    rate = clock.rate
-    threshold = clock.autojump_threshold
-    clock.rate = 1.0
-    clock.autojump_threshold = math.inf
-    try:
-        yield
-    finally:
-        clock.rate = rate
-        clock.autojump_threshold = threshold

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 import trio
+import trio.testing
 
 from swarmp2p.peer.events import Event
 from swarmp2p.peer.swarm_peer import SwarmPeer
@@ -14,11 +15,15 @@ ResultT = TypeVar("ResultT")
 
 
 def run_blocking(function: Callable[[], Awaitable[ResultT]]) -> ResultT:
-    """Run an async function in a trio event loop of its own, even if the caller is itself a trio task."""
+    """Run an async function in a trio event loop of its own, even if the caller is itself a trio task.
+
+    The loop has a jumping mock clock, so an in-memory swarm in it runs on virtual time.
+    """
+    clock = trio.testing.MockClock(autojump_threshold=0)
     if not trio.lowlevel.in_trio_task():
-        return trio.run(function)
+        return trio.run(function, clock=clock)
     with ThreadPoolExecutor(1) as pool:
-        return pool.submit(trio.run, function).result()
+        return pool.submit(trio.run, function, clock=clock).result()
 
 
 def describe_peers(peers: Mapping[str, SwarmPeer], events: Mapping[str, trio.MemoryReceiveChannel[Event]]) -> str:

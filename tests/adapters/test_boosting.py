@@ -203,7 +203,7 @@ def test_noise_in_any_tensor_of_the_trees_causes_no_crash(growing, scale):
         assert np.isfinite(sites[0].predict_proba(sites[0].table_predictor()[1])).all()
 
 
-@settings(max_examples=150, derandomize=True, deadline=None)
+@settings(max_examples=150)
 @given(
     seed=st.integers(0, 2**32),
     rows=st.integers(1, 300) | st.just(5000),

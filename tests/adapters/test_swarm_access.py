@@ -17,6 +17,7 @@ from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.training_loop import TrainingLoop
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SchemaMismatch
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
+from tests.harness.clocks import WATCHDOG_SECONDS
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -32,7 +33,7 @@ from swarmp2p.adapters.numpy import SwarmCallback
 name, crash = sys.argv[1:]
 weights = {"w": np.zeros(1)}
 swarm = SwarmCallback(
-    weights=weights, weight=1, home=name, listen="127.0.0.1:0", timeout=120,
+    weights=weights, weight=1, home=name, listen="127.0.0.1:0", timeout=WATCHDOG_SECONDS,
     ticket=Path("north/tickets/south.ticket") if name == "south" else None,
     create={"invite": ["south"], "rounds": 4, "sync_interval": 1, "grace": 300},
 ).start()
@@ -50,7 +51,7 @@ print(weights["w"][0], swarm.result.head)
 
 def callback(home, size=1, **options):
     return SwarmCallback(
-        weights={"w": np.zeros(size)}, weight=1, home=home, listen="127.0.0.1:0", timeout=60, **options
+        weights={"w": np.zeros(size)}, weight=1, home=home, listen="127.0.0.1:0", timeout=WATCHDOG_SECONDS, **options
     )
 
 
@@ -113,7 +114,9 @@ def test_the_same_homes_and_ticket_train_the_next_experiment(tmp_path, chain_url
     def train(name, size, step, **options):
         weights = {"w": np.zeros(size)}
         home = tmp_path / name
-        with SwarmCallback(weights=weights, weight=1, home=home, listen="127.0.0.1:0", timeout=60, **options) as swarm:
+        with SwarmCallback(
+            weights=weights, weight=1, home=home, listen="127.0.0.1:0", timeout=WATCHDOG_SECONDS, **options
+        ) as swarm:
             while not swarm.stopped:
                 weights["w"] += step
                 swarm.on_batch_end()
@@ -125,7 +128,7 @@ def test_the_same_homes_and_ticket_train_the_next_experiment(tmp_path, chain_url
         options["create"] = create | {"on_ticket": lambda name, ticket: tickets.put(ticket)}
         with ThreadPoolExecutor() as pool:
             north = pool.submit(train, "north", size, 1, **options)
-            used.append(tickets.get(timeout=60))
+            used.append(tickets.get(timeout=WATCHDOG_SECONDS))
             return train("south", size, 3, ticket=used[0], **options), north.result()
 
     used = []

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from benchmarks.support.processes import BackgroundLoad, Processes, cpu_seconds, descendants
+from interop.support.cli_runner import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -69,7 +70,4 @@ def test_close_ends_children_of_the_processes_too() -> None:
     family = descendants(running.pids)
     assert len(family) == 2
     running.close()
-    end = time.monotonic() + 10
-    while family & descendants([1]) and time.monotonic() < end:
-        time.sleep(0.01)
-    assert not family & descendants([1])
+    wait_until(lambda: not family & descendants([1]))

@@ -56,10 +56,9 @@ def ended(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Iterator[
                 pass
 
     async def both(swarm: LocalSwarm) -> None:
-        with trio.fail_after(60):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(run_learner, swarm, "alice", 1.0)
-                nursery.start_soon(run_learner, swarm, "bob", 4.0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_learner, swarm, "alice", 1.0)
+            nursery.start_soon(run_learner, swarm, "bob", 4.0)
 
     settings = replace(LOCAL_SETTINGS, keep_rounds=ROUNDS)
     folder = tmp_path_factory.mktemp("swarm")

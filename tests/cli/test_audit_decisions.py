@@ -49,24 +49,23 @@ async def play_rounds_and_votes(swarm: PaidSwarm) -> None:
 
 
 async def test_audit_passes_after_expulsion_rollback_stop_and_reopening(tmp_path: Path) -> None:
-    with trio.fail_after(120):
-        async with paid_swarm(tmp_path, 5) as swarm:
-            await play_rounds_and_votes(swarm)
-            path = tmp_path / "swarm.toml"
-            path.write_text(render(swarm.manifest), encoding="utf-8")
-            options = [str(path), "--json", "--deep", "--home", str(tmp_path / "0")]
-            result = await trio.to_thread.run_sync(audit, *options)
-            told: dict[str, Any] = json.loads(result.output)
-            assert told["finding"] is None
-            assert result.exit_code == 0
-            assert [vote["kind"] for vote in told["votes"]] == [
-                "EXPEL", "EXPEL_AND_SLASH", "ROLLBACK", "STOP", "REOPEN",
-            ]  # fmt: skip
-            # Every head was found better, so the last but one was the best when the swarm was stopped.
-            left = {each["round"]: each["left_by"] for each in told["rounds"]}
-            assert left == {1: None, 2: None, 3: 2, 4: 2, 6: None, 7: 4, 9: None}
-            banned = [update for each in told["rounds"] for update in each["inputs"] if update["banned"]]
-            assert [update["address"] for update in banned] == ["0x" + swarm.keys[3].address.hex()]
-            evidence = await read_chain_data(swarm.manifest)
-            assert all(each.attesters for each in evidence.results.values())
-            assert audit_on_chain_history(evidence, swarm.manifest).finding is None
+    async with paid_swarm(tmp_path, 5) as swarm:
+        await play_rounds_and_votes(swarm)
+        path = tmp_path / "swarm.toml"
+        path.write_text(render(swarm.manifest), encoding="utf-8")
+        options = [str(path), "--json", "--deep", "--home", str(tmp_path / "0")]
+        result = await trio.to_thread.run_sync(audit, *options)
+        told: dict[str, Any] = json.loads(result.output)
+        assert told["finding"] is None
+        assert result.exit_code == 0
+        assert [vote["kind"] for vote in told["votes"]] == [
+            "EXPEL", "EXPEL_AND_SLASH", "ROLLBACK", "STOP", "REOPEN",
+        ]  # fmt: skip
+        # Every head was found better, so the last but one was the best when the swarm was stopped.
+        left = {each["round"]: each["left_by"] for each in told["rounds"]}
+        assert left == {1: None, 2: None, 3: 2, 4: 2, 6: None, 7: 4, 9: None}
+        banned = [update for each in told["rounds"] for update in each["inputs"] if update["banned"]]
+        assert [update["address"] for update in banned] == ["0x" + swarm.keys[3].address.hex()]
+        evidence = await read_chain_data(swarm.manifest)
+        assert all(each.attesters for each in evidence.results.values())
+        assert audit_on_chain_history(evidence, swarm.manifest).finding is None

@@ -6,7 +6,6 @@ import json
 import re
 import shutil
 import socket
-import time
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +15,7 @@ import pytest
 import trio
 from safetensors.numpy import save_file
 
+from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer
 from swarmp2p.cli import home_chain
 from swarmp2p.cli.recorded_contract import RecordedContract
@@ -184,9 +184,8 @@ def test_the_unused_ticket_is_named_without_a_running_peer(homes, run):
 
 
 async def until(condition):
-    with trio.fail_after(60):
-        while not condition():
-            await trio.sleep(0.01)
+    while not condition():
+        await trio.sleep(0.01)
 
 
 def test_the_dashboard_changes_between_the_record_and_the_chain(homes, monkeypatch):
@@ -221,9 +220,7 @@ def test_votes_at_two_finished_homes_reopen_the_swarm_when_the_peers_return(home
         BlockingSwarmPeer.create(home=homes / "a", learner=Overshooting(), **LOCAL),
         BlockingSwarmPeer.join(None, home=homes / "b", learner=Overshooting(), **LOCAL),
     ):
-        deadline = time.monotonic() + 120
-        while run("status", "--home", homes / "b", "--json").json["merged_rounds"] < ROUNDS + 2:
-            assert time.monotonic() < deadline
+        wait_until(lambda: run("status", "--home", homes / "b", "--json").json["merged_rounds"] >= ROUNDS + 2)
         assert run("export", "--home", homes / "b", "--latest", "--json").json["round"] >= ROUNDS
 
 

@@ -55,10 +55,9 @@ async def run_learner(swarm, name, on_round=None):
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory, chain_url):
     async def both(swarm):
-        with trio.fail_after(90):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(run_learner, swarm, "alice")
-                nursery.start_soon(run_learner, swarm, "bob")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_learner, swarm, "alice")
+            nursery.start_soon(run_learner, swarm, "bob")
 
     folder = tmp_path_factory.mktemp("swarm")
     with local_swarm(START, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url) as swarm:

@@ -108,7 +108,7 @@ def test_a_peer_waits_until_gas_is_within_its_limit(commands: Commands) -> None:
 
     async def opened() -> None:
         home, settings = commands.folder / "0", PeerSettings(max_gas_price=0.5)
-        with trio.fail_after(60), scope:
+        with scope:
             async with SwarmPeer.open(commands.manifest, learner=Average(1.0), weight=10, home=home, settings=settings):
                 pytest.fail("It spent more than it may.")
 
@@ -269,14 +269,13 @@ async def test_abandoned_swarm_refunds_its_pool_and_stakes(tmp_path: Path, monke
         assert other.run("refund", home=0).output.startswith("Refunded 1500 ")
         assert other.run("withdraw", home=0).output.startswith("Returned the stake of 60 ")
 
-    with trio.fail_after(600):
-        async with paid_swarm(tmp_path, 2, min_stake=50, unstake_delay=0, **timing) as swarm:
-            monkeypatch.setattr(time, "time", swarm.wall)
-            other = Commands(tmp_path, swarm.rpc.urls[0], swarm)
-            other.manifest.write_text(render(swarm.manifest))
-            await trio.to_thread.run_sync(until_it_is_abandoned)
-            swarm.wall.now += 9
-            await trio.to_thread.run_sync(afterwards)
+    async with paid_swarm(tmp_path, 2, min_stake=50, unstake_delay=0, **timing) as swarm:
+        monkeypatch.setattr(time, "time", swarm.wall)
+        other = Commands(tmp_path, swarm.rpc.urls[0], swarm)
+        other.manifest.write_text(render(swarm.manifest))
+        await trio.to_thread.run_sync(until_it_is_abandoned)
+        swarm.wall.now += 9
+        await trio.to_thread.run_sync(afterwards)
 
 
 def test_meter_totals_contributions_and_ignores_forged_receipts(commands: Commands) -> None:

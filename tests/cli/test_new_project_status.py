@@ -18,6 +18,7 @@ def test_status_allows_for_a_setup_that_is_still_running(project, capsys):
     assert "Run `swarmp2p open` to continue the setup. If it is already running" in error
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("purpose", "warns"), [(DEMO_SWARM_PURPOSE_TEXT, True), ("Predict readmissions.", False)])
 def test_check_points_out_that_a_trial_project_may_ignore_local_data(project, capsys, purpose, warns):
     draft = project / "draft.toml"

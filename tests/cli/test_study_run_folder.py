@@ -83,7 +83,7 @@ def test_a_run_ends_cleanly_when_its_standard_input_closes(folders, moment):
     with ExitStack() as stack:
         process = start_run(stack, folders[0])
         assert any(moment in line.lower() for line in process.stdout)
-        output, _ = process.communicate(timeout=60)
+        output, _ = process.communicate()
     assert process.returncode == 0, output
     assert "Traceback" not in output
     assert not [*(folders[0] / "me/scratch").iterdir()]
@@ -97,5 +97,5 @@ def test_a_run_that_waits_for_its_chain_ends_when_its_standard_input_closes(fold
         monkeypatch.setenv(RPC_ENV_VAR, f"http://127.0.0.1:{silent_chain.getsockname()[1]}")
         process = start_run(stack, folders[0])
         stack.enter_context(silent_chain.accept()[0])
-        output, _ = process.communicate(timeout=60)
+        output, _ = process.communicate()
     assert process.returncode == 0, output

@@ -67,8 +67,7 @@ async def test_a_forked_worker_does_not_keep_a_child_alive():
             os._exit(0)
         try:
             await process.stdin.aclose()  # The kernel does this when the parent dies.
-            with trio.fail_after(60):
-                assert await process.wait() == 0
+            assert await process.wait() == 0
         finally:
             os.write(write, b"x")
             await trio.to_thread.run_sync(os.waitpid, worker, 0)

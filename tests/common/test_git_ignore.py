@@ -36,6 +36,7 @@ def test_new_homes_key_directories_and_fleet_tickets_are_ignored():
     assert addable_files() == []
 
 
+@pytest.mark.integration
 @real_peers
 def test_a_used_home_of_an_earlier_release_is_ignored_once_it_is_opened(chain_url):
     with BlockingSwarmPeer.create(**member("home"), members=1, rounds=1, rpc=chain_url) as founder:

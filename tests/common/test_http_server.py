@@ -26,7 +26,7 @@ async def test_work_is_canceled_when_the_client_closes_its_socket(connection, al
     await server.receive_head()
     await server.receive_body(0)
     await client.aclose()
-    with trio.fail_after(60), pytest.raises(trio.BrokenResourceError):
+    with pytest.raises(trio.BrokenResourceError):
         await server.run_while_connected(trio.sleep_forever, allow_half_close=allow_half_close)
 
 
@@ -39,13 +39,12 @@ async def test_a_half_closed_client_receives_unaltered_responses(connection, mon
     async def receive(size):
         return b"".join([await client.receive_some(1) for _ in range(size)])
 
-    with trio.fail_after(60):
-        for _ in range(2):
-            await server.receive_head()
-            await server.receive_body(0)
-            start = await server.run_while_connected(lambda: receive(probes), allow_half_close=True)
-            await server.send_response(200, {}, b"ok")
-            assert start + await receive(len(RESPONSE) - probes) == RESPONSE
+    for _ in range(2):
+        await server.receive_head()
+        await server.receive_body(0)
+        start = await server.run_while_connected(lambda: receive(probes), allow_half_close=True)
+        await server.send_response(200, {}, b"ok")
+        assert start + await receive(len(RESPONSE) - probes) == RESPONSE
 
 
 @pytest.mark.parametrize("excess", [1, 50_000])

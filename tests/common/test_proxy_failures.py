@@ -95,9 +95,8 @@ def inspect_tls(proxy, folder):
 async def peer_report():
     async with open_host(OWN.secret) as host, open_tls_connection_manager(host, OWN.secret):
         host.know([MULTIADDR])
-        with trio.fail_after(30):
-            while not host.status().targets[0].tried:
-                await trio.sleep(0.01)
+        while not host.status().targets[0].tried:
+            await trio.sleep(0.01)
         return " ".join(explain_unreachable_members(host.status(), [OTHER.address]))
 
 

@@ -59,6 +59,7 @@ def test_a_text_larger_than_one_mib_is_read_whole(how: str, tmp_path: Path) -> N
     assert read_text(tmp_path / "rows.csv") == text
 
 
+@pytest.mark.integration
 def test_a_large_data_dictionary_keeps_its_last_column(tmp_path: Path) -> None:
     fields = [f'[[fields]]\nname = "expression_of_gene_{number:05}"\ntype = "number"\n' for number in range(20_000)]
     (tmp_path / "data.toml").write_text("".join(fields))

@@ -26,7 +26,7 @@ from swarmp2p.core.types import CHUNK_SIZE
 from tests.core import schema_vectors
 from tests.core.schema_vectors import BAD_HEADS, entry, head_of
 
-deterministic = settings(derandomize=True, deadline=None, max_examples=75)
+deterministic = settings(max_examples=75)
 
 names = st.text(st.characters(exclude_categories=["Cs"]), max_size=12).filter(lambda name: name != "__metadata__")
 shapes = st.lists(st.integers(0, 9), max_size=4).map(tuple)

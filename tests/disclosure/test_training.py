@@ -52,6 +52,7 @@ def test_an_ordinary_table_loses_nothing(rows, caplog):
     assert not caplog.records
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("column", "values"), [("ward", ["c", "d"]), ("ward", ["c", None]), ("dose", [5, 80]), ("smoker", [2, np.nan])]
 )
@@ -76,6 +77,7 @@ def test_a_rare_one_of_several_classes_costs_only_its_patients(caplog):
     assert "outcome '2'" in caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("small", [simulate_site(9, 2), (simulate_site(300, 2)[0], (np.arange(300) < 9) * 1)])
 def test_a_small_site_only_evaluates_and_does_not_change_the_model(small, caplog):
     def fit(*more):

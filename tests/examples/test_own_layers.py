@@ -1,25 +1,19 @@
-"""The example's custom layers pass their conformance checks, and a swarm runs on all of them together."""
+"""The example's custom layers pass their conformance checks. interop/manual runs a swarm on all of them together."""
 
 from pathlib import Path
 
 import pytest
-import trio
 
 from examples.own_layers.__main__ import main, parse_options
 from examples.own_layers.content_store import SqliteStore
-from examples.own_layers.policy import SquareRootShares, compiled
-from examples.own_layers.swarm import REWARD_PER_ROUND, Options, run
-from swarmp2p.common.identity import Key
-from swarmp2p.control.chain.abi_codec import load_compiled_contract, parse_artefact
-from swarmp2p.control.chain.faucet import fund
-from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.chain.treasury import deploy_policy
+from examples.own_layers.policy import SquareRootShares
+from examples.own_layers.swarm import REWARD_PER_ROUND
+from swarmp2p.control.chain.abi_codec import parse_artefact
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.unixfs import hash_bytes
 from swarmp2p.testing.content_checks import check_content_store
-from swarmp2p.testing.reward_checks import check_policy_contract, check_reward_policy
-from tests.examples.own_layers_support import check_outcome
+from swarmp2p.testing.reward_checks import check_reward_policy
 
 
 @pytest.mark.integration
@@ -56,35 +50,12 @@ def test_reward_policy_passes_the_conformance_check() -> None:
     check_reward_policy(SquareRootShares())
 
 
-@pytest.mark.integration
-async def test_policy_contract_matches_its_python_implementation(chain_url: str) -> None:
-    key = Key.generate()
-    async with RpcClient([chain_url]) as rpc:
-        await fund(rpc, key.address)
-        address = await deploy_policy(rpc, key.secret, compiled())
-        with trio.fail_after(60):
-            await check_policy_contract(rpc, address, SquareRootShares())
-        with pytest.raises(ConfigError, match="not a valid reward policy"):
-            await deploy_policy(rpc, key.secret, load_compiled_contract("SwarmToken"))
-
-
 @pytest.mark.parametrize(
     "text", ["", "[]", '{"abi": []}', '{"abi": [1], "bytecode": "0x"}', '{"abi": [], "bytecode": {}}']
 )
 def test_invalid_compiled_contract_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="Invalid compiled contract"):
         parse_artefact(text)
-
-
-@pytest.mark.integration
-async def test_swarm_runs_on_custom_layers(tmp_path: Path) -> None:
-    options = Options(policy="own", content="own", network="memory", rounds=2)
-    with trio.fail_after(120):
-        outcome = await run(options, tmp_path)
-    check_outcome(outcome, options)
-    assert [each.paid for each in outcome.earnings] == [2 * part * REWARD_PER_ROUND // 21 for part in (2, 3, 6, 10)]
-    assert (tmp_path / "observatory 1" / "own-content" / "content.sqlite").exists()
-    assert not (tmp_path / "observatory 1" / "content").exists(), "the embedded store was not there"
 
 
 @pytest.mark.integration

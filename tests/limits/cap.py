@@ -1,4 +1,4 @@
-"""A fixture that caps the memory and the time of a test, so that a missing limit fails that test."""
+"""A fixture that caps the memory and the CPU time of a test, so that a missing limit fails that test."""
 
 import resource
 import signal
@@ -20,15 +20,15 @@ def capped() -> Iterator[None]:
     before = resource.getrlimit(resource.RLIMIT_DATA)
 
     def expire(*_: object) -> None:
-        pytest.fail(f"the test took longer than {TIME_CAP} seconds")
+        pytest.fail(f"the test took longer than {TIME_CAP} CPU seconds")
 
     assert threading.current_thread() is threading.main_thread()
-    handler = signal.signal(signal.SIGALRM, expire)
-    signal.setitimer(signal.ITIMER_REAL, TIME_CAP)
+    handler = signal.signal(signal.SIGPROF, expire)
+    signal.setitimer(signal.ITIMER_PROF, TIME_CAP)
     resource.setrlimit(resource.RLIMIT_DATA, (used + MEMORY_CAP, before[1]))
     try:
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_DATA, before)
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, handler)
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, handler)

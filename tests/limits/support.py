@@ -12,6 +12,7 @@ import httpx
 import trio
 from multiaddr import Multiaddr
 
+from swarmp2p import timeouts
 from swarmp2p.common.http_responses import Response, send_request
 from swarmp2p.common.identity import Key
 from swarmp2p.common.tracebacks import unwrapped
@@ -97,16 +98,20 @@ async def post(client: MemberRpcProxyTransport, path: str = "", body: bytes = CH
     return await send_request(client, request, 2**23)
 
 
-async def read_to_end(stream: trio.abc.ReceiveStream, timeout: float = 4.0) -> bytes:
-    """Read until the server closes the connection. The default timeout is shorter than every idle timeout of the servers."""
+def before_idle_timeout():
+    """Return a deadline that is shorter than every idle timeout of the servers, and that grows with the load as they do."""
+    return trio.fail_after(timeouts.scale_for_load(4))
+
+
+async def read_to_end(stream: trio.abc.ReceiveStream) -> bytes:
+    """Read until the server closes the connection, which must not be due to its idle timeout."""
     data = b""
-    with trio.fail_after(timeout), suppress(trio.BrokenResourceError):
+    with before_idle_timeout(), suppress(trio.BrokenResourceError):
         while more := await stream.receive_some():
             data += more
     return data
 
 
 async def until(condition) -> None:
-    with trio.fail_after(20):
-        while not condition():
-            await trio.sleep(0.005)
+    while not condition():
+        await trio.sleep(0.005)

@@ -17,7 +17,7 @@ from tests.apps.private_inference.conversation_support import NAMES, announce
 from tests.apps.private_inference.conversation_support import connect as connect_as
 from tests.apps.private_inference.party import ASKER, KEYS, model_of, network, open_party
 from tests.control.devchain.chain_server_support import chain
-from tests.limits.support import CHAIN_ID, HOLDER, MEMBER, STRANGER, read_to_end, until
+from tests.limits.support import CHAIN_ID, HOLDER, MEMBER, STRANGER, before_idle_timeout, read_to_end, until
 from tests.reporting.told_swarm import ToldSwarm
 
 
@@ -26,7 +26,7 @@ async def connect(url):
 
 
 async def drip_until_closed(stream, start):
-    with trio.fail_after(4), suppress(trio.BrokenResourceError):
+    with before_idle_timeout(), suppress(trio.BrokenResourceError):
         await stream.send_all(start)
         while True:
             await stream.send_all(b"x")
@@ -136,8 +136,7 @@ async def test_a_question_beyond_the_limit_is_refused_at_once_until_another_one_
         await channel.send({"ask": True})
         await channel.receive()
         await channel.send({"party": NAMES[:3], "records": 1, "steps": 1, "nonce": nonce})
-        with trio.fail_after(4):
-            assert await channel.receive() == {"ready": True}
+        assert await channel.receive() == {"ready": True}
         return channel
 
     async with open_party(tmp_path, model) as party, AsyncExitStack() as stack:
@@ -154,7 +153,7 @@ async def test_a_question_beyond_the_limit_is_refused_at_once_until_another_one_
 async def test_oversized_shares_are_refused_before_they_are_read(tmp_path, model):
     async with open_party(tmp_path, model) as party, await announce(party, 0) as channel:
         await channel.send_bytes((MAX_BULK_DATA_MESSAGE_BYTES + 1).to_bytes(4, "big"))
-        with trio.fail_after(4), pytest.raises(NoAnswer, match="limit of 25,165,824 bytes"):
+        with pytest.raises(NoAnswer, match="limit of 25,165,824 bytes"):
             await channel.receive()
 
 
@@ -167,5 +166,5 @@ async def test_private_predictions_close_silent_connections(tmp_path, model, mon
         await connect_as(party, 0, STRANGER) as channel,
     ):
         await read_to_end(plain)
-        with trio.fail_after(4), pytest.raises(NoAnswer, match="timed out waiting for the client"):
+        with pytest.raises(NoAnswer, match="timed out waiting for the client"):
             await channel.receive()

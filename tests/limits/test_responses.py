@@ -34,6 +34,7 @@ from swarmp2p.peer.hosting.ticket_server import (
     FILE_DOWNLOAD_ROUTE,
     MEMBERSHIP_OFFER_ROUTE,
 )
+from tests.harness.clocks import WATCHDOG_SECONDS
 from tests.limits.support import gzip_bomb, open_port
 
 OK = b"HTTP/1.1 200 OK\r\n"
@@ -55,7 +56,7 @@ def server(pieces):
         thread = threading.Thread(target=answer, daemon=True)
         thread.start()
         yield listener.getsockname()[1]
-    thread.join(5)
+    thread.join(WATCHDOG_SECONDS)
     assert not thread.is_alive(), "the client has not closed the connection"
 
 
@@ -99,6 +100,7 @@ async def test_oversized_or_slow_rpc_response_is_rejected(pieces, timeout, limit
                 )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("pieces", "limit"), [(bomb, "67,108,864 bytes"), (endless, "67,108,864 bytes"), (drip, "4,096 bytes per second")]
 )

@@ -4,7 +4,7 @@ from contextlib import closing, suppress
 
 import pytest
 import rlp
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmp2p.control.chain.accounts import decode_transaction
@@ -53,7 +53,6 @@ def test_a_transaction_with_an_access_list_is_mined(chain):
     assert chain.send([bytes(signed.raw_transaction)]) == [signed.hash]
 
 
-@settings(derandomize=True, deadline=None)
 @given(st.binary())
 def test_arbitrary_bytes_raise_only_value_errors(raw):
     with suppress(ValueError):

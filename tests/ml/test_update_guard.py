@@ -152,6 +152,7 @@ def estimate_means(means, start, *, masked, is_new=True):
         yield model[0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("masked", [False, True])
 def test_a_new_scale_is_learned_if_all_members_see_it_and_not_if_one_does(masked):
     assert [*estimate_means([1400, 1450, 1500], 0, masked=masked)][3] == pytest.approx(1450)

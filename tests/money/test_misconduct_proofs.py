@@ -88,19 +88,18 @@ async def test_peers_save_proof_when_a_member_equivocates(tmp_path: Path) -> Non
 
 @pytest.mark.integration
 async def test_proof_slashes_the_stake_once(tmp_path: Path) -> None:
-    with trio.fail_after(60):
-        async with paid_swarm(tmp_path, 2, min_stake=50) as swarm:
-            for member in range(2):
-                await swarm.enrol(member)
-            await swarm.submit(0, 1)
-            view = await swarm.contract(0).state()
-            claim = replace(CLAIM, round=view.round, inputs=view.inputs)
-            pair = [signed(replace(claim, digest=bytes([n]) * 32), swarm.keys[1], swarm.domain) for n in (2, 9)]
-            path = MisconductProof(pair[0], pair[1], 0).save(tmp_path / "evidence")
-            async with open_money(swarm.manifest, swarm.keys[0]) as money:
-                assert await prove(money, [path]) == {swarm.keys[1].address: 50}
-                assert await prove(money, [path]) == {}
-                assert (await money.treasury.totals()).taken == 50
+    async with paid_swarm(tmp_path, 2, min_stake=50) as swarm:
+        for member in range(2):
+            await swarm.enrol(member)
+        await swarm.submit(0, 1)
+        view = await swarm.contract(0).state()
+        claim = replace(CLAIM, round=view.round, inputs=view.inputs)
+        pair = [signed(replace(claim, digest=bytes([n]) * 32), swarm.keys[1], swarm.domain) for n in (2, 9)]
+        path = MisconductProof(pair[0], pair[1], 0).save(tmp_path / "evidence")
+        async with open_money(swarm.manifest, swarm.keys[0]) as money:
+            assert await prove(money, [path]) == {swarm.keys[1].address: 50}
+            assert await prove(money, [path]) == {}
+            assert (await money.treasury.totals()).taken == 50
 
 
 async def test_bad_sync_response_affects_only_that_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,6 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-import trio
 from hypothesis import given, settings
 
 from swarmp2p.control.chain.contract import SwarmContract
@@ -33,7 +32,7 @@ def test_builtin_policies_pass_the_conformance_check(policy: RewardPolicy) -> No
 
 @pytest.mark.parametrize("policy", ALL, ids=lambda policy: policy.name)
 @given(pot=amounts, included=entries)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 def test_contract_shares_match_python(policy: RewardPolicy, pot: int, included: tuple[Entry, ...]) -> None:
     assert on_evm(BUILTIN_REWARD_POLICY_CONTRACTS[policy.name]).shares(7, pot, included) == list(
         policy.shares(7, pot, included)
@@ -111,12 +110,11 @@ def test_conformance_check_names_the_violated_rule(policy: RewardPolicy, rule: s
 
 @pytest.mark.integration
 async def test_deployed_policy_is_checked_against_its_python_version(tmp_path: Path) -> None:
-    with trio.fail_after(120):
-        async with paid_swarm(tmp_path, 1, policy="weight", f=0, min_updates=1) as swarm:
-            address = (await swarm.treasury(0).terms()).policy
-            await check_policy_contract(swarm.rpc, address, WeightShares())
-            with pytest.raises(AssertionError, match=r"equal \(round 1, round reward 2, weights"):
-                await check_policy_contract(swarm.rpc, address, EqualShares())
-            with pytest.raises(AssertionError, match="the contract call failed"):
-                await check_policy_contract(swarm.rpc, swarm.manifest.contract, EqualShares())
-            assert (await SwarmContract(swarm.rpc, swarm.manifest.contract, swarm.keys[0].secret).state()).round == 1
+    async with paid_swarm(tmp_path, 1, policy="weight", f=0, min_updates=1) as swarm:
+        address = (await swarm.treasury(0).terms()).policy
+        await check_policy_contract(swarm.rpc, address, WeightShares())
+        with pytest.raises(AssertionError, match=r"equal \(round 1, round reward 2, weights"):
+            await check_policy_contract(swarm.rpc, address, EqualShares())
+        with pytest.raises(AssertionError, match="the contract call failed"):
+            await check_policy_contract(swarm.rpc, swarm.manifest.contract, EqualShares())
+        assert (await SwarmContract(swarm.rpc, swarm.manifest.contract, swarm.keys[0].secret).state()).round == 1

@@ -13,11 +13,8 @@ import trio
 
 from tests.peer.swarm_support import Average
 
-
-def real_peers(test: Any) -> Any:
-    """Mark a test with real hosts, whose sockets and streams py-libp2p leaves to the garbage collector."""
-    ignored = "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
-    return pytest.mark.integration(pytest.mark.filterwarnings(*ignored)(test))
+real_peers = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+"""The mark of a test with real hosts, whose sockets and streams py-libp2p leaves to the garbage collector."""
 
 
 def member(home: str | Path, **options: Any) -> dict[str, Any]:

@@ -39,7 +39,7 @@ from swarmp2p.peer.round.masking import SecureAggregationMasker, masking_group_p
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
 from swarmp2p.testing.memory_swarm import MemorySwarm
-from tests.peer.virtual_clock import use_virtual_time
+from tests.peer.virtual_clock import run_on_exact_time, use_virtual_time
 from tests.quick_swarm import open_quick_swarm
 
 VICTIM, *OTHERS = HONEST = ("alice", "bob", "carol")
@@ -320,5 +320,5 @@ def live_through_it(folder: Path) -> Held:
         use_virtual_time(clock, patched)
         node.deceive(patched)
         patched.setattr(SecureAggregationMasker, "mask", recording_mask(held, folder, node))
-        trio.run(found_and_run, clock=clock)
+        run_on_exact_time(found_and_run, clock)
     return held

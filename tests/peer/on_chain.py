@@ -81,11 +81,10 @@ class Peers:
             for learner in self.learners.values():
                 learner.go_on.set()
 
-    async def until(self, condition: Callable[[View], bool], seconds: float = 30.0) -> View:
+    async def until(self, condition: Callable[[View], bool]) -> View:
         """The contract's state as soon as it fulfils the condition."""
-        with trio.fail_after(seconds):
-            while not condition(view := await self.contract.state()):
-                await self.rpc.wait_for_block(view.block_number, 5.0)
+        while not condition(view := await self.contract.state()):
+            await self.rpc.wait_for_block(view.block_number, 5.0)
         return view
 
     async def check_ended(self, rounds: int) -> None:

@@ -45,7 +45,7 @@ print("closed")
 
 def run_program(step):
     program = PROGRAM.format(step=step)
-    return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
 
 
 def test_exit_during_pytorch_training_does_not_abort():

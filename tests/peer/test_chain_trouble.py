@@ -156,9 +156,8 @@ def test_peer_waits_for_an_unreachable_chain_at_startup(
     monkeypatch.setattr(startup, "verify_deployed_swarm_contracts", silent_at_first)
 
     async def opened(swarm: LocalSwarm) -> None:
-        with trio.fail_after(60):
-            async with SwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **swarm.options("alice")):
-                pass
+        async with SwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **swarm.options("alice")):
+            pass
 
     with local_swarm(START, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
         trio.run(opened, swarm)
@@ -200,16 +199,15 @@ async def test_peers_recover_when_the_only_chain_node_restarts_mid_round(tmp_pat
         async with peers_on(await chain.start(), tmp_path, rounds=ROUNDS, min_updates=3) as swarm:
             slow = swarm.learners["dave"]
             slow.hold_at = 2
-            with trio.fail_after(60):
-                async with swarm.running():
-                    await swarm.until(lambda view: view.round == 2 and view.count == 3)
-                    heard = [swarm.open[name].events() for name in NAMES]
-                    await chain.end()
-                    for channel in heard:
-                        async for event in channel:
-                            if event.kind == "chain_unreachable":
-                                break
-                    slow.go_on.set()
-                    await chain.start()
+            async with swarm.running():
+                await swarm.until(lambda view: view.round == 2 and view.count == 3)
+                heard = [swarm.open[name].events() for name in NAMES]
+                await chain.end()
+                for channel in heard:
+                    async for event in channel:
+                        if event.kind == "chain_unreachable":
+                            break
+                slow.go_on.set()
+                await chain.start()
             await swarm.check_ended(ROUNDS)
         nursery.cancel_scope.cancel()

@@ -35,6 +35,7 @@ def short_closing(monkeypatch):
     monkeypatch.setattr(closing_module, "MAX_CLOSING_TIMEOUT", 0.2)
 
 
+@pytest.mark.integration
 @real_peers
 @pytest.mark.real_start
 @pytest.mark.parametrize("loop", ["blocking", "asyncio", "trio"])
@@ -102,6 +103,7 @@ async def test_the_final_upload_continues_only_at_a_healthy_rate(autojump_clock,
     assert trio.current_time() == 100 if succeeds else trio.current_time() <= 2 * closing_timeout() + 1
 
 
+@pytest.mark.integration
 @real_peers
 @pytest.mark.parametrize("ending", ["normal", "cancelled", "cancelled after the stop"])
 async def test_a_frozen_ipfs_node_neither_delays_closing_nor_keeps_a_thread(tmp_path, short_closing, caplog, ending):
@@ -138,6 +140,7 @@ def test_opening_a_store_does_not_wait_long_for_a_frozen_ipfs_node(tmp_path, mon
         KuboStore(tmp_path, f"http://127.0.0.1:{node.getsockname()[1]}", patience=0)
 
 
+@pytest.mark.integration
 @real_peers
 def test_a_healthy_ipfs_node_gets_the_final_model(tmp_path, chain_url):
     with fake_kubo() as node:
@@ -147,6 +150,7 @@ def test_a_healthy_ipfs_node_gets_the_final_model(tmp_path, chain_url):
         assert str(head) in node.pins
 
 
+@pytest.mark.integration
 @real_peers
 def test_a_frozen_founder_and_its_chain_do_not_delay_closing(tmp_path, chain_url):
     (port,) = free_ports(1)
@@ -158,11 +162,12 @@ def test_a_frozen_founder_and_its_chain_do_not_delay_closing(tmp_path, chain_url
         ):
             joined.wait_for_round(0)
             link.is_frozen = chain.is_frozen = True
-            assert chain.holds_data.wait(60)
+            assert chain.holds_data.wait()
             started = time.monotonic()
         assert time.monotonic() - started < PROMPTLY
 
 
+@pytest.mark.integration
 @real_peers
 async def test_a_member_that_stops_reading_does_not_delay_closing(short_closing):
     """Once the socket's buffers are full, a frame is half written, and that write is shielded from cancellation."""

@@ -274,7 +274,7 @@ def test_firewalled_founder_is_diagnosed_and_training_starts_once_reachable(
         return CliRunner().invoke(cli, ["status", str(swarm.manifest), "--home", home, *options]).output
 
     async def both(swarm: LocalSwarm) -> None:
-        with trio.fail_after(60), socket.socket() as closed, socket.socket() as closed_too:
+        with socket.socket() as closed, socket.socket() as closed_too:
             async with (
                 behind_a_firewall(swarm, "alice", closed, port) as alice,
                 behind_a_firewall(swarm, "bob", closed_too, other) as bob,

@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import threading
-from functools import wraps
+from functools import partial, wraps
 
 import anyio
 import numpy as np
@@ -17,6 +17,7 @@ from swarmp2p.core.types import VoteKind
 from swarmp2p.peer.asyncio_bridge import BridgedIterator, bridge_for_caller
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.local_swarms import local_swarms
+from tests.harness.clocks import WATCHDOG_SECONDS
 from tests.long_runs import long_cases
 from tests.peer.swarm_support import Average
 
@@ -27,7 +28,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 START = {"mean": np.zeros(3, np.float32)}
-TIMEOUT = 120
 
 
 def under(*loops):
@@ -36,11 +36,7 @@ def under(*loops):
     def decorate(test):
         @wraps(test)
         def run(loop, **fixtures):
-            async def main():
-                with anyio.fail_after(TIMEOUT):
-                    await test(**fixtures)
-
-            anyio.run(main, backend=loop)
+            anyio.run(partial(test, **fixtures), backend=loop)
 
         signature = inspect.signature(test)
         loop = inspect.Parameter("loop", inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -85,7 +81,7 @@ class Blocked(Average):
 
     def train(self, interval):
         self.started.set()
-        self.release.wait(TIMEOUT)
+        self.release.wait(WATCHDOG_SECONDS)
         raise ZeroDivisionError("a batch of 0")
 
 
@@ -251,7 +247,7 @@ async def test_a_busy_peer_does_not_block_asyncio_and_closes_despite_repeated_ca
 
     async def occupy_peer_thread():
         is_busy.set()
-        assert release.wait(TIMEOUT)
+        assert release.wait(WATCHDOG_SECONDS)
         return "item"
 
     class Items:
@@ -289,7 +285,7 @@ async def test_asyncio_timeouts_work_around_the_block(solo):
     learner = Blocked()
     learner.release.set()
     with pytest.raises(LearnerFailed):
-        async with asyncio.timeout(TIMEOUT), open_peer(solo, learner=learner):
+        async with asyncio.timeout(WATCHDOG_SECONDS), open_peer(solo, learner=learner):
             await asyncio.Event().wait()
     assert asyncio.current_task().cancelling() == 0
 

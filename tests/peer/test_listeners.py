@@ -68,10 +68,11 @@ async def test_round_iterators_are_independent_and_lose_no_rounds(tmp_path: Path
 async def test_round_includes_all_metrics_and_timings(tmp_path: Path) -> None:
     metric = Metric("accuracy", True, None, 0.0)
     rounds: list[Round] = []
-    async with open_quick_swarm(START, ["alice"], rounds=2, folder=tmp_path, metric=metric) as swarm:
-        with trio.fail_after(30):
-            async with swarm.peer("alice", ScriptedMetrics([0.5, 0.75])) as peer:
-                rounds = [round_ async for round_ in peer.rounds()]
+    async with (
+        open_quick_swarm(START, ["alice"], rounds=2, folder=tmp_path, metric=metric, real_time=True) as swarm,
+        swarm.peer("alice", ScriptedMetrics([0.5, 0.75])) as peer,
+    ):
+        rounds = [round_ async for round_ in peer.rounds()]
     assert [round_.metric for round_ in rounds] == [0.5, 0.75]
     assert [round_.metrics for round_ in rounds] == [{"accuracy": each, "loss": 2.0} for each in (0.5, 0.75)]
     assert all(0 < round_.training < round_.seconds for round_ in rounds)

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-import trio
 
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.model_slices import members_aggregating_from_the_start
@@ -45,8 +44,7 @@ async def test_all_updates_are_merged_and_receipts_reach_only_their_server(
         real_layers=True,
         **terms,
     ) as swarm:
-        with trio.fail_after(300):
-            heads = await run_all(swarm, learners(FOUR_CHUNKS, NAMES))
+        heads = await run_all(swarm, learners(FOUR_CHUNKS, NAMES))
         check_agreed(swarm, heads, len(NAMES))
         assert [swarm.chain.model.results[number + 1].included.bit_count() for number in range(ROUNDS)] == [6] * ROUNDS
         for name, key in swarm.keys.items():

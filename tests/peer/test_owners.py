@@ -209,41 +209,40 @@ async def test_a_node_key_is_replaced_while_rounds_go_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_wallet: bool
 ) -> None:
     monkeypatch.setattr(chain_watcher, "MEMBER_MULTIADDR_REFRESH_INTERVAL", 0.2)
-    with trio.fail_after(120):
-        async with members(tmp_path) as all_, trio.open_nursery() as nursery:
-            paid, swarm, owner = all_.paid, all_.swarm, Owner(all_.paid.keys[3])
-            if is_wallet:
-                wallet = await deploy_multisig(paid.rpc, paid.keys[1:4], 2)
-                owner = Owner(ByHand(wallet.address), wallet)
-            stolen = await all_.new_node("stolen")
-            await all_.name_key(owner, stolen)
-            for member in range(3):
-                await paid.enrol(member)
-            await all_.join(owner)
-            for name in ("0", "1", "2", "stolen"):
-                nursery.start_soon(all_.run, name)
-            await swarm.until(lambda view: included(view, stolen), 600)
+    async with members(tmp_path) as all_, trio.open_nursery() as nursery:
+        paid, swarm, owner = all_.paid, all_.swarm, Owner(all_.paid.keys[3])
+        if is_wallet:
+            wallet = await deploy_multisig(paid.rpc, paid.keys[1:4], 2)
+            owner = Owner(ByHand(wallet.address), wallet)
+        stolen = await all_.new_node("stolen")
+        await all_.name_key(owner, stolen)
+        for member in range(3):
+            await paid.enrol(member)
+        await all_.join(owner)
+        for name in ("0", "1", "2", "stolen"):
+            nursery.start_soon(all_.run, name)
+        await swarm.until(lambda view: included(view, stolen))
 
-            new = await all_.new_node("new")
-            await all_.name_key(owner, new)
-            nursery.start_soon(all_.run, "new")
-            for name in ("0", "1", "2"):
-                await swarm.network.hosts[paid.keys[int(name)].address].wait_disconnected(stolen.address)
-            await swarm.until(lambda view: included(view, new), 600)
-            await check_key_is_revoked(all_, stolen, paid.keys[0])
-            merged = (await swarm.contract.state()).merged_rounds
-            await swarm.until(
-                lambda view: view.merged_rounds > merged and included(view, new) and view.included.bit_count() == 4, 600
-            )
-            await check_governance_needs_owner(swarm.open["new"], owner.account.address)
-            assert (await swarm.contract.addresses())[new.address] == tuple(swarm.open["new"].multiaddrs)
-            await all_.gone("stolen")
-            assert f"has replaced it with the node key 0x{new.address.hex()}" in str(all_.ended["stolen"])
-            await all_.run("stolen")  # nor does it get in again
-            assert "Run the node with the home directory that contains the new key." in str(all_.ended["stolen"])
-            await paid.vote(VoteKind.STOP, [0, 1, 2])
-            await check_money_and_history(paid, owner, [stolen, new])
-            nursery.cancel_scope.cancel()
+        new = await all_.new_node("new")
+        await all_.name_key(owner, new)
+        nursery.start_soon(all_.run, "new")
+        for name in ("0", "1", "2"):
+            await swarm.network.hosts[paid.keys[int(name)].address].wait_disconnected(stolen.address)
+        await swarm.until(lambda view: included(view, new))
+        await check_key_is_revoked(all_, stolen, paid.keys[0])
+        merged = (await swarm.contract.state()).merged_rounds
+        await swarm.until(
+            lambda view: view.merged_rounds > merged and included(view, new) and view.included.bit_count() == 4, 600
+        )
+        await check_governance_needs_owner(swarm.open["new"], owner.account.address)
+        assert (await swarm.contract.addresses())[new.address] == tuple(swarm.open["new"].multiaddrs)
+        await all_.gone("stolen")
+        assert f"has replaced it with the node key 0x{new.address.hex()}" in str(all_.ended["stolen"])
+        await all_.run("stolen")  # nor does it get in again
+        assert "Run the node with the home directory that contains the new key." in str(all_.ended["stolen"])
+        await paid.vote(VoteKind.STOP, [0, 1, 2])
+        await check_money_and_history(paid, owner, [stolen, new])
+        nursery.cancel_scope.cancel()
 
 
 async def check_money_and_history(paid: PaidSwarm, owner: Owner, nodes: Sequence[Key]) -> None:

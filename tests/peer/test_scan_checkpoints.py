@@ -42,15 +42,14 @@ async def test_a_restart_counts_all_updates_without_reading_the_first_round(
         name, learner = NAMES[0], peers.learners[NAMES[0]]
         vars(learner)["belongs_to"] = lambda swarm, member, updates: counts.append(updates)
         learner.hold_at = ROUNDS
-        with trio.fail_after(120):
-            async with peers.running():
-                await peers.until(lambda view: view.round == ROUNDS, 120)
-                first_merge = (await peers.contract.result(1)).block_number
-                while sum(block >= first_merge for block in checkpoint_blocks(peers.founded.home(name))) < 2:
-                    await trio.sleep(0.02)
-                learner.go_on.set()
-            monkeypatch.setattr(log_scan, "read_logs", read_and_note)
-            await peers.run(name)
+        async with peers.running():
+            await peers.until(lambda view: view.round == ROUNDS)
+            first_merge = (await peers.contract.result(1)).block_number
+            while sum(block >= first_merge for block in checkpoint_blocks(peers.founded.home(name))) < 2:
+                await trio.sleep(0.02)
+            learner.go_on.set()
+        monkeypatch.setattr(log_scan, "read_logs", read_and_note)
+        await peers.run(name)
     assert counts == [0, ROUNDS]
     assert min(first_blocks) > first_merge
 

@@ -84,6 +84,7 @@ async def test_with_votes_only_each_member_counts_the_same_and_no_score_is_sent(
     assert sent == {(None, 1), (-1, 1), (0, 1), (1, 1)}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("report", "min_delta", "kept"), [("metric", 0, [4, 6]), ("metric", 0.02, [3, 5]), ("votes", 0.02, [3, 5])]
 )

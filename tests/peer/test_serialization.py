@@ -7,7 +7,6 @@ from dataclasses import asdict, replace
 import httpx
 import numpy as np
 import pytest
-import trio
 from fastapi import FastAPI, encoders
 from multiformats import CID
 
@@ -15,6 +14,7 @@ from swarmp2p import Result
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
 from swarmp2p.core.errors import ConfigError, InvalidUpdate, TransactionFailed
 from swarmp2p.sandbox.message_codec import decode_message, encode_message
+from tests.harness.clocks import run_trio
 from tests.peer.swarm_support import Average
 from tests.quick_swarm import open_quick_swarm
 
@@ -32,7 +32,7 @@ def records(tmp_path_factory):
                 found = [peer.result, peer.status(), await anext(peer.watch_best(folder / "best")), *rounds]
             return found + [event async for event in events]
 
-    return trio.run(train)
+    return run_trio(train)
 
 
 def test_records_are_pickled_and_copied_with_their_cids(records):

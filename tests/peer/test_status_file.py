@@ -24,20 +24,13 @@ async def test_status_file_is_readable_during_and_after_a_run(tmp_path: Path, mo
     said = []
 
     async with open_quick_swarm(start, NAMES, rounds=3, folder=tmp_path) as swarm:
-
-        async def run_learner(name: str) -> None:
-            async with swarm.peer(name, Average(1.0)) as peer:
-                async for _ in peer.rounds():
-                    if name == "alice":
-                        while (now := read_status(home, MEMORY_CONTRACT_ADDRESS)) is None or not now["metrics"]:
-                            await trio.sleep(0.01)
-                        said.append(now)
-                        assert running_since(home) is not None
-
         with trio.fail_after(30):
-            async with trio.open_nursery() as nursery:
-                for name in NAMES:
-                    nursery.start_soon(run_learner, name)
+            async with swarm.peer("alice", Average(1.0)) as peer, swarm.peer("bob", Average(1.0)):
+                async for _ in peer.rounds():
+                    while (now := read_status(home, MEMORY_CONTRACT_ADDRESS)) is None or not now["metrics"]:
+                        await trio.sleep(0.01)
+                    said.append(now)
+                    assert running_since(home) is not None
         alice, bob = (f"0x{swarm.keys[name].address.hex()}" for name in NAMES)
 
     assert [each["running"] for each in said] == [True] * 3

@@ -95,11 +95,10 @@ def test_peer_resumes_after_cancellation_at_any_step(tmp_path: Path, chain_url: 
             await run_learner(swarm, "bob", 3.0, cancel)
 
     async def both(swarm: LocalSwarm) -> None:
-        with trio.fail_after(60):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(run_learner, swarm, "alice", 1.0)
-                while not heads:
-                    await until_a_new_step(swarm)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_learner, swarm, "alice", 1.0)
+            while not heads:
+                await until_a_new_step(swarm)
 
     with local_swarm(
         {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=24, folder=tmp_path, rpc=chain_url
@@ -148,12 +147,11 @@ def test_blocking_peer_propagates_errors_unwrapped(tmp_path: Path, chain_url: st
 
 def test_user_errors_have_a_specific_type_and_a_hint(tmp_path: Path, chain_url: str) -> None:
     async def opened(swarm: LocalSwarm, learner: Average, weight: int = 10, **options: Any) -> None:
-        with trio.fail_after(30):
-            async with SwarmPeer.open(
-                swarm.manifest, learner=learner, weight=weight, **{**swarm.options("alice"), **options}
-            ) as peer:
-                async for _ in peer.rounds():
-                    pass
+        async with SwarmPeer.open(
+            swarm.manifest, learner=learner, weight=weight, **{**swarm.options("alice"), **options}
+        ) as peer:
+            async for _ in peer.rounds():
+                pass
 
     def refused(kind: type[SwarmError], match: str, *args: Any, **options: Any) -> None:
         with pytest.raises(kind, match=match) as caught:

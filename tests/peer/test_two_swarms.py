@@ -4,7 +4,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import trio
 
 from swarmp2p.testing.memory_swarm import MemorySwarm, run_all
 from tests.peer.swarm_support import Average
@@ -29,12 +28,11 @@ async def exported(swarm: MemorySwarm, path: Path) -> bytes:
 
 
 async def test_running_a_second_swarm_keeps_the_models_of_the_first(tmp_path: Path) -> None:
-    with trio.fail_after(600):
-        async with (
-            open_quick_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="first") as first,
-            open_quick_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="second") as second,
-        ):
-            await run_all(first, {name: Average(3.0) for name in NAMES})  # must keep the second's initial model
-            before = await exported(first, tmp_path / "before")
-            await run_all(second, {name: Average(5.0) for name in NAMES})
-            assert await exported(first, tmp_path / "after") == before
+    async with (
+        open_quick_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="first") as first,
+        open_quick_swarm(START, NAMES, rounds=2, folder=tmp_path, real_layers=True, name="second") as second,
+    ):
+        await run_all(first, {name: Average(3.0) for name in NAMES})  # must keep the second's initial model
+        before = await exported(first, tmp_path / "before")
+        await run_all(second, {name: Average(5.0) for name in NAMES})
+        assert await exported(first, tmp_path / "after") == before

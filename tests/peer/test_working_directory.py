@@ -27,6 +27,7 @@ def elsewhere(tmp_path, monkeypatch):
     return tmp_path / "elsewhere"
 
 
+@pytest.mark.integration
 @real_peers
 def test_peers_that_are_made_before_a_chdir_start_and_train_after_it(tmp_path, elsewhere, chain_url):
     save_file(START, "start.safetensors")

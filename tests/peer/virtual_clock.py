@@ -1,6 +1,5 @@
-"""The virtual clock on which whole peers run."""
+"""Exact virtual time, for tests that compare times, last for hours, or run more than an in-memory swarm."""
 
-import math
 import sys
 import time
 from contextlib import suppress
@@ -12,6 +11,7 @@ from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.peer import startup
 from swarmp2p.peer.context import ChainCorrectedClock
 from swarmp2p.peer.round.merge import ValidatingUpdateReader
+from swarmp2p.testing.virtual_time import VirtualTime
 
 LOCAL_TIMERS = [
     "proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
@@ -27,30 +27,29 @@ MODULES_THAT_NEED_THREADS = ("swarmp2p.peer.round.merge", "swarmp2p.peer.hosting
 CHUNK_POLL_INTERVAL = 0.05
 
 
+def run_on_exact_time(function, clock):
+    """Call `trio.run` on virtual time that stands still for as long as a thread runs, even one that sleeps."""
+
+    async def main():
+        virtual = VirtualTime.of(clock)
+        virtual.follows_real_time = False
+        with virtual.running():
+            return await function()
+
+    return trio.run(main, clock=clock)
+
+
 def use_virtual_time(clock, patch):
-    """Put peers on trio's mock `clock`, which stands still while a thread works."""
-    run_sync = trio.to_thread.run_sync
+    """Prepare peers for `run_on_exact_time`: `time.time` follows `clock`, and idle hours cost little."""
     read_chunk = ValidatingUpdateReader._read
-    busy_threads = 0
-
-    def count_threads(change):
-        nonlocal busy_threads
-        busy_threads += change
-        clock.autojump_threshold = math.inf if busy_threads else 0
-
-    async def run_with_stopped_clock(*arguments, **options):
-        count_threads(1)
-        try:
-            return await run_sync(*arguments, **options)
-        finally:
-            count_threads(-1)
 
     async def sleep_for_thread():
-        count_threads(-1)
+        virtual = VirtualTime.of(clock)
+        virtual.waiting_threads += 1
         try:
             await trio.sleep(CHUNK_POLL_INTERVAL)
         finally:
-            count_threads(1)
+            virtual.waiting_threads -= 1
 
     def read_with_running_clock(reader, digest, index):
         """A merge waits for its downloads in a thread, and they may need a timeout to end."""
@@ -63,10 +62,9 @@ def use_virtual_time(clock, patch):
     def now():
         return 1_800_000_000 + clock.current_time()
 
-    patch.setattr(trio.to_thread, "run_sync", run_with_stopped_clock)
     patch.setattr(ValidatingUpdateReader, "_read", read_with_running_clock)
     patch.setattr(time, "time", now)
-    patch.setattr(startup, "ChainCorrectedClock", lambda _: ChainCorrectedClock(now, now))
+    patch.setattr(startup, "ChainCorrectedClock", lambda *_: ChainCorrectedClock(now, now))
     for timer in LOCAL_TIMERS:
         patch.setattr(f"swarmp2p.peer.{timer}", 3600)
 

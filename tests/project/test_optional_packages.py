@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 SCRIPT = """
 import sys
 sys.modules.update(dict.fromkeys(["pandas", "scipy", "formulaic", "matplotlib", "jinja2", "sklearn", "torch"]))
@@ -11,5 +13,6 @@ import swarmp2p.project.founding.open, swarmp2p.studies.commands, swarmp2p.studi
 """
 
 
+@pytest.mark.integration
 def test_projects_and_studies_import_without_optional_packages():
     subprocess.run([sys.executable, "-c", SCRIPT], check=True)

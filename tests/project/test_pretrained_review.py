@@ -60,6 +60,7 @@ def test_accepting_a_ticket_fetches_models_after_approval_and_before_signing(inv
     assert f"| `{hub.url}` and the storage servers to which it redirects | Downloading" in text
 
 
+@pytest.mark.integration
 def test_accepting_a_script_change_fetches_models_after_approval_and_before_signing(hub, tmp_path, monkeypatch):
     async def tally(_):
         return TALLY

@@ -97,6 +97,7 @@ def test_device_ignores_the_founders_local_settings(redeem):
     assert redeem().settings == PeerSettings()
 
 
+@pytest.mark.integration
 def test_malformed_offer_does_not_crash_a_device(redeem):
     for name, value in product(OFFER_FIELDS, [*MALFORMED, None, ["{}"]]):
         with suppress(SwarmError):

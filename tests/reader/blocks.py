@@ -2,9 +2,11 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from markdown_it import MarkdownIt
+from markdown_it.token import Token
 
 ROOT = Path(__file__).parents[2]
 """The checkout."""
@@ -41,9 +43,14 @@ class Block:
         return None
 
 
+@cache
+def _parse(text: str) -> list[Token]:
+    return MarkdownIt().parse(text)
+
+
 def blocks_of(page: Path) -> Iterator[Block]:
     """All blocks of a Markdown file, in their order."""
-    for token in MarkdownIt().parse(page.read_text(encoding="utf-8")):
+    for token in _parse(page.read_text(encoding="utf-8")):
         if token.type not in ("fence", "code_block"):
             continue
         language, *words = token.info.split() or [""]

@@ -151,17 +151,16 @@ def test_a_merge_replaces_the_first_pass_that_it_is_given(tmp_path):
 
 @pytest.mark.parametrize("layer", ["memory", "libp2p"])
 async def test_a_host_forgets_a_member_and_keeps_the_connection(layer):
-    with trio.fail_after(60):
-        async with open_memory_network() as network:
-            make = network.open_host if layer == "memory" else open_host
-            async with make(Key.generate().secret) as first, make(Key.generate().secret) as second:
-                first.know(second.multiaddrs())
-                await first.wait_connected([second.address])
-                assert [target.address for target in first.status().targets] == [second.address]
-                with deprecated("forget"):
-                    first.forget(second.address)
-                assert not first.status().targets
-                assert second.address in first.connected()
+    async with open_memory_network() as network:
+        make = network.open_host if layer == "memory" else open_host
+        async with make(Key.generate().secret) as first, make(Key.generate().secret) as second:
+            first.know(second.multiaddrs())
+            await first.wait_connected([second.address])
+            assert [target.address for target in first.status().targets] == [second.address]
+            with deprecated("forget"):
+                first.forget(second.address)
+            assert not first.status().targets
+            assert second.address in first.connected()
 
 
 def test_a_draft_takes_the_cid_of_its_terms():

@@ -125,7 +125,7 @@ def test_closing_the_server_ends_open_event_streams() -> None:
 
         reader = threading.Thread(target=read)
         reader.start()
-    assert ended.wait(10)
+    assert ended.wait()
     reader.join()
     client.close()
 

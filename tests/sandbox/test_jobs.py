@@ -18,6 +18,7 @@ from swarmp2p.peer.events import Result
 from swarmp2p.sandbox.host_paths import SWARMP2P_PACKAGE_DIRECTORY
 from swarmp2p.sandbox.job_protocol import FramedStreams
 from swarmp2p.sandbox.proxy_learner import MAX_JOBS_WITHOUT_PROGRESS, TrainingScriptProxyLearner
+from tests.harness.clocks import WATCHDOG_SECONDS
 from tests.sandbox.study_site import make_project, program_and_terms
 
 FORGED_FRAME = "swarmp2p-frame 2 eyJleGl0IjogMH0K"
@@ -63,7 +64,7 @@ class Member:
 
     def end_job_and_wait(self, number):
         self.end_job(number)
-        assert self._job_ended.wait(120)
+        assert self._job_ended.wait(WATCHDOG_SECONDS)
 
     def _record(self, message):
         self.messages.append(message)

@@ -17,7 +17,7 @@ from tests.statistics.model_sites import simulate_patients
 from tests.statistics.report_cases import HEART_MODEL, analyze, read_heart, simulate_rare_categories
 from tests.statistics.report_outputs import assert_page_and_text_add_nothing, list_numbers_in_prose
 
-SEEDED = settings(derandomize=True, database=None)
+SEEDED = settings(database=None)
 NOT_COUNTS = re.compile("degrees of freedom|df|coefficient|standard error|item|median of .*")
 
 
@@ -131,6 +131,7 @@ def test_a_coefficient_is_redacted_if_it_compares_a_cell_of_an_interaction_with_
     assert redacted == {"stage=III vs I": 4, "stage=III vs I × smoker=yes vs no": 4}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ridge", [0.0, 5.0])
 @pytest.mark.parametrize(("family", "outcome"), [("logistic", "ill"), ("linear", "pressure"), ("poisson", "visits")])
 def test_only_the_rare_numeric_indicator_is_redacted_without_a_cohort_table(family, outcome, ridge):

@@ -48,6 +48,7 @@ def make_cox(kind=StratifiedCoxLearner, **options):
     return [kind(own[["age"]], own.time, own.event, sites=3, **options) for _, own in PATIENTS.groupby("site")]
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("follow from the previous totals")
 @pytest.mark.parametrize("present", [3, 2], ids=["complete round", "repeated round"])
 def test_a_change_to_any_part_of_the_state_is_refused(present):
@@ -97,6 +98,7 @@ def test_a_damaged_record_is_reported(tmp_path):
         StateRecord(tmp_path / "record")
 
 
+@pytest.mark.integration
 def test_a_continued_attempt_finishes_and_its_results_need_no_record():
     model = play(three(EVERYTHING), 10, play(three(EVERYTHING), 3))
     late = make_learner(PATIENTS, 0, EVERYTHING, record=StateRecord(has_merged=lambda: True))
@@ -195,6 +197,7 @@ def test_strong_predictors_and_small_sites_get_the_pooled_estimates(slope, small
     assert estimates(regress(table, "logistic", "ill", ["age"]).coefficients) == pytest.approx([*pooled.params])
 
 
+@pytest.mark.integration
 def test_sites_whose_solvers_differ_in_the_last_bits_accept_each_other(monkeypatch):
     solve, rng = np.linalg.solve, np.random.default_rng(0)
     monkeypatch.setattr(np.linalg, "solve", lambda a, b: solve(a * rng.normal(1, 1e-15, a.shape), b))

@@ -162,7 +162,7 @@ def test_an_invalid_formula_is_explained(formula, message):
         fit(formula)
 
 
-@settings(max_examples=150, derandomize=True, database=None)
+@settings(max_examples=150)
 @given(
     st.lists(
         st.sampled_from([*"+*:~()[]{}`',.|10 \n", "age", "stage", "log(", "C(", "I(", "rcs(", "offset("]),

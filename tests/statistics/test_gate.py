@@ -39,7 +39,7 @@ CURVES = {"time": "time", "event": "event", "interval": 1, "horizon": 40}
 
 
 def check_property(folder, keys, examples):
-    @settings(derandomize=True, database=None, deadline=None, max_examples=examples, phases=[Phase.generate])
+    @settings(max_examples=examples, phases=[Phase.generate])
     @given(st.sampled_from(keys), PROPOSALS)
     def the_marker_stays_secret(key, proposal):
         assert not is_recovered(folder, key, **proposal), "recovered"
@@ -47,6 +47,7 @@ def check_property(folder, keys, examples):
     the_marker_stays_secret()
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("the difference between two groups, has fewer patients")
 @pytest.mark.parametrize(
     "keys", [[*ANALYSES], *(pytest.param([key], marks=pytest.mark.long, id=key) for key in ANALYSES)]
@@ -159,6 +160,7 @@ def test_an_interaction_with_a_small_cell_at_one_site_equals_the_pooled_fit():
     assert "Remove `leave_one_site_out`" in model.warnings[0].text
 
 
+@pytest.mark.integration
 def test_withheld_parts_have_no_sums_and_leave_the_other_results():
     table = with_smokers(1, 0, 0)
     analysis = GATED + COHORT + 'by = "smoker"\n' + REGRESSION + SURVIVAL.replace('"age"', '"smoker"')
@@ -267,6 +269,7 @@ def test_an_unstratified_cox_model_needs_consent_and_enough_patients_at_each_tim
     assert "stratified = false" in judge(PATIENTS, survival=model | {"interval": 0.1})["survival Cox model"]
 
 
+@pytest.mark.integration
 def test_a_rare_group_costs_only_the_curves_by_group():
     table = with_smokers(1, 0, 0)
     learners = [*make_learners(table, GATED + SURVIVAL + 'groups = "smoker"').values()]
@@ -280,6 +283,7 @@ def test_a_rare_group_costs_only_the_curves_by_group():
     assert line.startswith("[survival] Withheld: groups. A site has too few patients in a group by 'smoker'")
 
 
+@pytest.mark.integration
 def test_a_row_without_an_outcome_is_excluded_instead_of_the_groups():
     table = PATIENTS.assign(ill=PATIENTS.ill.astype(float).mask(PATIENTS.index == 0))
     results = read_statistics(play([*make_learners(table, GATED + COHORT + REGRESSION).values()], 9))

@@ -85,6 +85,7 @@ def test_sites_that_restart_in_every_round_get_the_same_result(tmp_path):
     assert_equals_pooled(read_statistics(model), PATIENTS)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("present", [(0, 1), (0, 1, 1), (0, 1, 2, 2)])
 def test_a_round_without_each_site_exactly_once_is_repeated(present, caplog):
     learners, model = start()

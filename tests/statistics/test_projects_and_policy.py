@@ -162,6 +162,7 @@ def test_a_site_refuses_to_review_an_unsafe_study(store, additions, message):
         review(store, additions)
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("cannot override this site's disclosure settings")
 @pytest.mark.parametrize(
     ("key", "options"),
@@ -277,6 +278,7 @@ def test_a_new_study_asks_for_the_event(store):
     assert tomllib.loads((second / "program/analysis.toml").read_text())["positive"] == ["low"]
 
 
+@pytest.mark.integration
 def test_the_policy_approves_within_its_monthly_limit(store):
     old, first, second = (receive(store, *draft(store, name=name)) for name in ("old", "first", "second"))
     save_policy_decision(old, approved=time.time() - 31 * 86400)

@@ -8,7 +8,7 @@ from swarmp2p.studies.documents import BODY_TYPES
 from tests.long_runs import long_cases
 from tests.studies import attacks
 
-pytestmark = [pytest.mark.integration, pytest.mark.independent]
+pytestmark = pytest.mark.integration
 
 FIELDS = [(kind, field) for kind, body in BODY_TYPES.items() for field in body.model_fields if field != "kind"]
 FIELDS += [(None, field) for field in ("version", "consortium", "author", "time", "body")]

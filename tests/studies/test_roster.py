@@ -194,35 +194,32 @@ async def test_a_new_site_waits_for_admission_and_a_removed_one_is_disconnected(
         await trio.to_thread.run_sync(accept_consortium_ticket, ticket, folder)
     with pytest.raises(ConfigError, match="already used for something else"):
         accept_consortium_ticket(ticket, south.site.path)
-    with trio.fail_after(120):
-        async with trio.open_nursery() as nursery:
+    async with trio.open_nursery() as nursery:
 
-            async def start(site, endpoints=()):
-                return await nursery.start(
-                    service.serve, site, service.PortSettings(endpoints, endpoints), output.append
-                )
+        async def start(site, endpoints=()):
+            return await nursery.start(service.serve, site, service.PortSettings(endpoints, endpoints), output.append)
 
-            contexts = [await start(north.site, ticket.endpoints), await start(south.site)]
-            contexts[1].store.add(north.read_bytes(north.find(SiteAddress)[0].id))
-            for _ in range(2):
-                await trio.to_thread.run_sync(accept_consortium_ticket, ticket, folder)
-            east = await start(Site.open(folder))
-            assert east.site.first_swarm.rpc == ()
-            assert "waiting for admission" in await east.wait_for(lambda: east.notices.get("roster"))
-            for ctx in contexts:
-                (pending,) = await ctx.wait_for(lambda ctx=ctx: pending_rosters(ctx.store))
-                assert key_fingerprint(east.me) in pending.description
-                sign_roster(ctx.store, pending.body)
-                ctx.notify_change()
-            await east.wait_for(lambda: len(east.links.present()) == 2 and not east.notices)
-            assert site_names(east.store) == ["east", "north", "south", "west"]
+        contexts = [await start(north.site, ticket.endpoints), await start(south.site)]
+        contexts[1].store.add(north.read_bytes(north.find(SiteAddress)[0].id))
+        for _ in range(2):
+            await trio.to_thread.run_sync(accept_consortium_ticket, ticket, folder)
+        east = await start(Site.open(folder))
+        assert east.site.first_swarm.rpc == ()
+        assert "waiting for admission" in await east.wait_for(lambda: east.notices.get("roster"))
+        for ctx in contexts:
+            (pending,) = await ctx.wait_for(lambda ctx=ctx: pending_rosters(ctx.store))
+            assert key_fingerprint(east.me) in pending.description
+            sign_roster(ctx.store, pending.body)
+            ctx.notify_change()
+        await east.wait_for(lambda: len(east.links.present()) == 2 and not east.notices)
+        assert site_names(east.store) == ["east", "north", "south", "west"]
 
-            propose_removal(east.store, "south")
-            east.notify_change()
-            for ctx in (east, *contexts):
-                (pending,) = await ctx.wait_for(lambda ctx=ctx: pending_rosters(ctx.store))
-                sign_roster(ctx.store, pending.body)
-                ctx.notify_change()
-            await east.wait_for(lambda: east.store.roster.number == 2 and east.links.present() == [north.site.id])
-            nursery.cancel_scope.cancel()
+        propose_removal(east.store, "south")
+        east.notify_change()
+        for ctx in (east, *contexts):
+            (pending,) = await ctx.wait_for(lambda ctx=ctx: pending_rosters(ctx.store))
+            sign_roster(ctx.store, pending.body)
+            ctx.notify_change()
+        await east.wait_for(lambda: east.store.roster.number == 2 and east.links.present() == [north.site.id])
+        nursery.cancel_scope.cancel()
     assert any(line.startswith("north proposes to add east") for line in output)

@@ -67,8 +67,7 @@ async def serving(sites, port, *names):
         for name in names:
             endpoints = (("127.0.0.1", port),) * (name == "north")
             contexts.append(await nursery.start(serve, sites[name], PortSettings(endpoints, endpoints), lambda _: None))
-        with trio.fail_after(120):
-            yield contexts
+        yield contexts
         nursery.cancel_scope.cancel()
 
 

@@ -180,8 +180,7 @@ def test_a_child_runs_only_once_and_ends_with_its_killed_parent(tmp_path):
             pass
 
     async def wait_for_lock():
-        with trio.fail_after(30):
-            return await trio.to_thread.run_sync(open_locked, tmp_path / "lock", abandon_on_cancel=True)
+        return await trio.to_thread.run_sync(open_locked, tmp_path / "lock", abandon_on_cancel=True)
 
     with subprocess.Popen([sys.executable, "-c", PARENT], cwd=tmp_path, stdout=subprocess.PIPE) as parent:
         try:
@@ -217,15 +216,14 @@ def test_four_services_start_one_chain_through_two_ports(tmp_path):
                 latest = await rpc.wait_for_block(latest, timeout=60)
 
     async def main():
-        with trio.fail_after(240):
-            async with trio.open_nursery() as nursery:
-                for number in range(4):
-                    contexts[number] = await nursery.start(serve, number)
-                for ctx in contexts.values():
-                    await ctx.wait_for(lambda ctx=ctx: ctx.validator_url)
-                scopes[0].cancel()
-                await wait_for_blocks(contexts[3])
-                nursery.cancel_scope.cancel()
+        async with trio.open_nursery() as nursery:
+            for number in range(4):
+                contexts[number] = await nursery.start(serve, number)
+            for ctx in contexts.values():
+                await ctx.wait_for(lambda ctx=ctx: ctx.validator_url)
+            scopes[0].cancel()
+            await wait_for_blocks(contexts[3])
+            nursery.cancel_scope.cancel()
 
     trio.run(main)
     homes = [established_validators(DocumentStore(store.site)).home for store in stores]

@@ -258,6 +258,7 @@ def test_a_learner_that_exchanges_files_passes(tmp_path):
     check_learner(lambda number: InFiles(number, tmp_path / f"{number}.safetensors"), rule="fedavgm")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("learner", "named"),
     [(IgnoresOneTensor, "return different bias$"), (NeverTrains, r"train\(\) does not change"), (OtherMetric, "loss")],

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import trio
 from safetensors.numpy import save_file
 
 from swarmp2p import ConfigError, LearnerFailed, PeerSettings, SwarmPeer, SwarmWaiting, load_weights
@@ -113,10 +112,11 @@ def test_no_round_waits_for_a_founder_without_a_learner(tmp_path):
     assert load_weights(tmp_path / "founder")["mean"].tolist() == [6.0] * 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("numbers", "rounds"), [((2, 6), 2), ((2, 2), 2), ((2, 2), 1)])
 def test_a_folder_can_be_used_again(tmp_path, numbers, rounds):
     for number in numbers:
-        run_memory_swarm({"a": Weighted(number), "b": Weighted(number)}, folder=tmp_path, rounds=rounds, timeout=20)
+        run_memory_swarm({"a": Weighted(number), "b": Weighted(number)}, folder=tmp_path, rounds=rounds)
         assert load_weights(tmp_path / "b")["mean"] == pytest.approx(number, abs=1e-3)
 
 
@@ -182,6 +182,6 @@ async def test_calls_of_earlier_releases_keep_working(tmp_path):
     assert (manifest.metric, manifest.settings.slack) == (metric, 0.1)
     learners = {"a": Average(2), "b": Average(10)}
     async with open_memory_swarm(START, "ab", rounds=1) as swarm:
-        with pytest.warns(DeprecationWarning, match="`weight`"), trio.fail_after(30):
+        with pytest.warns(DeprecationWarning, match="`weight`"):
             await run_all(swarm, learners)
     assert learners["a"].mean == pytest.approx(6.0, abs=1e-3)

@@ -31,6 +31,7 @@ async def two_hosts(seed: int = 0) -> AsyncIterator[tuple[MemoryNetwork, MemoryH
         yield network, a, b, b.subscribe(TOPIC, lambda author, data: True)
 
 
+@pytest.mark.integration
 async def test_memory_host_passes_the_host_conformance_checks(autojump_clock: trio.testing.MockClock) -> None:
     async with open_memory_network() as network:
         await check_host(network.open_host)

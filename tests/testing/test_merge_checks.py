@@ -1,5 +1,6 @@
 """`check_merge_rule` accepts the built-in rules with every wire format, and detects faulty rules."""
 
+import re
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,7 @@ from swarmp2p.ml.merge.chunk_layout import SameDtypeElementRun
 from swarmp2p.ml.merge.codecs import UPDATE_CODECS_BY_NAME
 from swarmp2p.ml.merge.registry import BUILTIN_RULES, rule_from_draft
 from swarmp2p.ml.merge.rule import Block, RoundMerge, Rule
-from swarmp2p.testing.merge_checks import check_merge_rule
+from swarmp2p.testing.merge_checks import _check_determinism, _without_masks, check_merge_rule
 from tests.long_runs import long_cases
 
 EACH = [
@@ -18,10 +19,18 @@ EACH = [
     "coordinate_median;group=3;wire=masked",
 ]
 TOGETHER = [f"{name};wire={wire}" for name in sorted(BUILTIN_RULES) for wire in sorted(UPDATE_CODECS_BY_NAME)]
+IN_A_SWARM = [text for text in EACH if re.search(r"krum|trimmed_mean|masked|wire=\w+\.\d", text)]
+"""The rules and the versions of codecs with which the sample of tests/combinations trains no swarm."""
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("text", [*EACH, *long_cases(text for text in TOGETHER if text not in EACH)])
+@pytest.mark.parametrize("text", [text for text in EACH if text not in IN_A_SWARM])
+def test_builtin_rules_are_deterministic(text: str) -> None:
+    _check_determinism(_without_masks(rule_from_draft(text)))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("text", [*IN_A_SWARM, *long_cases(text for text in TOGETHER if text not in IN_A_SWARM)])
 def test_builtin_rules_pass_the_checks(text: str) -> None:
     check_merge_rule(rule_from_draft(text))
 

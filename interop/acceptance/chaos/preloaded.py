@@ -59,7 +59,7 @@ class Preloaded:
     """A fork server, and the commands that it starts."""
 
     def __init__(self) -> None:
-        self._server = ForkServer({"OMP_NUM_THREADS": "1", **os.environ}, os.getpgrp())
+        self._server = ForkServer({"OMP_NUM_THREADS": "1", **os.environ}, os.getpgrp(), light=True)
         self._server.ensure_running()
 
     def run(

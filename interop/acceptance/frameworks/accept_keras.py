@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-import trio
 
 from interop.acceptance.frameworks.support import OTHERS, ROOT
 from interop.acceptance.frameworks.task import INTERVAL, ROUNDS, ByHand, initial_model
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import run_all
+from tests.harness.clocks import run_trio
 from tests.quick_swarm import open_quick_swarm
 from tests.reader.blocks import blocks_of
 from tests.reader.following import reader_in
@@ -83,7 +83,7 @@ def test_swarm_of_three_backends_matches_the_numpy_reference(tmp_path: Path) -> 
         async with open_quick_swarm(initial_model(), list(PYTHONS), folder=tmp_path / "numpy", **SETTINGS) as numpys:
             await run_all(numpys, learners)
 
-    trio.run(by_hand)
+    run_trio(by_hand)
     for name, value in learners["torch"].get_weights().items():
         for each in ended:
             np.testing.assert_array_equal(each[name], ended[0][name])

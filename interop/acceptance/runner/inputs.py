@@ -7,7 +7,7 @@ import platform
 import re
 import sys
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import PurePosixPath
 
 from interop.acceptance.runner.make_rules import definitions_used_by
@@ -30,7 +30,8 @@ def _hash(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:20]
 
 
-def _match_patterns(patterns: Iterable[str], files: Snapshot) -> set[str]:
+def match_patterns(patterns: Iterable[str], files: Collection[str]) -> set[str]:
+    """Return the paths that match a list of patterns from targets.toml."""
     paths: set[str] = set()
     for pattern in patterns:
         if pattern.startswith("!"):
@@ -55,7 +56,7 @@ def _files_with_marked_cases(target: Target, files: Snapshot) -> Iterator[str]:
                 yield path
 
 
-def _add_support_files(paths: Iterable[str], files: Snapshot, *, uses_pytest: bool) -> set[str]:
+def add_support_files(paths: Iterable[str], files: Snapshot, *, uses_pytest: bool) -> set[str]:
     """Return the files of `paths` that are outside the package, and those that they load directly or indirectly."""
     found = set()
     pending = list(paths)
@@ -74,9 +75,9 @@ def _add_support_files(paths: Iterable[str], files: Snapshot, *, uses_pytest: bo
 def find_input_files(target: Target, files: Snapshot) -> set[str]:
     """Return the paths of the target's subject, of its tests and tools, and of the modules that support them."""
     rules = "\n".join(definitions_used_by(target.name, files).values())
-    subject = _match_patterns(target.inputs, files)
+    subject = match_patterns(target.inputs, files)
     named = [*subject, *_files_named_by_rules(rules, files), *_files_with_marked_cases(target, files)]
-    return subject | _add_support_files(named, files, uses_pytest="-m pytest" in rules)
+    return subject | add_support_files(named, files, uses_pytest="-m pytest" in rules)
 
 
 def _relevant_content(path: str, files: Snapshot) -> bytes:

@@ -2,7 +2,7 @@
 
 import ast
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from functools import cache
 from importlib.util import resolve_name
 from pathlib import PurePosixPath
@@ -20,21 +20,25 @@ def _parse(source: bytes) -> ast.Module:
         return ast.Module([], [])
 
 
-def files_of_module(module: str, files: Snapshot, *, is_run: bool) -> list[str]:
-    """Return the files that Python executes to import `module`, or with `is_run`, to run it with `-m`."""
+def _possible_files(module: str, *, is_run: bool) -> list[str]:
     parts = module.split(".")
     stems = ["/".join(parts[: length + 1]) for length in range(len(parts))]
     candidates = [stem + ending for stem in stems for ending in (".py", "/__init__.py")]
     if is_run:
         candidates.append(f"{stems[-1]}/__main__.py")
-    return [path for path in candidates if path in files]
+    return candidates
+
+
+def files_of_module(module: str, files: Snapshot, *, is_run: bool) -> list[str]:
+    """Return the files that Python executes to import `module`, or with `is_run`, to run it with `-m`."""
+    return [path for path in _possible_files(module, is_run=is_run) if path in files]
 
 
 @cache
-def _find_modules(path: str, source: bytes) -> frozenset[tuple[str, bool]]:
+def _find_possible_imports(path: str, source: bytes) -> frozenset[str]:
     package = ".".join(PurePosixPath(path).parent.parts)
     lists_moved_modules = path.endswith("/old_paths.py")  # Its strings name many modules, but it loads none of them.
-    modules = set()
+    modules = {(".".join(PurePosixPath(path).with_suffix("").parts), False)}
     for node in ast.walk(_parse(source)):
         if isinstance(node, ast.Import):
             modules |= {(alias.name, False) for alias in node.names}
@@ -43,14 +47,12 @@ def _find_modules(path: str, source: bytes) -> frozenset[tuple[str, bool]]:
             modules |= {(f"{parent}.{alias.name}", False) for alias in node.names}
         elif isinstance(node, ast.Constant) and isinstance(node.value, str) and not lists_moved_modules:
             modules |= {(module, True) for module in _MODULE_IN_STRING.findall(node.value)}
-    return frozenset(modules)
+    return frozenset(file for module, is_run in modules for file in _possible_files(module, is_run=is_run))
 
 
-def files_imported_by(path: str, files: Snapshot) -> Iterator[str]:
-    """Yield the files of the modules that a Python file imports or names in a string, and of its own package."""
-    yield from files_of_module(".".join(PurePosixPath(path).with_suffix("").parts), files, is_run=False)
-    for module, is_run in _find_modules(path, files[path].content):
-        yield from files_of_module(module, files, is_run=is_run)
+def files_imported_by(path: str, files: Snapshot) -> set[str]:
+    """Return the files of the modules that a Python file imports or names in a string, and of its own package."""
+    return files.keys() & _find_possible_imports(path, files[path].content)
 
 
 def _find_markers(statement: ast.stmt) -> set[str]:

@@ -10,7 +10,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from multiprocessing import forkserver
@@ -30,12 +30,12 @@ UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "pass_fds", "shell", "uid", "
 class ForkServer(forkserver.ForkServer):
     """A server that starts on first use with `environment`, and ends at `close` or with its last client.
 
-    It imports `libraries` in addition to swarmp2p.
+    A `light` server preloads less, which suits one that serves a single test.
     """
 
-    def __init__(self, environment: Mapping[str, str], process_group: int, libraries: Sequence[str] = ()) -> None:
+    def __init__(self, environment: Mapping[str, str], process_group: int, *, light: bool = False) -> None:
         super().__init__()
-        self._libraries = libraries
+        self._options = ["--light"] if light else []
         self.environment = dict(environment)
         self.process_group = process_group
         self.mount_namespace: str | None = None
@@ -58,7 +58,7 @@ class ForkServer(forkserver.ForkServer):
                         "-m",
                         "interop.support.fork_server.server",
                         *map(str, descriptors),
-                        *self._libraries,
+                        *self._options,
                     ],
                     cwd=ROOT,
                     env=self.environment,
@@ -87,6 +87,8 @@ def _startup_settings(environment: Mapping[str, str]) -> dict[str, str]:
     settings = {name: value for name, value in environment.items() if name.startswith(STARTUP_VARIABLES)}
     if settings.get("PYTHONPATH") == str(ROOT):  # The server has imported the same code.
         del settings["PYTHONPATH"]
+    if settings.get("OPENBLAS_NUM_THREADS") == settings.get("OMP_NUM_THREADS"):  # OpenBLAS falls back on the latter.
+        settings.pop("OPENBLAS_NUM_THREADS", None)
     return settings
 
 
@@ -207,13 +209,13 @@ def forking(server: ForkServer) -> Iterator[None]:
 
 
 @contextmanager
-def separate_fork_server(*libraries: str, **variables: str) -> Iterator[None]:
-    """Fork from a new server during the block, which also imports `libraries` and starts with the given `variables`.
+def separate_fork_server(**variables: str) -> Iterator[None]:
+    """Fork from a new server during the block, which starts with the given environment `variables`.
 
     This pays off from about three programs that need them. It has no effect on a test that uses real starts.
     """
     shared = ForkedPopen.server
-    with closing(ForkServer(os.environ | variables, os.getpgrp(), libraries)) as server:
+    with closing(ForkServer(os.environ | variables, os.getpgrp(), light=True)) as server:
         ForkedPopen.server = server
         try:
             yield

@@ -1,6 +1,6 @@
 """Runs the standard library's fork server.
 
-The arguments are its listening socket, a pipe whose end stops it, and any further modules to preload.
+The arguments are its listening socket, a pipe whose end stops it, and optionally `--light`.
 """
 
 import gc
@@ -26,16 +26,18 @@ PRELOADED_PACKAGES = (
 )
 NOT_PRELOADED = {"__main__", "templates", "legacy", "ray_workers", "gpu_workers"}
 """The modules and directories that run a program when they are imported, or that few commands need."""
+HEAVY = {"demo", "simulation", "statistics", "studies", "table_baselines", "reporting"}
+"""The modules and directories that a light server leaves out. They import libraries such as PyTorch and scikit-learn."""
 PRELOADED_LIBRARIES = ("httpcore", "pandas", "interop.support.fork_server.popen")
 
 
-def preload() -> None:
+def preload(excluded: set[str]) -> None:
     install_lazy_modules()
     root = Path(swarmp2p.__file__).parent
     for package in PRELOADED_PACKAGES:
         for path in sorted((root / package).rglob("*.py")):
             parts = path.relative_to(root.parent).with_suffix("").parts
-            if NOT_PRELOADED.isdisjoint(parts):
+            if excluded.isdisjoint(parts):
                 importlib.import_module(".".join(parts).removesuffix(".__init__"))
     for name in PRELOADED_LIBRARIES:
         importlib.import_module(name)
@@ -44,9 +46,7 @@ def preload() -> None:
 def main() -> None:
     listener, alive = map(int, sys.argv[1:3])
     gc.disable()
-    preload()
-    for name in sys.argv[3:]:
-        importlib.import_module(name)
+    preload(NOT_PRELOADED | HEAVY if "--light" in sys.argv else NOT_PRELOADED)
     gc.freeze()  # A collection in a fork would copy every page that it visits.
     gc.enable()
     del sys.path[0]  # The repository, which `python -m` has added.

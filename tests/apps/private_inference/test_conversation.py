@@ -190,9 +190,8 @@ class Workers:
         return process
 
     async def ended(self) -> None:
-        with trio.fail_after(60):
-            for process in self.processes:
-                await process.wait()
+        for process in self.processes:
+            await process.wait()
 
 
 @pytest.mark.parametrize(

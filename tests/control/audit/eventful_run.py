@@ -29,6 +29,7 @@ from swarmp2p.core.errors import NotAMember
 from swarmp2p.core.types import VoteKind
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
 from tests.control.audit.honest_run import SIZE, Run, ended
+from tests.harness.clocks import run_trio
 from tests.peer.swarm_support import Average
 from tests.quick_swarm import open_quick_swarm
 
@@ -152,4 +153,4 @@ def eventful_run() -> Run:
             return ended(swarm)
 
     with TemporaryDirectory() as folder:
-        return trio.run(run, Path(folder))
+        return run_trio(run, Path(folder))

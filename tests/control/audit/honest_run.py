@@ -21,6 +21,7 @@ from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm
+from tests.harness.clocks import run_trio
 from tests.peer.memory_swarm_support import Rotten
 from tests.peer.swarm_support import Average
 from tests.quick_swarm import open_quick_swarm
@@ -126,4 +127,4 @@ def honest_run(
             return ended(swarm)
 
     with TemporaryDirectory() as folder:
-        return trio.run(run, Path(folder))
+        return run_trio(run, Path(folder))

@@ -153,12 +153,11 @@ async def test_state_is_cached_until_it_changes(tmp_path: Path) -> None:
         async def wait() -> None:
             changed.append(await contract.wait_for_change(first, 30))
 
-        with trio.fail_after(20):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(wait)
-                # A block in which nothing of ours happens, then one with something.
-                await s.rpc.call("swarm_faucet", "0x" + "12" * 20)
-                await s.enrol(0, s.contract(0))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            # A block in which nothing of ours happens, then one with something.
+            await s.rpc.call("swarm_faucet", "0x" + "12" * 20)
+            await s.enrol(0, s.contract(0))
         assert len(changed[0].members) == 1
         assert changed[0].members[0].status is Status.ACTIVE
         assert (await contract.wait_for_change(changed[0], 0.05)).members == changed[0].members

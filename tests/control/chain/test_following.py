@@ -4,7 +4,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 from swarmp2p.control.chain import history
 from swarmp2p.control.chain.history import IncrementalEventReader, read_swarm_contract_events
@@ -46,67 +45,62 @@ class ReorgNode:
 
 
 async def test_each_event_is_read_once(tmp_path: Path) -> None:
-    with trio.fail_after(60):
-        async with swarm(tmp_path, k_max=2) as made:
-            last = await one_round(made)
-            node = ReorgNode(made.rpc)
-            reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
-            for block in range(1, last + 1):
-                await reader.read_up_to(block)
-            whole = await read_swarm_contract_events(made.rpc, made.address, last)
-            assert reader.records == list(whole)
-            assert node.asked == sorted(node.asked)
-            assert node.times_asked == 0, "the logs tell"
-            await reader.read_up_to(last)
-            assert len(reader.records) == len(whole)
+    async with swarm(tmp_path, k_max=2) as made:
+        last = await one_round(made)
+        node = ReorgNode(made.rpc)
+        reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
+        for block in range(1, last + 1):
+            await reader.read_up_to(block)
+        whole = await read_swarm_contract_events(made.rpc, made.address, last)
+        assert reader.records == list(whole)
+        assert node.asked == sorted(node.asked)
+        assert node.times_asked == 0, "the logs tell"
+        await reader.read_up_to(last)
+        assert len(reader.records) == len(whole)
 
-            receipt = await made.contract(0).submit_update(
-                2, b"\x05" * 32, 5, -1_500_000, ValidationReportFlag.HAS_REPORT
-            )
-            await reader.read_up_to(receipt.block_number)
-            newest = reader.records[-1]
-            assert isinstance(newest, Updated)
-            assert (newest.metric, newest.flags, len(reader.records)) == (
-                -1_500_000,
-                ValidationReportFlag.HAS_REPORT,
-                len(whole) + 1,
-            )
-            assert reader.beginnings == 1
+        receipt = await made.contract(0).submit_update(2, b"\x05" * 32, 5, -1_500_000, ValidationReportFlag.HAS_REPORT)
+        await reader.read_up_to(receipt.block_number)
+        newest = reader.records[-1]
+        assert isinstance(newest, Updated)
+        assert (newest.metric, newest.flags, len(reader.records)) == (
+            -1_500_000,
+            ValidationReportFlag.HAS_REPORT,
+            len(whole) + 1,
+        )
+        assert reader.beginnings == 1
 
 
 async def test_reader_restarts_after_a_reorg(tmp_path: Path) -> None:
-    with trio.fail_after(60):
-        async with swarm(tmp_path, k_max=2) as made:
-            last = await one_round(made)
-            node = ReorgNode(made.rpc)
-            reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
-            await reader.read_up_to(last)
-            assert any(isinstance(record, Merged) for record in reader.records)
-            node.rewritten_from = last
-            await reader.read_up_to(last)
-            assert reader.beginnings == 2
-            assert not any(isinstance(record, Merged) for record in reader.records)
-            known = list(reader.records)
-            await reader.read_up_to(last - 3)  # the chain is shorter than it was
-            assert reader.beginnings == 3
-            assert reader.records == known[: len(reader.records)]
+    async with swarm(tmp_path, k_max=2) as made:
+        last = await one_round(made)
+        node = ReorgNode(made.rpc)
+        reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
+        await reader.read_up_to(last)
+        assert any(isinstance(record, Merged) for record in reader.records)
+        node.rewritten_from = last
+        await reader.read_up_to(last)
+        assert reader.beginnings == 2
+        assert not any(isinstance(record, Merged) for record in reader.records)
+        known = list(reader.records)
+        await reader.read_up_to(last - 3)  # the chain is shorter than it was
+        assert reader.beginnings == 3
+        assert reader.records == known[: len(reader.records)]
 
 
 async def test_timestamp_lookups_are_limited_when_logs_lack_timestamps(tmp_path: Path, monkeypatch: Any) -> None:
-    with trio.fail_after(60):
-        async with swarm(tmp_path, k_max=2) as made:
-            last = await one_round(made)
-            node = ReorgNode(made.rpc, timeless=True)
-            reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
-            await reader.read_up_to(last)
-            whole = list(await read_swarm_contract_events(made.rpc, made.address, last))
-            assert reader.records == whole
+    async with swarm(tmp_path, k_max=2) as made:
+        last = await one_round(made)
+        node = ReorgNode(made.rpc, timeless=True)
+        reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
+        await reader.read_up_to(last)
+        whole = list(await read_swarm_contract_events(made.rpc, made.address, last))
+        assert reader.records == whole
 
-            monkeypatch.setattr(history, "MAX_BLOCK_TIMESTAMP_LOOKUPS", 1)
-            reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
-            await reader.read_up_to(last)
-            updates = [record.block_timestamp for record in reader.records if isinstance(record, Updated)]
-            assert updates[0] == 0
-            assert [r for r in reader.records if not isinstance(r, Updated)] == [
-                r for r in whole if not isinstance(r, Updated)
-            ]
+        monkeypatch.setattr(history, "MAX_BLOCK_TIMESTAMP_LOOKUPS", 1)
+        reader = IncrementalEventReader(node, made.address)  # type: ignore[arg-type]
+        await reader.read_up_to(last)
+        updates = [record.block_timestamp for record in reader.records if isinstance(record, Updated)]
+        assert updates[0] == 0
+        assert [r for r in reader.records if not isinstance(r, Updated)] == [
+            r for r in whole if not isinstance(r, Updated)
+        ]

@@ -43,12 +43,11 @@ class RecordingTransport(httpx.AsyncBaseTransport):
 async def recorded_swarm(folder: Path, members: int = 2) -> AsyncIterator[tuple[Swarm, RecordingTransport]]:
     """A swarm with enrolled members, and the transport that records its requests."""
     transport = RecordingTransport()
-    with trio.fail_after(60):
-        async with swarm(folder, members) as made, RpcClient(made.rpc.urls, transport=transport) as rpc:
-            there = replace(made, rpc=rpc)
-            for member in range(members):
-                await there.enrol(member, there.contract(member))
-            yield there, transport
+    async with swarm(folder, members) as made, RpcClient(made.rpc.urls, transport=transport) as rpc:
+        there = replace(made, rpc=rpc)
+        for member in range(members):
+            await there.enrol(member, there.contract(member))
+        yield there, transport
 
 
 @pytest.mark.parametrize("embedded", [True, False], ids=["by the long poll", "by logs"])

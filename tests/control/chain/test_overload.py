@@ -67,6 +67,7 @@ def test_a_minute_at_a_tenth_of_the_capacity_causes_no_retry_storm():
     assert sum(finished) == USUAL * 6
 
 
+@pytest.mark.integration
 def test_the_node_does_not_recover_if_timeouts_are_fixed_and_free(monkeypatch):
     monkeypatch.setattr(RetryPolicy, "record_timeout", lambda *_: None)
     monkeypatch.setattr(RetryPolicy, "record_response", lambda *_: None)

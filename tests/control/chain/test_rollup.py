@@ -27,21 +27,20 @@ pytestmark = [  # py-libp2p leaves sockets and streams of an ended host to the g
 
 @pytest.mark.integration
 async def test_state_uses_the_rollups_own_block_number(tmp_path: Path) -> None:
-    with trio.fail_after(60):
-        async with swarm(tmp_path) as made, RpcClient(made.rpc.urls, transport=Rollup(), poll_interval=0.05) as rpc:
-            there = replace(made, rpc=rpc)
-            contract = there.contract(0)
-            before = await contract.state()
-            assert before.block_number == await rpc.block_number() > AHEAD
-            assert await contract.state() is before
-            await there.enrol(0, contract)
-            after = await contract.wait_for_change(before, 30.0)
-            records = await read_swarm_contract_events(rpc, made.address, after.block_number)
-            assert [type(record) for record in records] == [Opened, Enrolled]
-            assert (after.block_number, len(after.members)) == (before.block_number + 1, 1)
-            ordinary = SwarmContract(made.rpc, made.address, made.keys[0].secret)
-            assert (await ordinary.state()).block_number == after.block_number - AHEAD
-            assert (contract.numbers.uses_parent_numbers, ordinary.numbers.uses_parent_numbers) == (True, False)
+    async with swarm(tmp_path) as made, RpcClient(made.rpc.urls, transport=Rollup(), poll_interval=0.05) as rpc:
+        there = replace(made, rpc=rpc)
+        contract = there.contract(0)
+        before = await contract.state()
+        assert before.block_number == await rpc.block_number() > AHEAD
+        assert await contract.state() is before
+        await there.enrol(0, contract)
+        after = await contract.wait_for_change(before, 30.0)
+        records = await read_swarm_contract_events(rpc, made.address, after.block_number)
+        assert [type(record) for record in records] == [Opened, Enrolled]
+        assert (after.block_number, len(after.members)) == (before.block_number + 1, 1)
+        ordinary = SwarmContract(made.rpc, made.address, made.keys[0].secret)
+        assert (await ordinary.state()).block_number == after.block_number - AHEAD
+        assert (contract.numbers.uses_parent_numbers, ordinary.numbers.uses_parent_numbers) == (True, False)
 
 
 async def run_learner(swarm: LocalSwarm, name: str, number: float) -> None:
@@ -55,10 +54,9 @@ def test_swarm_trains_and_passes_the_audit_on_a_rollup(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def both(swarm: LocalSwarm) -> None:
-        with trio.fail_after(60):
-            async with trio.open_nursery() as nursery:
-                for name, number in (("alice", 1.0), ("bob", 4.0)):
-                    nursery.start_soon(run_learner, swarm, name, number)
+        async with trio.open_nursery() as nursery:
+            for name, number in (("alice", 1.0), ("bob", 4.0)):
+                nursery.start_soon(run_learner, swarm, name, number)
 
     monkeypatch.setattr("swarmp2p.control.chain.rpc.ProxyAwareTransport", Rollup)
     start = {"mean": np.zeros(10, np.float32)}

@@ -78,11 +78,10 @@ async def test_new_block_wakes_all_long_polls(tmp_path: Path) -> None:
         async def wait() -> None:
             seen.append(await rpc.wait_for_block(0, 3600))
 
-        with trio.fail_after(600):
-            async with trio.open_nursery() as nursery:
-                for _ in range(3):
-                    nursery.start_soon(wait)
-                await rpc.call("swarm_faucet", "0x" + "11" * 20)
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(wait)
+            await rpc.call("swarm_faucet", "0x" + "11" * 20)
         assert seen == [1, 1, 1]
         assert await rpc.wait_for_block(5, 0.05) == 1
 
@@ -367,7 +366,7 @@ async def test_new_connection_gets_503_when_all_are_busy(
 @given(
     st.one_of(st.binary(max_size=300), st.text(max_size=100).map(lambda text: b"POST / HTTP/1.1\r\n" + text.encode()))
 )
-@settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=60, suppress_health_check=list(HealthCheck))
 def test_random_bytes_get_a_4xx_or_a_closed_connection(garbage: bytes) -> None:
     trio.run(_garbage, garbage)
 
@@ -383,9 +382,8 @@ async def _garbage(garbage: bytes) -> None:
         nursery.start_soon(serving.serve, server_end)
         await client.send_all(garbage)
         await client.send_eof()
-        with trio.fail_after(5):
-            answer = b""
-            while chunk := await client.receive_some(4096):
-                answer += chunk
+        answer = b""
+        while chunk := await client.receive_some(4096):
+            answer += chunk
         assert answer == b"" or answer.startswith(b"HTTP/1.1 4")
     assert serving._open_connections == 0

@@ -184,12 +184,11 @@ async def test_init_failure_shows_geths_error(tmp_path: Path) -> None:
 async def test_cancelling_ends_the_processes(tmp_path: Path) -> None:
     geth = script(tmp_path / "geth", run=f"echo $$ >> {tmp_path}/pids; exec sleep 60")
     pids = tmp_path / "pids"
-    with trio.fail_after(30):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(run_geth, tmp_path / "chain", validators=2, rpc_nodes=1, binary=geth))
-            while not pids.exists() or len(pids.read_text().split()) < 3:
-                await trio.sleep(0.02)
-            nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(run_geth, tmp_path / "chain", validators=2, rpc_nodes=1, binary=geth))
+        while not pids.exists() or len(pids.read_text().split()) < 3:
+            await trio.sleep(0.02)
+        nursery.cancel_scope.cancel()
     for pid in pids.read_text().split():
         with pytest.raises(ProcessLookupError):
             os.kill(int(pid), 0)

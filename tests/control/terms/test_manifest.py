@@ -583,6 +583,7 @@ HOSTILE_VALUES = [
 ]
 
 
+@pytest.mark.integration
 def test_any_text_gives_a_usable_manifest_or_a_short_config_error() -> None:
     rng = random.Random(0)
     draft = replace(parse_manifest(MINIMAL), rewards=PAYS)

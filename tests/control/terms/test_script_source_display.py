@@ -51,7 +51,7 @@ def test_carriage_return_is_distinguished_from_its_escape():
     assert render_source_lines_for_review(CODE)[0].endswith("◀ this line contains U+000D in column 34")
 
 
-@settings(max_examples=300, derandomize=True)
+@settings(max_examples=300)
 @given(TEXTS, TEXTS)
 def test_a_diff_shows_every_difference(old, new):
     lines = render_diff(old, new, "a", "b")[2:]

@@ -113,9 +113,8 @@ async def test_redial_after_a_slow_failure_does_not_block_callers(join: Join) ->
     assert await slow.tell(b"at once") is None
     assert await slow.links.connect(slow.other.address) is None
     slow.answers.set()
-    with trio.fail_after(30):
-        while not await slow.tell(b"told"):
-            await trio.sleep(0.001)
+    while not await slow.tell(b"told"):
+        await trio.sleep(0.001)
     assert [message for _, _, message in slow.other.heard] == [b"told"]
     assert slow.greeted == 2
     slow.links.close()

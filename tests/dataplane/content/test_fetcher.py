@@ -329,8 +329,7 @@ async def test_stalled_source_is_hedged_with_another(make: Make, nursery: trio.N
         Memory(nursery, {ORIGIN: stall, OTHER: other}),
         limits=FetchLimits(stall_timeout=3600, hedge_delay=0.05, window=4, chunks_per_request=2),
     )
-    with trio.fail_after(600):
-        await fetcher.fetch_file(file.digest, file.size, prefer=[ORIGIN])
+    await fetcher.fetch_file(file.digest, file.size, prefer=[ORIGIN])
     assert stuck.is_set()
     assert mine.read(file.digest) == DATA
     nursery.cancel_scope.cancel()

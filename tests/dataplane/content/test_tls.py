@@ -14,6 +14,7 @@ from swarmp2p.dataplane.content.exchange.tls import SMALL_SEND_BUFFER_BYTES
 from swarmp2p.dataplane.content.unixfs import hash_bytes
 from tests.dataplane.content.tls import LOCAL, REFUSED, Join, Member, Nowhere
 from tests.dataplane.content.wire import Memory, Serve, pattern
+from tests.harness.clocks import WATCHDOG_SECONDS
 
 DATA = pattern(40 * CHUNK_SIZE + 1000)
 
@@ -211,7 +212,7 @@ async def test_cancelled_fetch_stops_its_thread_and_keeps_received_chunks(join: 
             target.write_chunks(index, data)
             if index >= 4:
                 token.run_sync_soon(came.set)
-                gate.wait(10)
+                gate.wait(WATCHDOG_SECONDS)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(fetcher.fetch_chunks, Gated)
@@ -258,7 +259,7 @@ async def test_sending_to_a_slow_receiver_can_time_out_or_be_cancelled(
     def slow(self: Member, member: Address, topic: str, message: bytes) -> bool:
         if message == b"given up":
             token.run_sync_soon(hearing.set)
-        return go_on.wait(30) and hear(self, member, topic, message)
+        return go_on.wait(WATCHDOG_SECONDS) and hear(self, member, topic, message)
 
     monkeypatch.setattr(Member, "hear", slow)
     other, mine = join("other"), join("mine")

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-import trio
 
 from swarmp2p.common.identity import Key
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
@@ -20,6 +19,7 @@ from swarmp2p.dataplane.content.unixfs import hash_bytes
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
 from tests.dataplane.content.tls import LOCAL, Join, Listener
 from tests.dataplane.content.wire import pattern
+from tests.harness.clocks import WATCHDOG_SECONDS
 
 pytestmark = pytest.mark.integration
 
@@ -108,7 +108,7 @@ class BadSource:
         with (
             contextlib.suppress(OSError, ValueError),
             raw,
-            self.pins.wrap_socket(raw, server=True, timeout=30) as secure,
+            self.pins.wrap_socket(raw, server=True, timeout=WATCHDOG_SECONDS) as secure,
         ):
             waiting = b""
             while True:
@@ -174,8 +174,7 @@ async def test_fetch_survives_a_faulty_source_and_bans_it_only_for_invalid_data(
     limits = FetchLimits(stall_timeout=1.0, hedge_delay=0.2, chunks_per_request=4, window=8)
     fetcher = Fetcher(mine.store, Both(), direct=links, limits=limits)  # type: ignore[arg-type]
     part = mine.store.begin(FILE.digest, FILE.size, FILE.leaf_list)
-    with trio.fail_after(60):
-        await fetcher.fetch_chunks(part.target(0, FILE.leaf_list, FILE.digest), prefer=[bad.key.address])
+    await fetcher.fetch_chunks(part.target(0, FILE.leaf_list, FILE.digest), prefer=[bad.key.address])
     part.finish(FILE.digest)
     assert mine.store.read(FILE.digest) == DATA
     assert bad.asked > 0

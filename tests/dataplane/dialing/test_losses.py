@@ -60,9 +60,8 @@ class Router:
 
 
 async def until(condition):
-    with trio.fail_after(120):
-        while not condition():
-            await trio.sleep(0.01)
+    while not condition():
+        await trio.sleep(0.01)
 
 
 @asynccontextmanager
@@ -72,6 +71,7 @@ async def member(key):
         yield tls
 
 
+@pytest.mark.integration
 async def test_a_lost_session_takes_its_sockets_along_and_gossip_resumes(nursery):
     router = Router()
     async with member(HERE) as here, member(THERE) as there:
@@ -88,7 +88,7 @@ async def test_a_lost_session_takes_its_sockets_along_and_gossip_resumes(nursery
             lost = []
             there.dialer.on_lost.append(lost.append)
             router.forget()
-            with trio.fail_after(120), suppress(trio.BrokenResourceError):
+            with suppress(trio.BrokenResourceError):
                 assert await waiting.receive_some() == b""
         await until(lambda: lost)  # This side knows no address of the other, and learns from the second session.
 
@@ -97,12 +97,11 @@ async def test_a_lost_session_takes_its_sockets_along_and_gossip_resumes(nursery
                 await host.publish(TOPIC, str(trio.current_time()).encode())
                 await trio.sleep(0.2)
 
-        with trio.fail_after(120):
-            async with trio.open_nursery() as publishers:
-                for side in (here, there):
-                    publishers.start_soon(keep_publishing, side.host)
-                assert [(await inbox.receive())[0] for inbox in inboxes] == [THERE.address, HERE.address]
-                publishers.cancel_scope.cancel()
+        async with trio.open_nursery() as publishers:
+            for side in (here, there):
+                publishers.start_soon(keep_publishing, side.host)
+            assert [(await inbox.receive())[0] for inbox in inboxes] == [THERE.address, HERE.address]
+            publishers.cancel_scope.cancel()
 
 
 async def test_a_download_on_a_forgotten_socket_is_retried_on_a_new_one(tmp_path, nursery, request):
@@ -130,6 +129,7 @@ async def test_a_download_on_a_forgotten_socket_is_retried_on_a_new_one(tmp_path
     assert router.connections > 3
 
 
+@pytest.mark.integration
 async def test_a_founder_drops_its_sockets_through_a_lost_relay_and_returns_to_it(tmp_path, nursery):
     router = Router()
     async with (
@@ -157,7 +157,7 @@ async def test_a_founder_drops_its_sockets_through_a_lost_relay_and_returns_to_i
                 await until(lambda: founder.dialer.relay_problems)  # No ping from before the call is in flight.
                 arrivals.clear()
                 router.forget()
-                with trio.fail_after(120), suppress(trio.BrokenResourceError):
+                with suppress(trio.BrokenResourceError):
                     assert await without_session.receive_some() == b""
             answering.cancel_scope.cancel()
         await until(lambda: arrivals)

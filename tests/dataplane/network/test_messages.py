@@ -166,6 +166,7 @@ scalars = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.bina
 values = scalars | st.lists(scalars | st.lists(scalars, max_size=3), max_size=9)
 
 
+@pytest.mark.integration
 @given(st.sampled_from(["claim", "attest", "object", "hint"]), st.lists(values, max_size=8))
 def test_arbitrary_fields_are_rejected_or_round_trip_exactly(kind: str, fields: list[object]) -> None:
     data = encode_cbor_list([kind, *fields])

@@ -31,6 +31,7 @@ from tests.dataplane.relay.test_standalone import (
     open_swarm,
     until,
 )
+from tests.harness.clocks import WATCHDOG_SECONDS
 
 NAME = f"0x{FOUNDER.address.hex()}"
 
@@ -102,7 +103,9 @@ async def test_a_dropped_swarm_is_cut_off_and_shows_in_the_metrics(tmp_path):
             await swarm.call(MEMBER, FOUNDER)
         assert await swarm.call(STRANGER, RIVAL, rivals) == SECRET
 
-        page = await trio.to_thread.run_sync(partial(httpx.get, swarm.relay.metrics_url, trust_env=False, timeout=60))
+        page = await trio.to_thread.run_sync(
+            partial(httpx.get, swarm.relay.metrics_url, trust_env=False, timeout=WATCHDOG_SECONDS)
+        )
         values = dict(line.removeprefix("swarmp2p_relay_").rsplit(" ", 1) for line in page.text.splitlines())
         assert float(values[f'refusals_total{{reason="dropped",swarm="{NAME}"}}']) >= 2
         assert float(values[f'bytes_total{{swarm="{NAME}"}}']) == 0

@@ -63,15 +63,14 @@ async def test_libp2p_and_content_are_tunnelled_as_tls_with_dns_left_to_the_prox
     ):
         outside.handle("/test/echo", echo)
         inside.know(outside.multiaddrs())
-        with trio.fail_after(30):
-            await inside.wait_connected([OPEN.address])
-            stream = await inside.open_stream(OPEN.address, "/test/echo")
-            await stream.send_all(b"hello")
-            assert await stream.receive_some(100) == b"hello"
-            await stream.aclose()
-            link = await tls.links.connect(OPEN.address)
-            assert link is not None
-            await link.release(reusable=False)
+        await inside.wait_connected([OPEN.address])
+        stream = await inside.open_stream(OPEN.address, "/test/echo")
+        await stream.send_all(b"hello")
+        assert await stream.receive_some(100) == b"hello"
+        await stream.aclose()
+        link = await tls.links.connect(OPEN.address)
+        assert link is not None
+        await link.release(reusable=False)
     assert [type(each) for each in watched].count(SecureStream) == 2, "else a proxy that loses its power is not noticed"
     assert f"CONNECT {NAME}:{port} 200" in asked
     assert not [each for each in asked if "hung up" in each], "something else than TLS"
@@ -92,11 +91,10 @@ async def test_members_behind_proxies_connect_through_a_reachable_member(
         inside.know([*outside.multiaddrs(), *inside_too.multiaddrs()])
         inside_too.know([*outside.multiaddrs(), *inside.multiaddrs()])
         outside.set_members(frozenset([OPEN.address, INSIDE.address, other.address]))
-        with trio.fail_after(30):
-            await inside.wait_connected([OPEN.address, other.address])
-            link = await tls.links.connect(other.address)
-            assert link is not None
-            await link.release(reusable=False)
+        await inside.wait_connected([OPEN.address, other.address])
+        link = await tls.links.connect(other.address)
+        assert link is not None
+        await link.release(reusable=False)
 
 
 async def test_status_reports_proxy_rejection_without_the_password(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,9 +104,8 @@ async def test_status_reports_proxy_rejection_without_the_password(monkeypatch: 
         peer(INSIDE, closed, f"{HERE}:9") as (inside, _),
     ):
         inside.know([f"/dns/{NAME}/tcp/{port}/p2p/{peer_id_of(OPEN.public)}"])
-        with trio.fail_after(30):
-            while not (tried := inside.status().targets[0].tried):
-                await trio.sleep(0.01)
+        while not (tried := inside.status().targets[0].tried):
+            await trio.sleep(0.01)
     (direct, _), (proxied, answer) = tried
     assert direct == f"{NAME}:{port}"
     assert proxied.startswith(f"{NAME}:{port} through the proxy http://{HERE}:")

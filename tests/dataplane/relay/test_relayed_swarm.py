@@ -96,10 +96,9 @@ async def test_unreachable_members_train_through_a_relay_that_cannot_read_their_
                     merged[name].append((str(round_.merged), round_.included))
             weights.add(learner.mean[:16].tobytes())
 
-        with trio.fail_after(120):
-            async with trio.open_nursery() as nursery:
-                for index, name in enumerate(NAMES):
-                    nursery.start_soon(run_learner, index, name)
+        async with trio.open_nursery() as nursery:
+            for index, name in enumerate(NAMES):
+                nursery.start_soon(run_learner, index, name)
         copied = opened.stats().copied
     assert merged["alice"] == merged["bob"] == merged["carol"]
     assert [included for _, included in merged["alice"]] == [len(NAMES)] * ROUNDS

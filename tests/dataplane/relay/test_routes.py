@@ -31,12 +31,11 @@ async def connected() -> AsyncIterator[tuple[routes.ProxyAndRelayRouter, TlsConn
         open_tls_connection_manager(here, MEMBER.secret) as member,
     ):
         here.know(there.multiaddrs())
-        with trio.fail_after(30):
-            await here.wait_connected([RELAY.address])
-            while not here.relays():
-                await trio.sleep(0.01)
-            made: Any = member.dialer.neighbors
-            yield made, relay
+        await here.wait_connected([RELAY.address])
+        while not here.relays():
+            await trio.sleep(0.01)
+        made: Any = member.dialer.neighbors
+        yield made, relay
 
 
 @pytest.mark.usefixtures("capped")

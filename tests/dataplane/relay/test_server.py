@@ -111,11 +111,10 @@ class RelayHarness:
 @asynccontextmanager
 async def running(limits: RelayLimits | None = None, *, answers: bool = True) -> AsyncIterator[RelayHarness]:
     harness = RelayHarness(limits, answers=answers)
-    with trio.fail_after(30):
-        async with trio.open_nursery() as harness.nursery:
-            await harness.nursery.start(harness.relay.run)
-            yield harness
-            harness.nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as harness.nursery:
+        await harness.nursery.start(harness.relay.run)
+        yield harness
+        harness.nursery.cancel_scope.cancel()
 
 
 async def test_relay_connects_caller_and_callee() -> None:
@@ -216,19 +215,18 @@ async def test_connection_during_shutdown_is_closed() -> None:
 
     harness, ending = RelayHarness(), trio.CancelScope()
     harness.relay.rpc_proxy = RpcProxy(slow)
-    with trio.fail_after(30):
-        async with trio.open_nursery() as harness.nursery:
-            await harness.nursery.start(until_ended)
-            body = b"POST / HTTP/1.1\r\nHost: relay\r\nContent-Length: %d\r\n\r\n%s" % (len(CHAIN_ID), CHAIN_ID)
-            async with await harness.connect(ALICE) as stream:
-                await stream.send_all(body)
-                await asked.wait()
-                ending.cancel()
-                await trio.testing.wait_all_tasks_blocked()
-                try:
-                    harness.relay.handle_connection(late)
-                finally:
-                    sent_away.set()
+    async with trio.open_nursery() as harness.nursery:
+        await harness.nursery.start(until_ended)
+        body = b"POST / HTTP/1.1\r\nHost: relay\r\nContent-Length: %d\r\n\r\n%s" % (len(CHAIN_ID), CHAIN_ID)
+        async with await harness.connect(ALICE) as stream:
+            await stream.send_all(body)
+            await asked.wait()
+            ending.cancel()
+            await trio.testing.wait_all_tasks_blocked()
+            try:
+                harness.relay.handle_connection(late)
+            finally:
+                sent_away.set()
     late.close.assert_called_once()
 
 

@@ -17,6 +17,7 @@ from swarmp2p.dataplane.dialing.dialer import MAX_DIALED_ADDRESSES, Dialer, NoRo
 from swarmp2p.dataplane.dialing.relay_listener import RelayListener
 from swarmp2p.dataplane.relay import stream_splicing
 from swarmp2p.peer.standalone_relay import open_standalone_relay
+from tests.harness.clocks import WATCHDOG_SECONDS
 
 ARCHIVE = Path(__file__).parents[3] / "interop/released/relays/1"
 NAMES = ("founder", "member", "other", "revoked", "rival", "stranger")
@@ -46,7 +47,7 @@ class Swarm:
 
         async def greet(raw):
             with await trio.to_thread.run_sync(
-                partial(dialer.pins.wrap_socket, raw, server=True, timeout=60)
+                partial(dialer.pins.wrap_socket, raw, server=True, timeout=WATCHDOG_SECONDS)
             ) as secure:
                 await SecureStream(secure).send_all(SECRET)
                 await SecureStream(secure).receive_some()
@@ -67,9 +68,8 @@ class Swarm:
 
 
 async def until(condition):
-    with trio.fail_after(60):
-        while not condition():
-            await trio.sleep(0.01)
+    while not condition():
+        await trio.sleep(0.01)
 
 
 @asynccontextmanager
@@ -142,7 +142,9 @@ async def test_a_wrong_key_at_a_known_address_is_refused_and_the_relay_is_tried(
 
     async def impersonate(stream):
         raw = socket.socket(fileno=stream.socket.detach())
-        secure = await trio.to_thread.run_sync(partial(impostor.pins.wrap_socket, raw, server=True, timeout=60))
+        secure = await trio.to_thread.run_sync(
+            partial(impostor.pins.wrap_socket, raw, server=True, timeout=WATCHDOG_SECONDS)
+        )
         with secure, suppress(trio.BrokenResourceError):
             received.append(await SecureStream(secure).receive_some())
 

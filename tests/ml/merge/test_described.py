@@ -195,6 +195,7 @@ def test_legacy_vocabulary_metadata_accepts_a_matching_tokenizer(caplog: pytest.
     ]
 
 
+@pytest.mark.integration
 def test_swarm_callback_rejects_a_different_class_order(tmp_path: Path) -> None:
     model = torch.nn.Linear(2, 2)
     save_initial_model(model, tmp_path / "first.safetensors", classes=["well", "sick"])

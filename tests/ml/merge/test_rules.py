@@ -110,7 +110,7 @@ def rounds(draw: st.DrawFn, name: str) -> tuple[Rule, ModelFileSchema, list[byte
 def test_rule_matches_the_exact_reference(name: str, examples: int) -> None:
     """With -0, denormals and numbers up to 1e35, on every wire, for every dtype."""
 
-    @settings(derandomize=True, max_examples=examples)
+    @settings(max_examples=examples)
     @given(rounds(name))
     def check(case: tuple[Rule, ModelFileSchema, list[bytes], list[int], list[bytes]]) -> None:
         rule, model, files, weights, heads = case
@@ -222,6 +222,7 @@ def test_negative_zero_and_numpy_errstate_do_not_affect_the_result(name: str) ->
 # ---- limits and invalid input
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("text", IDS)
 def test_updates_at_the_limit_give_finite_models(text: str) -> None:
     rule = rule_from_draft(text)

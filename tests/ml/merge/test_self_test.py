@@ -63,6 +63,7 @@ def test_every_rule_and_wire_is_tested() -> None:
     assert {rule.wire.name for rule in tested} == set(UPDATE_CODECS_BY_NAME)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rule_id", [*EXPECTED_DIGEST_BY_RULE, *EXPECTED_DIGESTS_WITH_NON_TRAINABLES])
 def test_self_test_detects_a_faulty_rule(rule_id: str, monkeypatch: pytest.MonkeyPatch) -> None:
     rule = type(rule_from_id(rule_id))

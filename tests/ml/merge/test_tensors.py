@@ -219,7 +219,7 @@ def test_malformed_model_error_names_the_file(tmp_path: Path) -> None:
     assert not (tmp_path / "out").exists()
 
 
-@settings(derandomize=True, deadline=None, max_examples=100)
+@settings(max_examples=100)
 @given(st.binary(max_size=200))
 def test_reading_arbitrary_bytes_raises_only_swarm_error(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
     path = tmp_path_factory.getbasetemp() / "garbage"

@@ -13,7 +13,7 @@ from swarmp2p.core.tensor_schema import ITEM_SIZE_BY_DTYPE, ModelFileSchema, can
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.ml.merge.validate import validate_model_update_chunk, validate_model_update_file
 
-steady = settings(derandomize=True, deadline=None, max_examples=200)
+steady = settings(max_examples=200)
 FLOATS = {"F64": ("<d", 8), "F32": ("<f", 4), "F16": ("<e", 2), "BF16": ("", 2)}
 
 

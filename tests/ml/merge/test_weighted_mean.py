@@ -21,7 +21,7 @@ from tests.ml.merge import reference
 from tests.ml.merge.files import begin, merge_chunk, merge_file
 from tests.ml.merge.noise_files import finite
 
-steady = settings(derandomize=True, deadline=None, max_examples=200)
+steady = settings(max_examples=200)
 RULE: Rule = WeightedMean()
 CASES = json.loads(reference.VECTORS.read_text())["cases"]
 

@@ -24,6 +24,7 @@ def test_epsilon_is_slightly_below_the_rdp_bound() -> None:
     assert 0.85 * known.get_epsilon(delta) < found < known.get_epsilon(delta)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("coarse_accounting")
 def test_calibrated_noise_covers_the_planned_steps() -> None:
     noise = calibrate_noise(NOTHING, 0.1, 100, 3.0, 1e-3)
@@ -103,6 +104,7 @@ def test_invalid_budget_arguments_are_rejected(arguments: dict[str, object], sai
         PrivacyBudget(**({"data": "ward-3", "epsilon": 8} | arguments))  # type: ignore[arg-type]
 
 
+@pytest.mark.integration
 def test_a_budget_in_an_unlimited_swarm_states_its_steps_and_runs_out(tmp_path):
     with pytest.raises(ConfigError, match="unlimited rounds"):
         PrivacyAccountant(

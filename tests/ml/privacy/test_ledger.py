@@ -92,6 +92,7 @@ def spend_all(folder: Path) -> int:
     return trained
 
 
+@pytest.mark.integration
 def test_concurrent_accountants_share_one_budget(tmp_path: Path) -> None:
     """Two threads lock each other out as two processes do: each opens the file for itself."""
     with ThreadPoolExecutor(2) as threads:

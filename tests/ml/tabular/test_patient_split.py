@@ -22,7 +22,7 @@ def sides(patients, **options):
     return found.tolist()
 
 
-@settings(max_examples=100, derandomize=True, deadline=None)
+@settings(max_examples=100)
 @given(before=st.lists(IDENTIFIERS, min_size=1), added=st.lists(IDENTIFIERS), options=OPTIONS, data=st.data())
 def test_no_patient_changes_sides_under_any_edit_of_the_other_rows(before, added, options, data):
     after = data.draw(st.permutations(data.draw(st.lists(st.sampled_from(before), min_size=1)) + added))
@@ -32,7 +32,8 @@ def test_no_patient_changes_sides_under_any_edit_of_the_other_rows(before, added
             assert seen.setdefault(patient, side) == side != -1
 
 
-@settings(max_examples=60, derandomize=True, deadline=None)
+@pytest.mark.integration
+@settings(max_examples=60)
 @given(
     rows=st.lists(ROWS, min_size=2, unique_by=lambda row: (f"{row[0] + 0:.6g}", row[1])),
     options=OPTIONS,

@@ -12,6 +12,8 @@ from swarmp2p.ml.tabular.prediction_table import read_prediction_table
 from swarmp2p.statistics.analyses.site_table import read_site_table
 from tests.ml.tabular.reader import SUFFIXES, save
 
+pytestmark = pytest.mark.integration
+
 DICTIONARY = """
 label = "ill"
 fields = [
@@ -57,7 +59,7 @@ def datasets(draw):
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-@settings(max_examples=12, derandomize=True, deadline=None, database=None)
+@settings(max_examples=12)
 @given(dataset=datasets(), order=st.permutations(range(ROWS)), size=st.integers(2, ROWS))
 def test_a_row_is_read_identically_everywhere(tmp_path_factory, suffix, dataset, order, size):
     rows, own, expected = dataset

@@ -1,26 +1,13 @@
 """A founder and its members in one process, with the real network and the embedded chain."""
 
-import time
 from contextlib import ExitStack, suppress
 
 import pytest
 
+from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer, SwarmError, load_weights
 from swarmp2p.common.ports import free_ports
 from swarmp2p.peer.hosting import following, founder_contact
-
-MARKS = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
-    pytest.mark.filterwarnings("ignore::ResourceWarning"),
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-    pytest.mark.integration,
-]
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 180
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 class Homes(ExitStack):

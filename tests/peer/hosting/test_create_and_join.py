@@ -29,13 +29,10 @@ from swarmp2p.control.validator import program
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 from swarmp2p.peer.hosting.ticket_store import TicketStore
 from tests.cli.in_process import swarmp2p
+from tests.peer.guest_support import real_peers
 from tests.peer.swarm_support import Average
 
-pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
-    pytest.mark.filterwarnings("ignore::ResourceWarning"),
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-    pytest.mark.integration,
-]
+pytestmark = [pytest.mark.integration, real_peers]
 
 
 def member(home, number=1.0, weight=1, size=3):

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from interop.support.cli_runner import wait_until
 from interop.support.counting_learner import CountingLearner
 from swarmp2p import ConfigError, PrivacyBudget, SwarmPeer
 from swarmp2p.common.ports import free_ports
@@ -12,7 +13,8 @@ from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.peer.earlier_spending import require_earlier_spending_recorded
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.roster_file import ROSTER_FILE
-from tests.peer.hosting.homes import Homes, wait_until
+from tests.harness.clocks import WATCHDOG_SECONDS
+from tests.peer.hosting.homes import Homes
 from tests.peer.hosting.test_recovery import has_recorded_latest, restore
 from tests.peer.hosting.virtual_fleet import Stepper, open_fleet
 
@@ -37,6 +39,7 @@ class Spender(Stepper):
         self.ledger.path.write_text(error.hint.partition("\n")[2])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_backup", [True, False])
 async def test_a_replacement_needs_the_ledger_or_new_data(tmp_path, virtual_time, has_backup):
     old = Spender(tmp_path / "old-ledgers")
@@ -115,6 +118,6 @@ def test_only_a_member_with_its_ledger_trains_after_the_chain_is_gone(tmp_path, 
         move = {"experiment": "production", "rpc": chain_url, "start_from": "default"}
         homes.create(CountingLearner(1, limit=3), **move if step == "move" else {"recover": True})
         with pytest.raises(ConfigError, match="at least 2 of the updates"):
-            homes.join("south", CountingSpender(tmp_path / "empty", 3), timeout=180)
+            homes.join("south", CountingSpender(tmp_path / "empty", 3), timeout=WATCHDOG_SECONDS)
         homes.join("south", CountingSpender(tmp_path / "ledgers", 3))
         homes.wait_for(3, "founder", "south")

@@ -16,12 +16,10 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.peer.hosting import experiments, following
 from swarmp2p.peer.hosting.experiments import select_experiment
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from tests.peer.guest_support import real_peers
 from tests.peer.hosting.test_create_and_join import member
 
-pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
-    pytest.mark.filterwarnings("ignore::ResourceWarning"),
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-]
+pytestmark = real_peers
 ARCHIVE = Path(__file__).parents[3] / "interop/released/experiments/1"
 
 
@@ -90,7 +88,7 @@ def test_members_of_an_earlier_experiment_hear_of_the_next_one_and_of_revocation
             south = stack.enter_context(BlockingSwarmPeer.join(founder.ticket("south"), **member(tmp_path / "b")))
         FounderRecords(tmp_path / "a", key_of(tmp_path / "a")).revoke(["east"])
         stack.enter_context(BlockingSwarmPeer.create(**member(tmp_path / "a") | settings, experiment="next"))
-        assert "restart this member with experiment='next'" in warnings.get(timeout=60)
+        assert "restart this member with experiment='next'" in warnings.get()
         assert {info.name: info.state for info in south.members()}["east"] == "revoked"
 
 

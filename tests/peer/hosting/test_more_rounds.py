@@ -15,9 +15,10 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.ml.privacy.ledger import Ledger
 from tests.cli.in_process import swarmp2p
 from tests.long_runs import long_cases
-from tests.peer.hosting.homes import MARKS, Homes
+from tests.peer.guest_support import real_peers
+from tests.peer.hosting.homes import Homes
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.integration, real_peers]
 
 
 class Descent:

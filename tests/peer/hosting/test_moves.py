@@ -4,14 +4,16 @@ import shutil
 
 import pytest
 
+from interop.support.cli_runner import wait_until
 from interop.support.counting_learner import CountingLearner
 from swarmp2p import ConfigError, NotAMember, load_weights
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.control.terms.manifest_file import load_manifest
 from tests.cli.in_process import swarmp2p
-from tests.peer.hosting.homes import MARKS, Homes, wait_until
+from tests.peer.guest_support import real_peers
+from tests.peer.hosting.homes import Homes
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.integration, real_peers]
 
 
 def test_members_follow_to_another_chain_and_keep_the_model(tmp_path, chain_url):

@@ -9,6 +9,7 @@ import pytest
 import trio
 from safetensors.numpy import save_file
 
+from interop.support.cli_runner import wait_until
 from interop.support.counting_learner import CountingLearner, genesis
 from swarmp2p import NotAMember
 from swarmp2p.common.experiment_names import current_experiment
@@ -24,9 +25,11 @@ from swarmp2p.peer.hosting.ticket_messages import MOVE_REVISION, HistoryRequest,
 from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.saved_models import Merge, read_latest_merge
 from tests.cli.in_process import swarmp2p
-from tests.peer.hosting.homes import MARKS, Homes, wait_until
+from tests.harness.clocks import WATCHDOG_SECONDS
+from tests.peer.guest_support import real_peers
+from tests.peer.hosting.homes import Homes
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.integration, real_peers]
 
 
 def forge_history(home, terms=None):
@@ -78,11 +81,11 @@ def test_a_backup_from_before_any_ticket_recovers_despite_a_forged_history(tmp_p
         restore(tmp_path)
 
         founder = homes.create(CountingLearner(1, limit=9), **settings)
-        liar = pool.submit(homes.join, "liar", None, timeout=180)
+        liar = pool.submit(homes.join, "liar", None, timeout=WATCHDOG_SECONDS)
         wait_until(lambda: "Ignoring a file from liar" in caplog.text)
         assert "This founder is out of date" not in caplog.text
         learner.limit = 9
-        south = pool.submit(homes.join, "south", learner, timeout=180)
+        south = pool.submit(homes.join, "south", learner, timeout=WATCHDOG_SECONDS)
         wait_until(lambda: "This founder is out of date" in caplog.text)
         assert swarmp2p(tmp_path, "check", "--home", "founder") == 1
         assert "swarmp2p fleet --recover" in capsys.readouterr().out
@@ -192,9 +195,9 @@ def test_a_member_that_a_vote_has_expelled_since_the_backup_stays_out(tmp_path, 
         restore(tmp_path)
 
         homes.create(CountingLearner(1, limit=0))
-        expelled = pool.submit(homes.join, "screen", None, timeout=180)
+        expelled = pool.submit(homes.join, "screen", None, timeout=WATCHDOG_SECONDS)
         wait_until(lambda: "This founder is out of date" in caplog.text)
-        started = pool.submit(homes.join, "south", learners[1], timeout=180)
+        started = pool.submit(homes.join, "south", learners[1], timeout=WATCHDOG_SECONDS)
         assert swarmp2p(tmp_path, "fleet", "--recover", "--home", "founder") == 0
         started.result()
         with pytest.raises(NotAMember):

@@ -10,10 +10,10 @@ from swarmp2p import BlockingSwarmPeer, ConfigError
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
 from swarmp2p.peer.ipfs import kubo_store_factory
 from tests.cli.in_process import swarmp2p
-from tests.peer.hosting import test_create_and_join
+from tests.peer.guest_support import real_peers
 from tests.peer.hosting.test_create_and_join import member
 
-pytestmark = test_create_and_join.pytestmark
+pytestmark = [pytest.mark.integration, real_peers]
 BACKUP_OF_0_3_0 = ("key", "swarm.toml", "swarm.names.toml", "invitation.json")
 
 

@@ -62,10 +62,9 @@ class Run:
                 await self.peers[name].export(self.swarms.outer.folder / f"{name}.safetensors", "head")
 
     async def all(self) -> None:
-        with trio.fail_after(900):
-            async with trio.open_nursery() as nursery:
-                for name in self.learners:
-                    nursery.start_soon(self.member, name)
+        async with trio.open_nursery() as nursery:
+            for name in self.learners:
+                nursery.start_soon(self.member, name)
 
     def one_model(self) -> dict[str, Any]:
         """Assert that all finished members have the same result, weights and exported model, and return that model."""
@@ -204,7 +203,7 @@ def test_speaker_that_cannot_listen_is_replaced(
     tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def play(run: Run) -> None:
-        with trio.fail_after(900), trio.socket.socket() as taken:
+        with trio.socket.socket() as taken:
             await taken.bind(("127.0.0.1", 0))
             taken.listen()
             async with trio.open_nursery() as nursery:

@@ -25,7 +25,7 @@ class Wide(Average):
         return {"mean": self.mean.copy()}
 
 
-async def check_agreed(folder: Path, f: int = 0) -> None:
+async def check_agreed(folder: Path, f: int = 0, **options: Any) -> None:
     """Run two rounds, and assert that all members have the same head and can export it."""
     heads: set[str] = set()
 
@@ -38,9 +38,10 @@ async def check_agreed(folder: Path, f: int = 0) -> None:
             assert model.stat().st_size > SIZE * 4
 
     start = {"mean": np.zeros(SIZE, np.float32)}
-    async with open_quick_swarm(start, [*MEMBERS], rounds=2, folder=folder, real_layers=True, f=f) as swarm:
-        with trio.fail_after(600):
-            async with trio.open_nursery() as nursery:
-                for name, number in MEMBERS.items():
-                    nursery.start_soon(run_learner, name, number)
+    async with (
+        open_quick_swarm(start, [*MEMBERS], rounds=2, folder=folder, real_layers=True, f=f, **options) as swarm,
+        trio.open_nursery() as nursery,
+    ):
+        for name, number in MEMBERS.items():
+            nursery.start_soon(run_learner, name, number)
     assert len(heads) == 1

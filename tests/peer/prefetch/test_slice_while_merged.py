@@ -32,7 +32,7 @@ async def test_slices_are_streamed_during_the_merge(tmp_path: Path, monkeypatch:
         return here
 
     monkeypatch.setattr(Fetcher, "stream_live", counted)
-    await check_agreed(tmp_path, f)
+    await check_agreed(tmp_path, f=f)
     assert sum(followed) > 0
 
 

@@ -1,5 +1,7 @@
 """Tests that a round does not wait for transfers that it no longer needs."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -8,6 +10,7 @@ from swarmp2p.peer import prefetch
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from tests.peer.prefetch.slice_while_merged_support import check_agreed
+from tests.quick_swarm import REAL_TIME_SETTINGS
 
 pytestmark = [
     pytest.mark.integration,
@@ -51,5 +54,5 @@ async def test_no_member_waits_for_the_stream_of_an_overtaken_leader(tmp_path, m
     monkeypatch.setattr(Fetcher, "stream_live", receive_nothing)
     monkeypatch.setattr(prefetch.ModelSliceStreamer, "_wait_for_own_slices", start_at_once)
     monkeypatch.setattr(prefetch, "DOWNLOAD_STALL_TIMEOUT", float("inf"))
-    await check_agreed(tmp_path)
+    await check_agreed(tmp_path, settings=replace(REAL_TIME_SETTINGS, leader_timeout=2.0))
     assert streams

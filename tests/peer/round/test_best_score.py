@@ -59,6 +59,7 @@ async def test_announced_data_counts_at_once_whether_it_is_harder_or_easier(tmp_
     assert learner.evaluated[:5] == [1, 2, 3, 3, 4]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("rounds", "patience", "best"), [(9, 0, 7), (9, 1, 7), (9, 2, 7), (4, 0, 4)])
 async def test_unannounced_data_neither_freezes_the_best_model_nor_stops_the_swarm(tmp_path, rounds, patience, best):
     async with swarm_of(tmp_path, rounds, patience=patience) as swarm:

@@ -53,8 +53,7 @@ async def test_missing_slice_is_fetched_from_a_peer_that_has_only_the_whole_mode
         part.write_chunks(index, DATA[index * CHUNK_SIZE : (index + 1) * CHUNK_SIZE])
     model = ModelAssembler(context, MergedChunkSourceTracker(context.content, context.config), settled)
     model._layouts[head.digest] = _MergedModelLayout("round-1-x", bytes(32), bytes(32), 0, slices)
-    with trio.fail_after(30):
-        await model.fetch_file(FetchFile(head.digest, 1))
+    await model.fetch_file(FetchFile(head.digest, 1))
     assert mine.read(head.digest) == DATA
     assert head.digest in store.held
     for content in (theirs, mine):

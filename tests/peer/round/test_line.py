@@ -51,6 +51,7 @@ async def until(condition):
             await trio.sleep(1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("absence", [None, "after the merge", "before loading it"])
 @pytest.mark.parametrize("terms", [{"codec": "topk"}, {"apply": "elastic"}], ids=["residual", "elastic"])
 async def test_nothing_of_a_bad_update_returns_after_a_rollback(tmp_path, virtual_time, terms, absence):
@@ -93,6 +94,7 @@ async def test_nothing_of_a_bad_update_returns_after_a_rollback(tmp_path, virtua
             return await recover()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rolls_back", [True, False])
 async def test_a_member_that_was_off_tells_a_rollback_from_other_votes(tmp_path, virtual_time, rolls_back):
     async with open_fleet(tmp_path, "press", "drill", "lathe", "mill") as fleet:

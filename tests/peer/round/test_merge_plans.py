@@ -41,7 +41,6 @@ ROUNDS = 3
 HUB = {"ann": 20, "bob": 30, "cy": 20, "dee": 20}
 ONE_SLOW = {"ann": 22, "bob": 22, "cy": 22, "dee": 18}
 NO_FAILOVER = replace(LOCAL_SETTINGS, leader_timeout=3600.0, fetch_timeout=60.0)
-TIME_LIMIT = 120
 
 
 class SimulatedCrash(Exception):
@@ -132,7 +131,7 @@ async def open_run(
         def measure(self: CapacityExchange) -> Capacity:
             return replace(self._latest.next, rate_class=(rate_classes or {}).get(names[self._ctx.store.me]))
 
-        with pytest.MonkeyPatch.context() as patch, trio.fail_after(TIME_LIMIT):
+        with pytest.MonkeyPatch.context() as patch:
             patch.setattr(CapacityExchange, "_measure", measure)
             yield Run(swarm, only_training)
 

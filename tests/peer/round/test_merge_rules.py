@@ -20,6 +20,7 @@ from swarmp2p.peer.round.residual import COMPRESSION_RESIDUAL_FILE
 from swarmp2p.testing.local_swarm import local_draft
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import MemorySwarm, run_all
+from tests.harness.clocks import run_trio
 from tests.long_runs import long_cases
 from tests.peer.exported_run import run_and_export
 from tests.peer.memory_swarm_support import PATIENT
@@ -40,7 +41,7 @@ Plain = tuple[MemorySwarm, dict[str, Drift], np.ndarray]
 def plain(tmp_path_factory: pytest.TempPathFactory) -> Plain:
     """The baseline: an uncompressed weighted-mean swarm, its learners and its final model."""
     folder = tmp_path_factory.mktemp("plain")
-    swarm, learners = trio.run(run, folder, "weighted_mean")
+    swarm, learners = run_trio(run, folder, "weighted_mean")
     return swarm, learners, load_file(folder / "head.safetensors")["mean"]
 
 

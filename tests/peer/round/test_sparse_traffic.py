@@ -110,10 +110,9 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
                     pass
                 received[name] = peer._ctx.fetcher.arrivals.bytes_transferred
 
-        with trio.fail_after(240):
-            async with trio.open_nursery() as nursery:
-                for name in NAMES:
-                    nursery.start_soon(run_member, name)
+        async with trio.open_nursery() as nursery:
+            for name in NAMES:
+                nursery.start_soon(run_member, name)
     shares = {name: size / ROUNDS / INITIAL["w"].nbytes for name, size in received.items()}
     assert all(0.025 < share <= 0.04 for share in shares.values()), shares
     assert len({learner.weights["w"].tobytes() for learner in learners.values()}) == 1
@@ -130,18 +129,20 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
 @pytest.mark.parametrize(("wire", "max_share"), [("topk", 0.04), ("int4", 0.14)])
 async def test_a_member_that_missed_the_merge_receives_only_the_difference(tmp_path, wire, max_share):
     options = {"real_layers": True, "rule": f"weighted_mean;wire={wire}", "min_updates": 2, "collect_timeout": 2}
-    async with open_quick_swarm(INITIAL, NAMES[:3], rounds=1, folder=tmp_path, **options) as swarm:
-        with trio.fail_after(120):
-            async with swarm.peer("alice", RandomWalk(0)) as alice:
-                async with swarm.peer("carol", None) as carol:
-                    while carol._ctx.view.member(carol._ctx.store.me) is None or not carol._ctx.store.held:
-                        await carol._ctx.wait_for_change()
-                async with swarm.peer("bob", RandomWalk(1)):
-                    await alice.wait_for_round(0)
-                    async with swarm.peer("carol", None) as carol:
-                        await carol.wait_for_round(0)
-                        assert carol.head == alice.head
-                        assert 0 < carol._ctx.fetcher.arrivals.bytes_transferred <= max_share * INITIAL["w"].nbytes
+    options["grace"] = 1  # Carol stays away, so the round waits for this long.
+    async with (
+        open_quick_swarm(INITIAL, NAMES[:3], rounds=1, folder=tmp_path, **options) as swarm,
+        swarm.peer("alice", RandomWalk(0)) as alice,
+    ):
+        async with swarm.peer("carol", None) as carol:
+            while carol._ctx.view.member(carol._ctx.store.me) is None or not carol._ctx.store.held:
+                await carol._ctx.wait_for_change()
+        async with swarm.peer("bob", RandomWalk(1)):
+            await alice.wait_for_round(0)
+            async with swarm.peer("carol", None) as carol:
+                await carol.wait_for_round(0)
+                assert carol.head == alice.head
+                assert 0 < carol._ctx.fetcher.arrivals.bytes_transferred <= max_share * INITIAL["w"].nbytes
 
 
 @pytest.mark.parametrize("rule", ["coordinate_median", "trimmed_mean"])

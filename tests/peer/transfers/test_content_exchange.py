@@ -5,7 +5,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
-import trio
 from libp2p.custom_types import TProtocol
 from multiaddr import Multiaddr
 
@@ -57,23 +56,22 @@ class Node:
 @asynccontextmanager
 async def pair(folder: Path, *announce: str, connected: bool = True) -> AsyncIterator[tuple[Node, Node]]:
     """Run two members, of which the first announces the given addresses."""
-    with trio.fail_after(30):
-        async with AsyncExitStack() as stack:
-            nodes = []
-            for name, told in (("a", announce), ("b", ())):
-                secret, store = Key.from_seed(name).secret, EmbeddedStore(folder / name)
-                stack.callback(store.close)
-                host = await stack.enter_async_context(open_host(secret, announce=told))
-                tls = await stack.enter_async_context(open_tls_connection_manager(host, secret))
-                tls.serve(store, LiveRegistry())
-                nodes.append(Node(host, tls, store))
-            a, b = nodes
-            members = frozenset([a.host.address, b.host.address])
-            a.tls.set_members(members)
-            b.tls.set_members(members)
-            if connected:
-                await connect(a, b)
-            yield a, b
+    async with AsyncExitStack() as stack:
+        nodes = []
+        for name, told in (("a", announce), ("b", ())):
+            secret, store = Key.from_seed(name).secret, EmbeddedStore(folder / name)
+            stack.callback(store.close)
+            host = await stack.enter_async_context(open_host(secret, announce=told))
+            tls = await stack.enter_async_context(open_tls_connection_manager(host, secret))
+            tls.serve(store, LiveRegistry())
+            nodes.append(Node(host, tls, store))
+        a, b = nodes
+        members = frozenset([a.host.address, b.host.address])
+        a.tls.set_members(members)
+        b.tls.set_members(members)
+        if connected:
+            await connect(a, b)
+        yield a, b
 
 
 async def connect(a, b):

@@ -3,7 +3,6 @@
 import json
 import logging
 import shutil
-import time
 from collections.abc import Callable, Collection
 from contextlib import closing
 from dataclasses import replace
@@ -46,10 +45,8 @@ class Publisher(MemoryStore):
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Poll with a real-time limit, because the store's thread does not use trio's clock."""
-    limit = time.monotonic() + 30
+    """Poll without a virtual deadline, because the store's thread does not use trio's clock."""
     while not condition():
-        assert time.monotonic() < limit
         await trio.sleep(PUBLISH_RETRY_DELAY)
 
 

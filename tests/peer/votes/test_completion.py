@@ -214,8 +214,7 @@ async def test_finished_members_do_not_start_the_grace_period(tmp_path: Path) ->
 async def test_completion_vote_works_over_real_connections(tmp_path: Path) -> None:
     members = {"alice": Finite(1.0, 1), "bob": Finite(1.0, 2)}
     async with open_quick_swarm(start(3), [*members], rounds=ROUNDS, folder=tmp_path, real_layers=True) as swarm:
-        with trio.fail_after(60):
-            check_agreed(swarm, await run_all(swarm, members), 2)
+        check_agreed(swarm, await run_all(swarm, members), 2)
         assert swarm.chain.model.state().stop_reason is StopReason.VOTE
 
 

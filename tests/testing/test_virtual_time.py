@@ -1,0 +1,90 @@
+"""On virtual time, what happens in an in-memory swarm does not depend on how fast the machine computes."""
+
+import math
+import threading
+import time
+
+import pytest
+import trio
+import trio.testing
+
+from swarmp2p import SwarmWaiting, timeouts
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
+from swarmp2p.testing.virtual_time import MAX_STANDSTILL, swarm_time, time_limit
+from tests.peer.swarm_support import Average
+
+
+def compute(seconds):
+    until = time.thread_time() + seconds
+    while time.thread_time() < until:
+        pass
+
+
+def learner(value):
+    average = Average(value)
+    average.weight = 1
+    return average
+
+
+async def test_pauses_are_skipped_and_computing_takes_no_time(autojump_clock):
+    with swarm_time(has_real_io=False):
+        await trio.sleep(3600)
+        with trio.fail_after(MAX_STANDSTILL / 10):
+            await trio.to_thread.run_sync(compute, MAX_STANDSTILL / 3)
+        assert trio.current_time() == pytest.approx(3600, abs=MAX_STANDSTILL / 10)
+
+
+async def test_a_thread_that_blocks_does_not_stop_the_clock(autojump_clock):
+    released = threading.Event()
+    with swarm_time(has_real_io=False):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.to_thread.run_sync, released.wait)
+            await trio.sleep(0.1)
+            released.set()
+
+
+async def test_endless_computing_reaches_a_time_limit(autojump_clock):
+    with swarm_time(has_real_io=False), time_limit(0.1) as scope:
+        while True:
+            await trio.to_thread.run_sync(compute, 0.01)
+    assert scope.cancelled_caught
+
+
+@pytest.mark.parametrize(("has_real_io", "rate"), [(False, 0), (True, 1)])
+async def test_only_real_io_makes_time_real_and_the_clock_is_restored(autojump_clock, has_real_io, rate):
+    with swarm_time(has_real_io=has_real_io):
+        assert autojump_clock.rate == rate
+    assert (autojump_clock.rate, autojump_clock.autojump_threshold) == (0, 0)
+
+
+async def test_a_clock_that_the_test_moves_by_hand_is_left_alone(mock_clock):
+    with swarm_time(has_real_io=False) as virtual:
+        await trio.lowlevel.checkpoint()
+        assert (virtual, mock_clock.rate, mock_clock.autojump_threshold) == (None, 0, math.inf)
+
+
+def test_timeouts_ignore_the_load_only_on_virtual_time(monkeypatch):
+    monkeypatch.setattr(timeouts._load_meter, "factor", lambda: 8.0)
+
+    async def read_factor():
+        with swarm_time(has_real_io=False):
+            return timeouts.load_factor()
+
+    assert trio.run(read_factor, clock=trio.testing.MockClock(autojump_threshold=0)) == 1
+    assert trio.run(read_factor) == 8
+    assert timeouts.load_factor() == 8
+
+
+@pytest.mark.integration
+async def test_the_contract_shares_the_virtual_clock_and_ends_its_grace_period(autojump_clock):
+    names = ["north", "south", "away"]
+    async with open_memory_swarm(learner(1.0), names, rounds=1, min_updates=2, grace=30) as swarm:
+        async with swarm.peer("away", learner(9.0)):
+            pass
+        async with swarm.peer("north", learner(1.0)) as north, swarm.peer("south", learner(3.0)):
+            assert (await north.run()).reason == "max_rounds"
+
+
+def test_skipped_pauses_count_toward_the_timeout():
+    with pytest.raises(SwarmWaiting, match="has not stopped after 5 s"):
+        run_memory_swarm({"north": learner(1.0), "south": learner(3.0)}, rounds=3, every=60, timeout=5)
