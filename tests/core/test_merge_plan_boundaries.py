@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, classify_rate, may_replace
-from swarmp2p.core.merge_plan import MergePlan, _leader_load, advise, coordinators
+from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice, classify_rate, may_replace
+from swarmp2p.core.merge_plan import MergePlan, _leader_load, advise, coordinators, plan_merge
 from swarmp2p.core.types import Status
 from tests.core.builders import CONFIG, a_store, address, collecting, member
 
@@ -31,6 +31,15 @@ def test_a_hub_is_a_helper_unless_it_heads_every_line():
     assert MergePlan(((1, 2),), q=2, hub=1).helper is None
     plan = MergePlan(((0, 2),), q=2, hub=5)
     assert (plan.helper, plan.leader(0), plan.merger_count, plan.rank(2, 0), plan.forwarded) == (5, 5, 2, 1, 0)
+
+
+@pytest.mark.parametrize(("poor", "hub"), [(0b1011, 2), (0b0011, None)])
+def test_the_only_well_connected_member_is_the_hub(poor, hub):
+    assert plan_merge((0, 1, 2, 3), 4, 2, (None,) * 4, PlanAdvice(1, followers=0b1111, poor=poor)).hub == hub
+
+
+def test_repeated_advice_equals_the_earlier_one_despite_its_serial_number():
+    assert PlanAdvice(1, 0b11, 0b1, serial=1) == PlanAdvice(1, 0b11, 0b1, serial=2) != PlanAdvice(1, 0b11, 0, serial=2)
 
 
 @pytest.mark.parametrize(("offline", "indices"), [([], [3]), ([3], [3, 2]), ([2, 3, 4], [3, 2, 4])])

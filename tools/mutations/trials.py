@@ -41,16 +41,11 @@ class Trial:
 
 
 class _Plugin:
-    has_import_failed = False
-
     def pytest_sessionstart(self) -> None:
         # Shrinking a failure takes long, and the health checks can fail on a busy machine.
         phases = (Phase.explicit, Phase.generate)
         settings.register_profile("mutations", settings(), phases=phases, suppress_health_check=list(HealthCheck))
         settings.load_profile("mutations")
-
-    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
-        self.has_import_failed |= report.failed
 
     def pytest_collection_modifyitems(self, items: list[pytest.Function]) -> None:
         items.sort(key=lambda item: hasattr(item.function, "hypothesis"))  # Property tests are the slow ones.
@@ -84,17 +79,16 @@ def _run_in_child(copy: Path, files: Sequence[str], cpu_limit: float, sender: Co
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_LIMIT, MEMORY_LIMIT))
     signal.setitimer(signal.ITIMER_PROF, cpu_limit)
     inherited = set(sys.modules)
-    plugin = _Plugin()
-    status = pytest.main([*PYTEST_OPTIONS, *files], plugins=[plugin])
+    status = pytest.main([*PYTEST_OPTIONS, *files], plugins=[_Plugin()])
     sys.stdout.flush()
+    if status != pytest.ExitCode.OK:  # A mutant can also break an import, even one in conftest.py.
+        sender.send(Trial("failed"))
+        return
     if not Path(sys.modules["swarmp2p"].__path__[0]).is_relative_to(copy):
         raise RuntimeError("The tests have imported swarmp2p from outside the mutated copy.")
-    if status == pytest.ExitCode.OK:
-        own = {path.stem for path in copy.iterdir()}
-        dependencies = tuple(name for name in sys.modules if name not in inherited and name.split(".")[0] not in own)
-        sender.send(Trial("passed", time.process_time(), dependencies))
-    elif status == pytest.ExitCode.TESTS_FAILED or plugin.has_import_failed:
-        sender.send(Trial("failed"))
+    own = {path.stem for path in copy.iterdir()}
+    dependencies = tuple(name for name in sys.modules if name not in inherited and name.split(".")[0] not in own)
+    sender.send(Trial("passed", time.process_time(), dependencies))
 
 
 def preload(modules: Sequence[str]) -> None:
