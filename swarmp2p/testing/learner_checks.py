@@ -37,7 +37,7 @@ def check_learner(
     Args:
         make: A function that returns a new learner for a member's number, which starts at 0. It is called again for
             the restart.
-        timeout: The seconds within which both rounds must finish.
+        timeout: The seconds within which both rounds must finish. Skipped pauses and CPU time count.
         **options: Your app's arguments of `SwarmPeer.create`, such as `metric` and `rule`. `members` defaults to 3. The
             check always merges two rounds of all members' updates, and ignores `every`, `weight`, `content` and `ipfs`.
 

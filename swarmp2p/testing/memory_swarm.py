@@ -23,7 +23,7 @@ from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import KEY_FILE, Home
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
-from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.common.tracebacks import simplify_user_facing_errors, unwrapped
 from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
@@ -188,7 +188,7 @@ class MemorySwarm:
         options.setdefault("invitation", self._invite(name, options.get("weight")))
         virtual = self._virtual_time
         options["virtual_now"] = None if virtual is None else virtual.now
-        with Home.open(self.folder / name) as home:
+        with unwrapped(), Home.open(self.folder / name) as home:
             control = self.chain.control(home.key.address)
             async with (
                 self._open_network(home.key.secret, options.get("network")) as (host, tls),
@@ -307,7 +307,7 @@ async def open_memory_swarm(
     options = arguments.founder_options
     founder = members[0]
     has_own_store = any(options.get(each) is not None for each in ("content", "ipfs"))
-    with swarm_time(has_real_io=real_layers or has_own_store), ExitStack() as stack:
+    with unwrapped(), swarm_time(has_real_io=real_layers or has_own_store), ExitStack() as stack:
         if folder is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="swarmp2p-"))
         folder = expand_user(folder).absolute()
@@ -411,8 +411,8 @@ def run_memory_swarm(
     Args:
         learners: The learner of each member by name, or None for a member that only follows. The first is the founder.
         folder: A directory in which to keep the members' homes, for `load_weights(folder / name)`.
-        timeout: The seconds after which a swarm that has not stopped fails the test. Computing and the skipped
-            pauses count, but waiting for a CPU does not.
+        timeout: The seconds after which a swarm that has not stopped fails the test. Skipped pauses and CPU time
+            count, but waiting for a CPU does not.
         **options: The arguments of `SwarmPeer.create`, with the same defaults. `members` defaults to the number of
             learners. `open_memory_swarm` lists those that have no effect in memory.
 

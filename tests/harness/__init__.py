@@ -1,1 +1,1 @@
-"""The pytest plugins and commands that select, time and guard the tests. See docs/development/testing.md."""
+"""The pytest plugins and commands that select, time and guard the tests."""

@@ -50,7 +50,9 @@ def test_an_imported_marker_fails_its_test_instead_of_hiding_it(pytester, run_ti
 
 def test_an_empty_selection_fails_unless_it_is_allowed(pytester, run_tier):
     pytester.makepyfile(test_a=PLAIN)
-    assert run_tier("integration").ret == pytest.ExitCode.NO_TESTS_COLLECTED
+    result = run_tier("integration")
+    assert result.ret == pytest.ExitCode.NO_TESTS_COLLECTED
+    assert "No selected test belongs to the tier integration" in result.stdout.str()
     assert run_tier("integration", "--allow-no-tests").ret == pytest.ExitCode.OK
 
 

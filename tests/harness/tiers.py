@@ -76,3 +76,16 @@ def pytest_runtest_setup(item):
 def pytest_sessionfinish(session):
     if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and session.config.getoption("--allow-no-tests"):
         session.exitstatus = pytest.ExitCode.OK
+
+
+def pytest_terminal_summary(terminalreporter, exitstatus, config):
+    tier = config.getoption("--tier")
+    if not tier or exitstatus != pytest.ExitCode.NO_TESTS_COLLECTED or config.getoption("--allow-no-tests"):
+        return
+    paths = [config.invocation_params.dir / argument.partition("::")[0] for argument in config.args]
+    if missing := [str(path) for path in paths if not path.exists()]:  # xdist hides pytest's own message.
+        terminalreporter.line(f"There is no file or directory {missing[0]}. Check its spelling.")
+    else:
+        terminalreporter.line(
+            f"No selected test belongs to the tier {tier}. To run tests of any tier, call `python -m pytest` directly."
+        )

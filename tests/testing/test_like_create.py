@@ -185,3 +185,13 @@ async def test_calls_of_earlier_releases_keep_working(tmp_path):
         with pytest.warns(DeprecationWarning, match="`weight`"):
             await run_all(swarm, learners)
     assert learners["a"].mean == pytest.approx(6.0, abs=1e-3)
+
+
+async def test_the_blocks_raise_a_learners_error_without_a_group(autojump_clock):
+    class Failing(Weighted):
+        def train(self, interval):
+            raise ValueError("bad batch")
+
+    with pytest.raises(LearnerFailed, match="bad batch"):
+        async with open_memory_swarm(START, ["a"]) as swarm, swarm.peer("a", Failing(1.0)) as peer:
+            await peer.run()
