@@ -23,7 +23,7 @@ def run_blocking(function: Callable[[], Awaitable[ResultT]]) -> ResultT:
     if not trio.lowlevel.in_trio_task():
         return trio.run(function, clock=clock)
     with ThreadPoolExecutor(1) as pool:
-        return pool.submit(trio.run, function, clock=clock).result()
+        return pool.submit(lambda: trio.run(function, clock=clock)).result()
 
 
 def describe_peers(peers: Mapping[str, SwarmPeer], events: Mapping[str, trio.MemoryReceiveChannel[Event]]) -> str:

@@ -33,7 +33,7 @@ Rounds can follow each other without any pause. A test that sleeps meanwhile mus
 """
 STEP_AFTER_STANDSTILL = 0.1
 
-_current: trio.lowlevel.RunVar["VirtualTime"] = trio.lowlevel.RunVar("virtual_time")
+_current: trio.lowlevel.RunVar["VirtualTime | None"] = trio.lowlevel.RunVar("virtual_time", default=None)
 
 
 class VirtualTime(trio.abc.Instrument):
@@ -60,14 +60,16 @@ class VirtualTime(trio.abc.Instrument):
     @classmethod
     def of(cls, clock: trio.testing.MockClock) -> "VirtualTime":
         """Return the controller of the current event loop, whose clock is `clock`."""
-        if _current.get(None) is None:
-            _current.set(cls(clock))
-        return _current.get()
+        virtual = _current.get()
+        if virtual is None:
+            virtual = cls(clock)
+            _current.set(virtual)
+        return virtual
 
     @staticmethod
     def current() -> "VirtualTime | None":
         """Return the controller that steers the current event loop's clock, if there is one."""
-        virtual = _current.get(None)
+        virtual = _current.get()
         return virtual if virtual is not None and virtual._users else None
 
     def now(self) -> float:
