@@ -2,7 +2,8 @@
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 TOLERATED_SLOWDOWN = 3.0
@@ -12,6 +13,22 @@ MAX_LOAD_FACTOR = 16.0
 SAMPLE_INTERVAL, HALF_LIFE = 0.25, 10.0
 MIN_CPU_SECONDS = 0.05
 """The CPU time that is added to the measurement, so that a few late wake-ups of an idle process count for little."""
+_blocks_ignoring_load: list[None] = []
+
+
+@contextmanager
+def ignore_load() -> Iterator[None]:
+    """Keep this process's timeouts from growing with its load within the `with` block, as virtual time requires."""
+    _blocks_ignoring_load.append(None)
+    try:
+        yield
+    finally:
+        _blocks_ignoring_load.pop()
+
+
+def is_load_ignored() -> bool:
+    """Return whether any thread is within an `ignore_load` block."""
+    return bool(_blocks_ignoring_load)
 
 
 def read_scheduler_times() -> tuple[float, float]:

@@ -18,7 +18,7 @@ Example:
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from swarmp2p.cpu_load import LoadMeter
+from swarmp2p.cpu_load import LoadMeter, is_load_ignored
 
 NEAR = 0.25
 """The longest round-trip time, in seconds, for which timeouts are not lengthened."""
@@ -29,7 +29,6 @@ QUEUE_FACTOR = 6
 _queue_conditions: list[Callable[[], bool]] = []
 _assumed_round_trip_times: list[float] = []
 _load_meter = LoadMeter()
-_blocks_ignoring_load: list[None] = []
 
 
 @contextmanager
@@ -64,19 +63,9 @@ def scale_for_latency(seconds: float, round_trip: float | None = None) -> float:
     return seconds * max(1.0, (longest_round_trip_time() if round_trip is None else round_trip) / NEAR)
 
 
-@contextmanager
-def ignore_load() -> Iterator[None]:
-    """Keep this process's timeouts from growing with its load within the `with` block, as virtual time requires."""
-    _blocks_ignoring_load.append(None)
-    try:
-        yield
-    finally:
-        _blocks_ignoring_load.pop()
-
-
 def load_factor() -> float:
     """Return 1, or up to 16 while this process is short of CPU time."""
-    return 1.0 if _blocks_ignoring_load else _load_meter.factor()
+    return 1.0 if is_load_ignored() else _load_meter.factor()
 
 
 def scale_for_load(seconds: float) -> float:

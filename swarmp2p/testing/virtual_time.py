@@ -18,8 +18,7 @@ from contextlib import ExitStack, contextmanager
 import trio
 import trio.testing
 
-from swarmp2p import timeouts
-from swarmp2p.cpu_load import is_another_thread_runnable
+from swarmp2p.cpu_load import ignore_load, is_another_thread_runnable
 from swarmp2p.peer.learner import LearnerThread
 
 SAMPLE_INTERVAL = 0.02
@@ -81,7 +80,7 @@ class VirtualTime(trio.abc.Instrument):
         """Steer the clock during the block. Several such blocks may overlap."""
         if not self._users:
             self._cleanup.enter_context(_set_clock(self._clock, rate=0))
-            self._cleanup.enter_context(timeouts.ignore_load())
+            self._cleanup.enter_context(ignore_load())
             self._cleanup.enter_context(self._sampling())
             trio.lowlevel.add_instrument(self)
             self._cleanup.callback(trio.lowlevel.remove_instrument, self)

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from swarmp2p import timeouts
+from swarmp2p.cpu_load import ignore_load
 
 WATCHDOG_SECONDS = 600
 """The time after which a test counts as hung. The slowest ones need a minute or two on an idle machine."""
@@ -43,5 +43,5 @@ def pytest_collection_modifyitems(items):
 def pytest_runtest_protocol(item):
     """Let timeouts grow with the load, as they do in production, except in tests that control time or compare it."""
     needs_exact_timeouts = item.get_closest_marker("exact_timeouts") or MOCK_CLOCK_FIXTURES & {*item.fixturenames}
-    with timeouts.ignore_load() if needs_exact_timeouts else nullcontext():
+    with ignore_load() if needs_exact_timeouts else nullcontext():
         return (yield)
