@@ -19,6 +19,8 @@ from swarmp2p.dataplane.network.interface import Stream
 from swarmp2p.dataplane.network.tcp import enable_keepalive
 from tests.dataplane.network.host_support import key
 
+pytestmark = pytest.mark.exact_timeouts
+
 MARS = 4800.0
 UNSCALED = {"NEAR", "QUEUE_FACTOR", "IPFS_CONNECT", "IPFS_ANSWER", "SIGNER"}
 """Constants that are not timeouts, or that apply to services on the member's own machine."""

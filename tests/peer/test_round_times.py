@@ -138,10 +138,9 @@ def test_a_quiet_peer_has_no_timer_and_a_model_from_before_the_start_is_no_round
     trio.run(measure, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-async def test_a_running_call_of_the_learner_counts_as_busy(monkeypatch):
+async def test_a_running_call_of_the_learner_counts_as_busy():
     now = [0.0]
-    monkeypatch.setattr("swarmp2p.peer.learner.time", Fake(monotonic=lambda: now[0]))
-    thread = LearnerThread(Average(1.0))
+    thread = LearnerThread(Average(1.0), clock=lambda: now[0])
 
     def work(_):
         now[0] += 2

@@ -2,6 +2,7 @@
 
 import socket
 
+import pytest
 import trio
 import trio.testing
 from trio.testing import MockClock
@@ -99,6 +100,7 @@ async def test_close_idle_keeps_the_most_recently_used_connections(join: Join) -
     links.close()
 
 
+@pytest.mark.exact_timeouts
 async def test_redial_after_a_slow_failure_does_not_block_callers(join: Join) -> None:
     slow = SlowPeer(join)
 

@@ -288,6 +288,7 @@ async def test_source_of_corrupt_data_is_logged_and_banned(
         await fetcher.fetch_file(hash_bytes(b"more").digest, 4)
 
 
+@pytest.mark.exact_timeouts
 async def test_error_lists_why_each_source_failed(make: Make, nursery: trio.Nursery) -> None:
     mine = make("mine")
     peers = {ORIGIN: silent, OTHER: ContentServer(make("other")).serve}

@@ -132,6 +132,7 @@ async def test_fetch_falls_back_to_streams_if_the_peer_rejects_our_certificate(
     links.close()
 
 
+@pytest.mark.exact_timeouts
 @pytest.mark.usefixtures("no_jitter")
 async def test_redial_uses_exponential_backoff(join: Join) -> None:
     """The first retry is quick, because in a new swarm the peer may not have seen our membership yet."""
