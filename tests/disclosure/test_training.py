@@ -97,6 +97,7 @@ def test_a_model_that_no_site_could_train_says_so():
     assert ["consent" in failure for failure in sites[0].failures_] == [True]
 
 
+@pytest.mark.integration
 def test_a_site_that_only_evaluates_hides_nobody_in_secure_aggregation():
     def fit(large):
         sites = [make_learner(*simulate_site(200 if seed < large else 5, seed)) for seed in range(large + 1)]
@@ -116,6 +117,7 @@ def test_more_columns_than_patients_need_an_answer():
     assert not any(each["scaler.mean"].any() for each in send(make_learner(*site, stay_out=True), rounds=3))
 
 
+@pytest.mark.integration
 def test_the_model_names_the_classes_and_columns_that_a_site_left_out():
     x, y = simulate_site()
     y[:9] = 2

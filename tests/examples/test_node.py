@@ -237,6 +237,7 @@ def test_readings_differ_by_device_and_are_the_same_each_time() -> None:
     assert readings(1) == readings(1) != readings(2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("physical", [False, True])
 def test_a_swarm_learns_in_any_units_and_column_order(tmp_path: Path, physical: bool) -> None:
     paths = [write_table(tmp_path / f"{device}.csv", table_of(device, physical=physical)) for device in range(3)]

@@ -47,6 +47,7 @@ def start(tmp_path):
     return run
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_file_of_each_release_keeps_its_meaning(tmp_path, start, release):
     (tmp_path / "released_run").write_text(released_file("028d8fb2", "run"))

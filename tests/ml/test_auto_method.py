@@ -41,6 +41,7 @@ def test_momentum_grows_with_steady_progress_and_ends_with_it(tmp_path):
     assert weights[:3] == pytest.approx([1001, 1002.5, 1004.625])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("remaining", [-0.9, -0.6, -0.3, 0.0, 0.5, 0.9])
 def test_it_converges_wherever_averaging_does(tmp_path, remaining):
     """Training leaves that share of the distance to the optimum. A fixed momentum of 0.9 diverges below -0.36."""

@@ -94,12 +94,10 @@ def worst_loss_of_a_healthy_device(seed, **options):
     return np.delete(clean_accuracies(devices) - accuracies, faulty, axis=1).max()
 
 
-@pytest.mark.parametrize(
-    ("count", "masked"),
-    [(10, False), *(pytest.param(60, masked, marks=pytest.mark.integration) for masked in (False, True))],
-)
-def test_no_bad_reading_costs_a_healthy_device_three_points(count, masked):
-    assert max(worst_loss_of_a_healthy_device(seed, masked=masked) for seed in range(count)) <= 0.03
+@pytest.mark.integration
+@pytest.mark.parametrize("masked", [False, True])
+def test_no_bad_reading_costs_a_healthy_device_three_points(masked):
+    assert max(worst_loss_of_a_healthy_device(seed, masked=masked) for seed in range(60)) <= 0.03
 
 
 def test_the_same_readings_ruin_a_fleet_without_the_guard():
@@ -180,6 +178,7 @@ def test_different_sites_learn_an_unscaled_target_from_zero(column, sites, maske
     assert 1 - np.mean((x @ model - y) ** 2) / y.var() > 0.45
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("masked", [False, True])
 def test_sites_with_different_classes_and_large_first_updates_lose_only_two_rounds(masked):
     x, y = load_digits(return_X_y=True)

@@ -30,6 +30,7 @@ def test_builtin_policies_pass_the_conformance_check(policy: RewardPolicy) -> No
     check_reward_policy(policy)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("policy", ALL, ids=lambda policy: policy.name)
 @given(pot=amounts, included=entries)
 @settings(max_examples=60)

@@ -134,12 +134,14 @@ def test_a_simulation_hears_the_last_of_twenty_members(report):
     assert (history.best_round, len(history.rounds)) == (2, 3)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("report", ["metric", "votes"])
 async def test_an_early_record_of_one_member_does_not_block_later_models(tmp_path, report):
     scores = [[0.5, 0.9, 0.4, 0.6], [0.5, 0.4, 0.9, 0.6]]
     assert await choose(tmp_path, scores, report=report) == [4, 4]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("report", ["metric", "votes"])
 async def test_a_member_with_a_perfect_score_blocks_neither_its_partner_nor_the_stop(tmp_path, report):
     scores = [[1.0] * 7, [0.4, 0.5, 0.7, 0.6, 0.6, 0.6, 0.6]]

@@ -80,6 +80,7 @@ def test_review_opens_with_one_page_and_ends_with_the_technical_lists(review):
     assert all(text in appendix and text not in body for text in ("`ptrace`", "| `/usr` |", "Listening ports"))
 
 
+@pytest.mark.integration
 def test_review_says_that_members_learn_the_speed_of_the_site(review):
     (row,) = (line for line in review().splitlines() if "upload rate" in line)
     assert "validates and trains" in row

@@ -63,6 +63,7 @@ def test_a_change_to_any_part_of_the_state_is_refused(present):
             learners[1].set_weights(forged)
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("follow from the previous totals")
 @pytest.mark.parametrize(
     ("create", "key"), [(lambda: three(REGRESSION), "regression.state.fits"), (make_cox, "state.coefficients")]
@@ -127,6 +128,7 @@ def test_a_cox_model_that_false_sums_have_made_steep_gets_no_sums(setting, key):
     assert merge(learners[1:2], play(learners, 3))["survival.sums.cox.overflows"].any()
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("nearly all weight on fewer rows")
 @pytest.mark.parametrize(
     ("analysis", "section", "changes", "key"),
@@ -206,6 +208,7 @@ def test_sites_whose_solvers_differ_in_the_last_bits_accept_each_other(monkeypat
         assert read_statistics(play([*make_learners(table, analysis).values()], 12)).errors == {}
 
 
+@pytest.mark.integration
 @pytest.mark.enforces("misstate whether it agrees to be described")
 @pytest.mark.parametrize(
     ("agreeing", "choices"), [(1, [0, 0, 0, 0]), (1, [0, 0, 0, 1]), (-2, [-2, 0, 0, 0]), (-2, [-1, -1, 0, 0])]

@@ -49,6 +49,7 @@ def test_a_draft_names_the_columns_that_it_leaves_out_and_a_refusal_names_them_a
     assert "Combine" not in refusal
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("table", "line", "accepted"),
     [

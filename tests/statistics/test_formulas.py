@@ -162,6 +162,7 @@ def test_an_invalid_formula_is_explained(formula, message):
         fit(formula)
 
 
+@pytest.mark.integration
 @settings(max_examples=150)
 @given(
     st.lists(

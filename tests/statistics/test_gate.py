@@ -98,6 +98,7 @@ def test_a_small_share_needs_consent_and_enough_patients_outside_any_site(counts
     assert reason in withheld.get("regression:rare", "")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "formula", ["smoker * rare", "age * rare", "age * dose", "dose", "rcs(age, [198, 199, 200])", "I(huge ** 2)"]
 )
@@ -144,6 +145,7 @@ def test_results_by_site_get_no_small_share_and_hide_none():
     assert "cohort 'age'" in judge(sparse, {1: {"shares_by_site": True}}, cohort={})
 
 
+@pytest.mark.integration
 def test_a_site_without_a_column_withholds_only_the_model_that_needs_it():
     table = PATIENTS.assign(age=PATIENTS.age.mask(PATIENTS.site == 0))
     learners = make_learners(table, GATED + COHORT + REGRESSION + 'models.plain = "smoker"')

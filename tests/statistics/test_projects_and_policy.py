@@ -220,6 +220,7 @@ def test_the_review_says_what_is_computed_and_disclosed(store):
     assert "A malicious training script can leak records" in edited
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("additions", "policy", "reason"),
     [
@@ -310,6 +311,7 @@ def test_a_version_in_quotation_marks_is_explained():
         AnalysisFiles.from_program({"analysis.toml": b'version = "2"', "data.toml": b'fields = [{ name = "a" }]'})
 
 
+@pytest.mark.integration
 def test_only_a_person_decides_about_small_groups_and_hears_of_them_before_the_question(store):
     PATIENTS[COLUMNS].assign(ill=PATIENTS.index < 4).to_csv(store.site.path / "data/patients.csv", index=False)
     study = receive(store, *draft(store, {"program/analysis.toml": ("[cohort]", "version = 3\n[cohort]")}))

@@ -254,6 +254,7 @@ def test_a_sound_learner_passes_with_its_apps_settings(options):
     check_learner(Weighted, **options)
 
 
+@pytest.mark.integration
 def test_a_learner_that_exchanges_files_passes(tmp_path):
     check_learner(lambda number: InFiles(number, tmp_path / f"{number}.safetensors"), rule="fedavgm")
 

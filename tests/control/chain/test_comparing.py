@@ -220,6 +220,7 @@ async def test_client_specific_fields_are_ignored_in_comparisons() -> None:
     ] == "0x1"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(40))
 async def test_two_colluders_among_five_cannot_falsify_the_state(seed: int, autojump_clock: MockClock) -> None:
     chance = random.Random(seed)

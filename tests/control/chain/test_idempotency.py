@@ -99,6 +99,7 @@ async def test_repeating_a_completed_command_pays_again(tmp_path: Path) -> None:
     assert paid(pool) == [b"100"] * 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("method", "answer", "delivered"),
     [

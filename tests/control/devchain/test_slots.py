@@ -8,6 +8,7 @@ from trie import HexaryTrie
 from swarmp2p.control.devchain.embedded.interpreter import trie_lookup
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("length", [2, 32])
 @pytest.mark.parametrize("count", [1, 2, 300])
 def test_trie_lookup_matches_py_evm(count: int, length: int) -> None:

@@ -390,6 +390,7 @@ def drafts(draw: st.DrawFn) -> Manifest:
     )  # fmt: skip
 
 
+@pytest.mark.integration
 @settings(max_examples=25)
 @given(drafts())
 def test_draft_round_trips(draft: Manifest) -> None:
@@ -608,6 +609,7 @@ def test_any_text_gives_a_usable_manifest_or_a_short_config_error() -> None:
             assert not manifest.founded or manifest.config()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("line", ["a.", "[", "9", "[t{}" + ".a" * 15 + "]\n", "k{} = []\n"])
 @pytest.mark.parametrize("count", [250, 4000, 60_000])
 def test_hostile_manifest_is_refused_in_bounded_memory(line: str, count: int) -> None:

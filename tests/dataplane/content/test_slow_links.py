@@ -66,6 +66,7 @@ async def test_slow_source_times_out_only_if_a_pause_exceeds_the_stall_timeout(
         store.close()
 
 
+@pytest.mark.integration
 async def test_two_fetchers_download_each_chunk_of_a_slow_source_once(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:

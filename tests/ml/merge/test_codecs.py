@@ -98,6 +98,7 @@ def test_sparse_codec_keeps_the_largest_of_each_32_elements(tmp_path: Path) -> N
     assert update.stat().st_size - len(read_schema(update).head) < 0.012 * 4 * count + 24
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("wire", DENSE)
 def test_small_changes_add_up_by_error_feedback(wire: str, tmp_path: Path) -> None:
     """Each change is far below the codec's resolution, so it would be lost without error feedback."""
@@ -138,6 +139,7 @@ def test_residual_can_be_overwritten_in_place(wire: str, tmp_path: Path) -> None
     assert (tmp_path / "again").read_bytes() == (tmp_path / "update").read_bytes()
 
 
+@pytest.mark.integration
 def test_resubmitted_weights_converge_without_overshooting(tmp_path: Path) -> None:
     """Two members that have finished training submit the same weights in every round."""
     goals = np.random.default_rng(1).normal(size=(2, 2048)).astype(np.float32)

@@ -45,6 +45,7 @@ def test_example_rule_has_an_id_and_computes_the_documented_result(lookahead: Ru
     assert list(merged_values(rule_from_draft("lookahead;alpha=0.25"), vectors, [1, 3], [head])) == [0.625, 3.25]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("wire", sorted(UPDATE_CODECS_BY_NAME))
 def test_example_rule_works_with_every_codec_and_chunk_order(lookahead: Rule, wire: str) -> None:
     rule, model = rule_from_draft(f"lookahead;wire={wire}"), canonical_model_file_schema(MIXED)

@@ -151,6 +151,7 @@ def in_groups(files: Sequence[Path]) -> list[Path]:
     return [update(files, member, masks(member, group_of[member]), 2) for member in range(4)]
 
 
+@pytest.mark.integration
 def test_masking_in_groups_gives_the_same_mean(files: list[Path]) -> None:
     whole = merged(files, [update(files, member, ()) for member in range(4)])
     apart = merged(files, in_groups(files), "weighted_mean/1;group=2;range=2.0;top=4000;wire=masked", GROUPS)

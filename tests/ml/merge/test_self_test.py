@@ -39,6 +39,7 @@ def test_self_test_passes_and_is_cached() -> None:
     assert verify_merge_kernels.cache_info().misses == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", sorted(mean_kernels.MEAN_KERNELS_BY_DTYPE))
 def test_expected_digests_match_the_reference(dtype: str) -> None:
     inputs = [generate_random_test_elements(dtype, position) for position in range(3)]

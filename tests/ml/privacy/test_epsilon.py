@@ -58,6 +58,7 @@ def test_insufficient_noise_is_distinguished_from_an_exhausted_budget(
     assert "is exhausted" not in caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rate", [0.01, 0.5, 1.0])
 @pytest.mark.usefixtures("coarse_accounting")
 def test_low_noise_shortcut_does_not_reject_an_affordable_step(rate: float) -> None:

@@ -26,6 +26,7 @@ def with_notes(notes, separator=",", position=2):
     return "".join(separator.join(cells) + "\r\n" for cells in rows)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("_blocks")
 @pytest.mark.parametrize(("separator", "position"), [("\t", 2), (",", 0), (";", 1)])
 @pytest.mark.parametrize(

@@ -249,6 +249,7 @@ CATEGORIES = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_sorted", [True, False])
 @pytest.mark.parametrize("key", ["patient_id", "days"])
 @pytest.mark.parametrize("words", CATEGORIES)

@@ -22,6 +22,7 @@ def sides(patients, **options):
     return found.tolist()
 
 
+@pytest.mark.integration
 @settings(max_examples=100)
 @given(before=st.lists(IDENTIFIERS, min_size=1), added=st.lists(IDENTIFIERS), options=OPTIONS, data=st.data())
 def test_no_patient_changes_sides_under_any_edit_of_the_other_rows(before, added, options, data):

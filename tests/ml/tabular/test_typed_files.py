@@ -31,6 +31,7 @@ PATIENTS = pd.DataFrame(
 SEX = '{ name = "a", type = "string", categories = ["male", "female"], codes = { 1 = "male", 2 = "female" } }'
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("suffix", SUFFIXES[1:])
 def test_every_format_gives_the_draft_and_the_model_input_of_the_csv_file(tmp_path, suffix):
     expected_fields, _, expected = draft_fields(save(PATIENTS, tmp_path / "t.csv"))

@@ -50,6 +50,7 @@ async def best_after_training(swarm, learner, name="alice"):
     return load_file(exported)["mean"][0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("sign", [{"rows": 20}, {"data_version": 2}])
 @pytest.mark.parametrize(("new_data", "best"), [({"optimum": 4, "noise": 99}, 4), ({"noise": 0}, 3)])
 async def test_announced_data_counts_at_once_whether_it_is_harder_or_easier(tmp_path, sign, new_data, best):
@@ -66,6 +67,7 @@ async def test_unannounced_data_neither_freezes_the_best_model_nor_stops_the_swa
         assert await best_after_training(swarm, Stepping(optimum=3, later={"optimum": 7, "noise": 50})) == best
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("optimum", "extra"), [(9, 0), (1, 3)])
 async def test_fixed_data_is_rarely_evaluated_twice(tmp_path, optimum, extra):
     learner = Stepping(optimum)
@@ -83,6 +85,7 @@ async def test_a_stateful_evaluation_never_sees_an_earlier_model(tmp_path):
     assert learner.evaluated == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("optimum", "noise"), [(1, 0), (8, 50)])
 async def test_a_restarted_member_scores_the_best_model_again(tmp_path, optimum, noise):
     async with swarm_of(tmp_path, 9) as swarm:
@@ -100,6 +103,7 @@ async def test_a_swarm_that_is_reopened_for_new_data_exports_the_new_model(tmp_p
         assert await best_after_training(swarm, Stepping(optimum=3, noise=50)) == 3
 
 
+@pytest.mark.integration
 async def test_a_member_without_the_best_model_fetches_it(tmp_path):
     async with swarm_of(tmp_path, 7, ("alice", "bob")) as swarm, trio.open_nursery() as nursery:
         nursery.start_soon(best_after_training, swarm, Stepping(optimum=1))
