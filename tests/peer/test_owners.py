@@ -232,7 +232,7 @@ async def test_a_node_key_is_replaced_while_rounds_go_on(
         await check_key_is_revoked(all_, stolen, paid.keys[0])
         merged = (await swarm.contract.state()).merged_rounds
         await swarm.until(
-            lambda view: view.merged_rounds > merged and included(view, new) and view.included.bit_count() == 4, 600
+            lambda view: view.merged_rounds > merged and included(view, new) and view.included.bit_count() == 4
         )
         await check_governance_needs_owner(swarm.open["new"], owner.account.address)
         assert (await swarm.contract.addresses())[new.address] == tuple(swarm.open["new"].multiaddrs)
