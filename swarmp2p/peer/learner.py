@@ -303,7 +303,7 @@ class LearnerThread:
 
     @property
     def has_running_calls(self) -> bool:
-        """Whether the event loop has yet to learn of the end of a call, even one whose caller was cancelled."""
+        """Whether a call is running or its result is still on its way, even if its caller was cancelled."""
         return self._limiter.borrowed_tokens > 0
 
     @property
