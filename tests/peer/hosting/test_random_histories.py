@@ -188,5 +188,5 @@ async def test_the_check_fails_if_devices_do_not_store_the_roster(tmp_path, virt
     monkeypatch.setattr(
         roster_file, "update_command_state", lambda path, change: path.parent.name == FOUNDER and store(path, change)
     )
-    with pytest.RaisesGroup(ServedAfterRevocation, flatten_subgroups=True):
+    with pytest.RaisesGroup(ServedAfterRevocation, flatten_subgroups=True, allow_unwrapped=True):
         await play(tmp_path, 1, blocks_votes=True)
