@@ -5,7 +5,7 @@ invites a member and `join` takes that ticket. `load_weights` reads a merged mod
 
 `SwarmCallback` integrates with PyTorch loops,
 `SwarmTrainerCallback` with the Hugging Face Trainer, and `SwarmLightningCallback` with Lightning. `NestedPeer` is for a
-member whose swarm is itself a member of another swarm.
+member whose swarm is itself a member of another swarm. `AutoLearner` gives your own learner the training method `auto`.
 
 `simulate` runs a whole swarm in one process. The training script in a project directory reads its data with `read_table`,
 selects its samples in a simulation with `partition_indices`, and trains with `run_learner`. In a study, `run_config`
@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from swarmp2p.ml.privacy.budget import PrivacyBudget
     from swarmp2p.ml.tabular.patient_split import split_patients
     from swarmp2p.peer import BlockingSwarmPeer, Contribution, Event, Learner, Result, Round, Status, SwarmPeer
+    from swarmp2p.peer.auto_learner import AutoLearner
     from swarmp2p.peer.events import MergedModel
     from swarmp2p.peer.hosting.keywords import Terms
     from swarmp2p.peer.hosting.membership_report import MemberInfo, Order
@@ -86,6 +87,7 @@ if TYPE_CHECKING:
 __version__ = _VERSION
 
 __all__ = [
+    "AutoLearner",
     "BlockingNestedPeer",
     "BlockingSwarmPeer",
     "ChainUnreachable",
@@ -140,6 +142,7 @@ __all__ = [
 
 _MODULE_BY_EXPORTED_NAME = (
     {
+        "AutoLearner": "swarmp2p.peer.auto_learner",
         "PrivacyBudget": "swarmp2p.ml.privacy.budget",
         "SampleScores": "swarmp2p.ml.case_scores",
         "ClassificationResults": "swarmp2p.ml.cases",

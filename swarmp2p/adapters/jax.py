@@ -11,7 +11,9 @@ from swarmp2p.adapters.keywords import LoopKeywords
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
+from swarmp2p.peer.auto_learner import AutoModel
 
 Tree = TypeVar("Tree")
 
@@ -23,6 +25,8 @@ class JaxModel(LoopModel):
     Args:
         weights: The pytree of weights. Merging replaces the `weights` attribute with a new pytree.
     """
+
+    trains_plain_network = True
 
     def __init__(self, weights: Any = None) -> None:
         self.weights = weights
@@ -60,16 +64,18 @@ class JaxModel(LoopModel):
         self.weights = jax.tree.unflatten(jax.tree.structure(self.weights), merged)
 
 
-def save_initial_model(weights: Any, path: str | Path, **names: Any) -> None:
+def save_initial_model(weights: Any, path: str | Path, *, method: str = "fedavg", **names: Any) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
     Args:
         weights: The pytree of weights, in the structure that the members' training steps return.
         path: The file to write.
+        method: The members' training method, `"fedavg"` or `"auto"`.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
     """
-    write_weights(WeightsWithMetadata(JaxModel(weights).get_weights(), **names), path)
+    model = JaxModel(weights) if require_general_method(method, "JAX").is_plain else AutoModel(JaxModel(weights))
+    write_weights(WeightsWithMetadata(model.get_weights(), **names), path)
 
 
 class SwarmCallback:
@@ -80,6 +86,8 @@ class SwarmCallback:
     Args:
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         evaluate: A function that takes merged weights and returns the manifest's metric, or several metrics by name.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `weight`, and of `SwarmPeer.open`.
 
     Example:
@@ -99,11 +107,12 @@ class SwarmCallback:
         manifest: str | Path | None = None,
         *,
         evaluate: Callable[[Any], Any] | None = None,
+        method: str = "fedavg",
         **options: Unpack[LoopKeywords],
     ) -> None:
         self._model = JaxModel()
         require_callable("evaluate", evaluate)
-        arguments: dict[str, Any] = {**options}
+        arguments: dict[str, Any] = {**options, "method": method}
         if evaluate is not None:
             arguments["evaluate"] = lambda: evaluate(self._model.weights)
         self.loop = TrainingLoop(manifest, self._model, **arguments)

@@ -8,6 +8,7 @@ import numpy as np
 
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors
 from swarmp2p.ml.auto_method.local_training import AdamState, AutoTraining
+from swarmp2p.ml.auto_method.second_moments import Block, BlockReader, iter_blocks
 from swarmp2p.ml.merge.floats import TensorElementArray
 
 
@@ -32,9 +33,18 @@ class _KerasAccess:
     def tensor(self, name: str) -> Any:
         return self._variables[name]
 
-    def adam_state(self, name: str) -> AdamState | None:
+    def _find_optimizer(self) -> Any:
         optimizer = getattr(self._model, "optimizer", None)
-        optimizer = getattr(optimizer, "inner_optimizer", optimizer)  # Mixed precision wraps it.
+        return getattr(optimizer, "inner_optimizer", optimizer)  # Mixed precision wraps it.
+
+    def list_adaptive_optimizers(self) -> dict[str, list[str]]:
+        optimizer = self._find_optimizer()
+        if optimizer is None or isinstance(optimizer, keras.optimizers.SGD) or not self.read(optimizer.iterations):
+            return {}
+        return {type(optimizer).__name__: [*self._variables]}
+
+    def adam_state(self, name: str) -> AdamState | None:
+        optimizer = self._find_optimizer()
         if not isinstance(optimizer, keras.optimizers.Adam | keras.optimizers.Nadam) or not optimizer.built:
             return None
         index = optimizer._trainable_variables_indices.get(optimizer._var_key(self._variables[name]))
@@ -43,9 +53,13 @@ class _KerasAccess:
             return None
         return AdamState(optimizer._momentums[index], optimizer._velocities[index], 1 - optimizer.beta_2**steps)
 
-    def read(self, tensor: Any) -> TensorElementArray:
-        values = keras.ops.convert_to_numpy(tensor)
+    def read(self, tensor: Any, block: Block = ()) -> TensorElementArray:
+        values = keras.ops.convert_to_numpy(tensor[block] if block else tensor)
         return np.asarray(values, np.float64 if values.dtype == np.float64 else np.float32)
 
-    def write(self, tensor: Any, values: TensorElementArray) -> None:
-        tensor.assign(values)
+    def write(self, tensor: Any, values: BlockReader) -> None:
+        # Keras can only assign a whole variable, because JAX's arrays are immutable.
+        whole = np.empty(tensor.shape, np.float64 if tensor.dtype == "float64" else np.float32)
+        for block in iter_blocks(tensor.shape):
+            whole[block] = values(block)
+        tensor.assign(whole)

@@ -13,6 +13,7 @@ from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
+from swarmp2p.peer.auto_learner import GeneralMethods
 
 
 class ArrayDictModel(LoopModel):
@@ -36,7 +37,8 @@ class ArrayDictModel(LoopModel):
 
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the arrays, by name."""
-        return self._description.with_weights({name: array.copy("K") for name, array in self.view_weights().items()})
+        weights = WeightsWithMetadata(self.view_weights())
+        return weights.with_weights({name: array.copy("K") for name, array in weights.items()})
 
     def view_weights(self) -> dict[str, NDArray[Any]]:
         """Return the arrays by name, without copying them."""
@@ -77,6 +79,8 @@ class SwarmCallback(TrainingLoop):
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         weights: The model's arrays by name. Merged values are written in place, so other references to the arrays see
             them too. A value that cannot be written in place, such as a number, is replaced in the dict.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `weight` and `evaluate`, and of `SwarmPeer.open`.
 
     Raises:
@@ -96,13 +100,15 @@ class SwarmCallback(TrainingLoop):
         self,
         manifest: str | Path | None = None,
         weights: MutableMapping[str, Any] | None = None,
+        *,
+        method: str = "fedavg",
         **options: Unpack[CallbackKeywords],
     ) -> None:
         arrays = ArrayDictModel(require_callback_argument(weights, "weights"))
-        super().__init__(manifest, arrays, **dict[str, Any](options))
+        super().__init__(manifest, arrays, method=method, **dict[str, Any](options))
 
 
-class NumpyLearner(ArrayDictModel):
+class NumpyLearner(GeneralMethods, ArrayDictModel):
     """A learner for `SwarmPeer`, `swarmp2p run` and simulations, built from a dict of arrays and a step function.
 
     Args:
@@ -112,6 +118,8 @@ class NumpyLearner(ArrayDictModel):
         evaluate: A function that takes the weights and returns the manifest's metric on local validation data. With
             `None`, no metrics are reported.
         weight: This member's weight in the merge, usually its number of samples.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
 
     Example:
@@ -130,12 +138,28 @@ class NumpyLearner(ArrayDictModel):
         *,
         evaluate: Callable[[MutableMapping[str, Any]], Any] | None = None,
         weight: int = 1,
+        method: str = "fedavg",
         **names: Any,
     ) -> None:
         super().__init__(weights)
         self._step, self._description = step, WeightsWithMetadata({}, **names)
         self._evaluate = require_callable("evaluate", evaluate)
         self.weight = weight
+        if method != "fedavg":  # A subclass may have an attribute `method` of its own.
+            self.use_method(method)
+
+    def view_weights(self) -> dict[str, NDArray[Any]]:
+        """Return the arrays by name, without copying them, together with the training method's tensors."""
+        weights: dict[str, NDArray[Any]] = self._add_method_tensors(super().view_weights())
+        return weights
+
+    def set_weights(self, weights: Mapping[str, Any]) -> None:
+        """Load merged weights, in place where an array is writable.
+
+        Raises:
+            SchemaMismatch: If an array is unknown to this model or has a different shape.
+        """
+        super().set_weights(self._take_method_tensors(weights))
 
     def train(self, interval: int) -> None:
         """Call the step function `interval` times.
@@ -143,6 +167,7 @@ class NumpyLearner(ArrayDictModel):
         Raises:
             ConfigError: If the step function returns a list, a tuple or an array instead of arrays by name.
         """
+        self._check_method()
         for _ in range(interval):
             step_result = self._step(self.weights)
             if isinstance(step_result, Mapping):

@@ -24,6 +24,7 @@ from swarmp2p.adapters.tensor_selection import require_callable, require_callbac
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
+from swarmp2p.peer.auto_learner import GeneralMethods
 
 _log = logging.getLogger(__name__)
 
@@ -142,6 +143,8 @@ class FittedEstimatorAdapter(LoopModel):
         estimator: A fitted linear model or multilayer perceptron.
     """
 
+    trains_plain_network = True
+
     def __init__(self, estimator: Any) -> None:
         self.estimator = estimator
 
@@ -189,6 +192,8 @@ class SwarmCallback(TrainingLoop):
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         estimator: An estimator that `SklearnLearner` supports, but not a pipeline. It must have been fitted on one
             batch, so that it knows its columns.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `weight` and `evaluate`, and of `SwarmPeer.open`.
 
     Raises:
@@ -205,7 +210,12 @@ class SwarmCallback(TrainingLoop):
     """
 
     def __init__(
-        self, manifest: str | Path | None = None, estimator: Any = None, **options: Unpack[CallbackKeywords]
+        self,
+        manifest: str | Path | None = None,
+        estimator: Any = None,
+        *,
+        method: str = "fedavg",
+        **options: Unpack[CallbackKeywords],
     ) -> None:
         require_averageable_estimator(require_callback_argument(estimator, "estimator"))
         if not hasattr(estimator, "n_features_in_"):
@@ -215,10 +225,12 @@ class SwarmCallback(TrainingLoop):
             )
         attributes = {"columns": "feature_names_in_", "classes": "classes_"}
         defaults: dict[str, Any] = {name: getattr(estimator, attribute, None) for name, attribute in attributes.items()}
-        super().__init__(manifest, FittedEstimatorAdapter(estimator), **defaults | dict[str, Any](options))
+        super().__init__(
+            manifest, FittedEstimatorAdapter(estimator), method=method, **defaults | dict[str, Any](options)
+        )
 
 
-class SklearnLearner(FittedEstimatorAdapter):
+class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
     """A learner for `SwarmPeer`, `swarmp2p run` and simulations that trains a scikit-learn estimator on local data.
 
     The estimator's coefficients are merged, so after training it predicts with the swarm's coefficients. Other state,
@@ -241,6 +253,8 @@ class SklearnLearner(FittedEstimatorAdapter):
             The estimator's `random_state` shuffles the samples in each epoch, unless it has `shuffle=False`.
         evaluate: A function that returns the manifest's metric on local validation data. With `None`, no metrics are
             reported.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
 
     Raises:
         ConfigError: If the estimator cannot be merged, the classes are missing or incomplete, or the estimator was
@@ -262,7 +276,10 @@ class SklearnLearner(FittedEstimatorAdapter):
         classes: Iterable[Any] | None = None,
         batch_size: int | None = None,
         evaluate: Callable[[], Any] | None = None,
+        method: str = "fedavg",
     ) -> None:
+        if method != "fedavg":  # A subclass may have an attribute `method` of its own.
+            self.use_method(method)
         classes = get_pandas_column_categories(y) if classes is None else classes
         self._given_rows = x if isinstance(x, list) or hasattr(x, "iloc") else None
         """The caller's list or DataFrame, until it is found to have been resized in place."""
@@ -302,6 +319,16 @@ class SklearnLearner(FittedEstimatorAdapter):
             vocabulary=self._preprocessing.categories,
         )
 
+    def use_method(self, method: str) -> None:
+        """Switch to the training method `"fedavg"` or `"auto"` before any training. `simulate` calls this."""
+        super().use_method(method)
+        self.trains_plain_network = self.method.is_plain
+
+    def reset_training_state(self) -> None:
+        """Reset a multilayer perceptron's optimizer and the training method. A peer calls this after a rollback."""
+        FittedEstimatorAdapter.reset_training_state(self)
+        GeneralMethods.reset_training_state(self)
+
     def train(self, interval: int) -> None:
         """Call `partial_fit` on the next `interval` batches.
 
@@ -313,6 +340,7 @@ class SklearnLearner(FittedEstimatorAdapter):
                 "The training data passed to SklearnLearner is empty.", "Pass at least one sample in `x` and `y`."
             )
         self._warn_if_resized()
+        self._check_method()
         self._preprocessing.mark_used()
         y = self._y if self._target_scaler is None else self._target_scaler.scale_for_training()
         for start in range(0, interval, BATCHES_PER_PREPROCESSING_CALL):
@@ -349,7 +377,9 @@ class SklearnLearner(FittedEstimatorAdapter):
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the coefficients and of the scalers' statistics, by name."""
         target = {} if self._target_scaler is None else self._target_scaler.get_weights()
-        return self._description.with_weights(super().get_weights() | self._preprocessing.get_weights() | target)
+        own = self._description.with_weights(super().get_weights() | self._preprocessing.get_weights() | target)
+        weights: dict[str, NDArray[Any]] = self._add_method_tensors(own)
+        return weights
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged coefficients and scaler statistics.
@@ -361,6 +391,7 @@ class SklearnLearner(FittedEstimatorAdapter):
             SchemaMismatch: If an array is missing or has a different shape, or the model has other columns or classes.
         """
         self._description.require_same_meaning(weights)
+        weights = self._take_method_tensors(weights)
         super().set_weights(weights)
         self._preprocessing.set_weights(weights)
         if self._target_scaler is not None:

@@ -13,6 +13,7 @@ from swarmp2p.adapters.torch_non_iid_methods import FedAvg
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors
 from swarmp2p.ml.auto_method.local_training import AdamState, AutoTraining
+from swarmp2p.ml.auto_method.second_moments import Block, BlockReader, iter_blocks
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.training_methods import TrainingMethod
@@ -101,11 +102,22 @@ class TorchAutoMethod(FedAvg):
                         return AdamState(*moments, 1 - float(group["betas"][1]) ** float(state["step"]))
         return None
 
-    def read(self, tensor: Tensor) -> TensorElementArray:
-        return tensor.detach().to("cpu", torch.promote_types(tensor.dtype, torch.float32)).numpy()
+    def list_adaptive_optimizers(self) -> dict[str, list[str]]:
+        trained: dict[str, list[str]] = {}
+        for optimizer in self._optimizers:
+            names = [name for name, parameter in self._shared.items() if optimizer.state.get(parameter)]
+            # Optimizers have no common base class for this. An `eps` guards a division by the gradients' size.
+            if names and any("eps" in group or "betas" in group for group in optimizer.param_groups):
+                inner = getattr(optimizer, "optimizer", None) or getattr(optimizer, "original_optimizer", optimizer)
+                trained.setdefault(type(inner).__name__, []).extend(names)
+        return trained
 
-    def write(self, tensor: Tensor, values: TensorElementArray) -> None:
-        tensor.detach().copy_(torch.as_tensor(values))
+    def read(self, tensor: Tensor, block: Block = ()) -> TensorElementArray:
+        return tensor.detach()[block].to("cpu", torch.promote_types(tensor.dtype, torch.float32)).numpy()
+
+    def write(self, tensor: Tensor, values: BlockReader) -> None:
+        for block in iter_blocks(tensor.shape):
+            tensor.detach()[block].copy_(torch.as_tensor(values(block)))
 
 
 def _find_batch_norms(module: torch.nn.Module) -> list[tuple[BatchNormTensors[str], _BatchNorm]]:

@@ -26,8 +26,10 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.tensors import read_weights
+from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.privacy.budget import PrivacyBudget
+from swarmp2p.peer.auto_learner import AutoModel
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
@@ -395,6 +397,8 @@ class TrainingLoop:
             with the same homes and tickets. Defaults to the experiment that the home ran last.
         evaluate: A function that returns the manifest's metric on local validation data, or several metrics by name.
             With `None`, no metrics are reported.
+        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
+            docs/guides/training/non-iid-data.md).
         predict: In a project's training script, a function that applies the model to a table of unlabeled rows for
             `swarmp2p predict`.
         sync_interval: The number of local batches between two merges, as in `SwarmPeer.open`. Defaults to the
@@ -457,6 +461,7 @@ class TrainingLoop:
         approve: Callable[[Terms], bool] | None = None,
         experiment: str | None = None,
         evaluate: EvaluateFunction | None = None,
+        method: str = "fedavg",
         predict: PredictFunction | None = None,
         sync_interval: Any = None,
         timeout: float | None = None,
@@ -477,6 +482,8 @@ class TrainingLoop:
             )
         if after_end not in ("load", None):
             raise ConfigError(f"Invalid value for `after_end`: {after_end!r}.", 'Pass "load" or None.')
+        if not require_general_method(method, "This callback").is_plain:
+            model = AutoModel(model)
         self._model = model
         self._timeout = timeout
         # A project's training script would be restarted if it exited early, and a founder may host the chain.

@@ -343,7 +343,10 @@ class Context:
     async def apply_rule(self) -> MergedModelAdoptionRule:
         """Return the apply rule that this peer follows. It depends on the model, so the latest one must have arrived."""
         agreed = parse_model_adoption_rule(self.manifest.apply)
-        return effective_apply_rule(agreed, self.rule, await self.models.schema(), is_nested=self.is_nested)
+        schema = await self.models.schema()
+        return effective_apply_rule(
+            agreed, self.rule, schema, interval=self.manifest.sync_interval, is_nested=self.is_nested
+        )
 
     def online_members(self) -> frozenset[Address]:
         """Return the other members that are running. In a sparse swarm, this peer has no session with most of them."""

@@ -231,7 +231,7 @@ class LearnerCapabilities:
 
     @property
     def trains_plain_network(self) -> bool:
-        """Whether the learner trains a PyTorch or Keras model with FedAvg, so that `method="auto"` can be suggested."""
+        """Whether the learner is known to train by gradients and with FedAvg, so that `method="auto"` can be suggested."""
         return getattr(self._learner, "trains_plain_network", None) is True
 
     @property

@@ -222,6 +222,7 @@ class MergedModelSequence:
             self._folder / f"merged-{self._merge_count}.safetensors",
         )
         self._merge_count += 1
+        rows = sum(update.weight for update in updates)
         groups = self._mask_groups(len(updates))
         if isinstance(rule.wire, MaskedCodec):
             updates = _cap_masked_weights(updates, groups, rule.wire)
@@ -250,7 +251,8 @@ class MergedModelSequence:
             oldest.unlink()
         if self._terms.apply.heads:
             self.start = self._folder / "start.safetensors"
-            self._terms.apply.extrapolate(self._heads[1 : 1 + self._terms.apply.heads], merged, self.start)
+            ancestors = self._heads[1 : 1 + self._terms.apply.heads]
+            self._terms.apply.extrapolate(ancestors, merged, self.start, rows=rows)
         self.cid = _file_cid(merged)
 
     def _mask_groups(self, members: int) -> Sequence[Sequence[int]]:

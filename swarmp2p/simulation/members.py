@@ -24,12 +24,13 @@ from swarmp2p.ml.merge.tensors import (
     require_weights_match_schema,
     write_weights,
 )
-from swarmp2p.ml.merge.training_methods import TrainingMethod
+from swarmp2p.ml.merge.training_methods import TrainingMethod, require_general_method
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.ml.update_guard import UpdateGuard
 from swarmp2p.ml.update_size import scale_update
+from swarmp2p.peer.auto_learner import AutoLearner
 from swarmp2p.peer.learner import (
     Learner,
     extract_per_case_results,
@@ -407,12 +408,8 @@ class MemberFactory:
                 f"docs/guides/training/non-iid-data.md.",
             )
         if (use_method := LearnerCapabilities(learner).use_method) is None:
-            raise ConfigError(
-                f"{type(learner).__name__} does not support the training method {self.method.name}, which needs "
-                f"access to gradients or layers.",
-                'Use a TorchLearner, or replace `method` with apply="nesterov" (Nesterov momentum '
-                "works with every learner). See docs/guides/training/non-iid-data.md.",
-            )
+            require_general_method(str(self.method), type(learner).__name__)
+            return AutoLearner(learner)
         use_method(str(self.method))
         return learner
 

@@ -46,6 +46,7 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod, parse_training_method
 from swarmp2p.ml.tied_tensors import with_aliases, write_initial_model
+from swarmp2p.peer.auto_learner import AutoLearner
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.learner import is_subprocess_learner, make_deduplicating_warner, require_agreed_privacy_budget
 from swarmp2p.peer.learner_capabilities import LearnerCapabilities
@@ -963,7 +964,7 @@ def _create_swarm(
     genesis = stack.enter_context(initial_model_file(rule, model))
     schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
     limits = should_limit_updates(manifest.settings, manifest.max_rounds)
-    apply_rule = effective_apply_rule(apply_rule, rule, schema, is_nested=is_nested)
+    apply_rule = effective_apply_rule(apply_rule, rule, schema, interval=manifest.sync_interval, is_nested=is_nested)
     terms = ModelMergeSettings(rule, apply_rule, manifest.max_abs, schema, limits)
     return SimulatedSwarm(
         members, factory.fresh_member, manifest, terms, genesis, evaluator, out_of_process, method=method
@@ -997,6 +998,6 @@ def _isolate_evaluator_side_effects(evaluate: ModelEvaluator, seed: int) -> Mode
 
     def isolated(learner: Any) -> Any:
         with rng.activate(), (LearnerCapabilities(learner).evaluating or nullcontext)():
-            return evaluate(learner)
+            return evaluate(learner.__wrapped__ if isinstance(learner, AutoLearner) else learner)
 
     return isolated

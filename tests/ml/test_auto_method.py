@@ -6,33 +6,50 @@ import numpy as np
 import pytest
 
 from swarmp2p.core.errors import SchemaMismatch
+from swarmp2p.ml.auto_method import second_moments
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors, SiteNormalization
 from swarmp2p.ml.auto_method.drift import correct_drift
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
-from swarmp2p.ml.auto_method.second_moments import MomentSummary
-from swarmp2p.ml.merge.method_tensors import MOMENTUM_TENSOR, require_same_method
+from swarmp2p.ml.auto_method.momentum_limits import MAX_ROWS, MomentumBudget
+from swarmp2p.ml.auto_method.second_moments import MomentSummary, iter_blocks
+from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MERGES_TENSOR, MOMENTUM_TENSOR, require_same_method
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_weights
 
 
-def save(path, weight, momentum=0.0):
-    write_weights(
-        {"w": np.float64([weight]), MOMENTUM_TENSOR: np.float32([momentum])}, path, untrained=[MOMENTUM_TENSOR]
-    )
+def save(path, weight, momentum=0.0, budget=None):
+    """Write a model of version 1 of the recipe, or with a `budget` of version 2."""
+    state = {MOMENTUM_TENSOR: np.float32([momentum])} | ({} if budget is None else {BUDGET_TENSOR: np.int64(budget)})
+    write_weights({"w": np.float64([weight]), **state}, path, untrained=[*state])
     return path
 
 
-def run_rounds(folder, train, rounds=30):
+def run_rounds(folder, train, rounds=30, *, budget=None, interval=20, rows=lambda number: 0):
     """Return each merged model of one weight, which starts at 1,000, and the momentum with which it is extrapolated."""
-    models = [save(folder / "first", 1000)] * 2
+    models = [save(folder / "first", 1000, budget=budget)] * 2
     results = []
     start = read_weights(models[0])
     for number in range(rounds):
         weight = train(start["w"][0], number)
-        models.insert(0, save(folder / str(number), weight, start[MOMENTUM_TENSOR][0]))
-        AdaptiveMomentumRule().extrapolate(models[1:3], models[0], folder / "start")
+        models.insert(0, save(folder / str(number), weight, start[MOMENTUM_TENSOR][0], start.get(BUDGET_TENSOR)))
+        AdaptiveMomentumRule(interval).extrapolate(models[1:3], models[0], folder / "start", rows=rows(number))
         start = read_weights(folder / "start")
         results.append((weight, start[MOMENTUM_TENSOR][0]))
     return np.array(results).T
+
+
+def step_forward(weight, _):
+    return weight + 0.1
+
+
+def rebuild(summary, moments, received):
+    """Return the roots that replace the `moments` of the parameter "w", or None."""
+    roots = summary.rebuild("w", moments.__getitem__, 1, np.asarray(received, np.float32))
+    if roots is None:
+        return None
+    whole = np.full(moments.shape, np.nan)
+    for block in iter_blocks(moments.shape):
+        whole[block] = roots.read(block)
+    return whole
 
 
 def test_momentum_grows_with_steady_progress_and_ends_with_it(tmp_path):
@@ -51,7 +68,7 @@ def test_it_converges_wherever_averaging_does(tmp_path, remaining):
 
 @pytest.mark.parametrize("claimed", [-1e30, 1.0, 1e30])
 def test_a_false_momentum_in_the_model_is_bounded(tmp_path, claimed):
-    AdaptiveMomentumRule().extrapolate(
+    AdaptiveMomentumRule(20).extrapolate(
         [save(tmp_path / "old", 1000)], save(tmp_path / "new", 1001, claimed), tmp_path / "out"
     )
     assert 1001 <= read_weights(tmp_path / "out")["w"][0] <= 1001.9
@@ -66,26 +83,58 @@ def test_a_member_starts_against_its_drift_unless_it_has_overshot(tmp_path, trai
     )
 
 
+@pytest.mark.parametrize(("interval", "gain"), [(1, 3), (5, 3), (10, 5), (20, 10), (200, 10)])
+def test_a_short_interval_limits_the_gain_only_in_version_2(tmp_path, interval, gain):
+    settings = {"interval": interval, "rows": lambda _: 10**6}
+    assert run_rounds(tmp_path, step_forward, 7, budget=[0, 0], **settings)[1][-1] == pytest.approx(1 - 1 / gain)
+    assert run_rounds(tmp_path, step_forward, 7, **settings)[1][-1] == pytest.approx(0.9)
+
+
+@pytest.mark.parametrize(("rows", "batches"), [(3, 900), (300, 900), (600, 1800)])
+def test_the_momentum_stands_in_for_three_batches_per_row(tmp_path, rows, batches):
+    _, momenta = run_rounds(tmp_path, step_forward, 16, budget=[0, 0], rows=lambda _: rows)
+    assert sum(20 * momenta / (1 - momenta)) == pytest.approx(batches, rel=0.02)
+    assert momenta[-1] == 0
+
+
+def test_the_budget_grows_with_new_rows_and_does_not_shrink_with_absent_ones(tmp_path):
+    _, momenta = run_rounds(tmp_path, step_forward, 16, budget=[0, 0], rows=lambda number: 900 * (number == 10))
+    assert momenta[9] == 0
+    assert all(momenta[10:] > 0)
+
+
+def test_a_model_that_moves_far_uses_up_the_budget_sooner():
+    assert MomentumBudget(1000, 0).spend(0.5, 20, 0.001) == (0.5, (1000, 7))
+    assert MomentumBudget(1000, 0).spend(0.5, 20, 0.1) == (0.5, (1000, 40))
+    assert MomentumBudget(1000, 980).spend(0.5, 20, 0.1) == (pytest.approx(0.25), (1000, 1000))
+
+
+@pytest.mark.parametrize(("claimed", "valid"), [((-5, -5), (300, 0)), ((2**63 - 1,) * 2, (MAX_ROWS, MAX_ROWS))])
+def test_a_false_budget_in_the_model_is_bounded(claimed, valid):
+    assert MomentumBudget(*claimed).with_rows(0) == valid
+
+
+@pytest.mark.parametrize("block", [1, 3, 12, 1000])
 @pytest.mark.parametrize("shape", [(), (5,), (4, 7), (3, 1, 2, 5)])
-def test_a_product_of_factors_is_rebuilt_exactly(shape):
+def test_a_product_of_factors_is_rebuilt_exactly_in_blocks_of_any_size(monkeypatch, shape, block):
+    monkeypatch.setattr(second_moments, "BLOCK_ELEMENTS", block)
     moments = np.asarray(math.prod(np.indices(shape) + 1.0) * 3.0)
+    assert max(moments[each].size for each in iter_blocks(shape)) <= block
     summary = MomentSummary({"w": shape})
-    sent = summary.summarize("w", moments / 2, 0.5, np.zeros(summary.length))
-    assert summary.rebuild("w", moments, 1, sent) ** 2 == pytest.approx(moments, rel=1e-5)
+    sent = summary.summarize("w", (moments / 2).__getitem__, 0.5, np.zeros(summary.length))
+    assert rebuild(summary, moments, sent) ** 2 == pytest.approx(moments, rel=1e-5)
 
 
 @pytest.mark.parametrize("received", [[0, 1, 1], [-1, 1, 1], [1, 0, 0]])
 def test_an_unusable_summary_is_not_adopted(received):
-    assert MomentSummary({"w": (2,)}).rebuild("w", np.ones(2), 1, np.float32(received)) is None
+    assert rebuild(MomentSummary({"w": (2,)}), np.ones(2), received) is None
 
 
 @pytest.mark.parametrize(
     ("received", "adopted"), [(np.arcsinh(0.1), 0.1), (np.arcsinh(2), 2), (np.arcsinh(4), 1), (1e30, 1)]
 )
 def test_a_member_keeps_its_own_scale_if_the_swarms_is_far_larger(received, adopted):
-    assert MomentSummary({"w": (2,)}).rebuild("w", np.ones(2), 1, np.float32([received, 1, 1])) == pytest.approx(
-        adopted
-    )
+    assert rebuild(MomentSummary({"w": (2,)}), np.ones(2), [received, 1, 1]) == pytest.approx(adopted)
 
 
 @pytest.mark.parametrize("shapes", [[(64, 64), (64,), (10, 64)], [(4, 768), (768, 4)] * 24, [(50_000, 8)]])
@@ -116,4 +165,10 @@ def test_sites_train_the_function_of_the_merged_layer_and_report_the_pooled_vari
 
 def test_a_newer_recipe_is_named():
     with pytest.raises(SchemaMismatch, match="newer version"):
-        require_same_method(*(infer_weights_schema({name: np.ones(1)}) for name in ("w", "swarmp2p.auto/2.momentum")))
+        require_same_method(*(infer_weights_schema({name: np.ones(1)}) for name in ("w", "swarmp2p.auto/3.momentum")))
+
+
+def test_a_learner_that_cannot_reach_its_optimizer_is_told_why_it_cannot_join():
+    own = {"w": np.ones(1), MOMENTUM_TENSOR: np.ones(1)}
+    with pytest.raises(SchemaMismatch, match="PyTorch or Keras"):
+        require_same_method(infer_weights_schema(own), infer_weights_schema(own | {MERGES_TENSOR: np.ones(1)}))

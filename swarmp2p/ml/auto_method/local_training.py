@@ -1,15 +1,19 @@
-"""A learner's part of the method `auto`: what it does before a round's first batch, and what it adds to its update."""
+"""The part of `auto` that needs a network's layers and optimizer: what a PyTorch or Keras learner does before a round's
+first batch, and what it adds to its update.
+"""
 
 import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors, BatchNormValues, SiteNormalization
-from swarmp2p.ml.auto_method.second_moments import MAX_STEP, MomentSummary
+from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
+from swarmp2p.ml.auto_method.second_moments import MAX_STEP, Block, BlockReader, MomentSummary, SharedRoots
 from swarmp2p.ml.merge.floats import TensorElementArray
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, MERGES_TENSOR, MOMENTUM_TENSOR, SECOND_MOMENTS_TENSOR
+from swarmp2p.ml.merge.method_tensors import MERGES_TENSOR, SECOND_MOMENTS_TENSOR
 
 _log = logging.getLogger(__name__)
 
@@ -31,11 +35,14 @@ class NetworkAccess(Protocol):
     def adam_state(self, name: str) -> AdamState | None:
         """Return a parameter's state, or None unless an optimizer of the Adam family has trained it."""
 
-    def read(self, tensor: Any) -> TensorElementArray:
-        """Return a tensor's values in at least single precision, possibly without copying them."""
+    def list_adaptive_optimizers(self) -> Mapping[str, Sequence[str]]:
+        """Return the parameters that each adaptive optimizer has trained, by the name of its class."""
 
-    def write(self, tensor: Any, values: TensorElementArray) -> None:
-        """Overwrite a tensor in place."""
+    def read(self, tensor: Any, block: Block = ()) -> TensorElementArray:
+        """Return the values of a tensor or of a block in at least single precision, possibly without copying them."""
+
+    def write(self, tensor: Any, values: BlockReader) -> None:
+        """Overwrite a tensor in place, one block at a time."""
 
 
 class AutoTraining:
@@ -58,20 +65,17 @@ class AutoTraining:
         self._network = network
         self._summary = MomentSummary(shapes)
         self._layers = {names: SiteNormalization(epsilon) for names, epsilon in batch_norms.items()}
-        self._has_warned = False
+        self._carried = CarriedTensors(
+            {MERGES_TENSOR: np.zeros(1, np.int64), SECOND_MOMENTS_TENSOR: np.zeros(self._summary.length, np.float32)}
+        )
+        self._has_checked_optimizers = False
         self.reset()
 
     def reset(self) -> None:
         """Return to the state before the first model."""
         for layer in self._layers.values():
             layer.reset()
-        self._received: dict[str, TensorElementArray] = {
-            MERGES_TENSOR: np.zeros(1, np.int64),
-            MOMENTUM_TENSOR: np.zeros(1, np.float32),
-            SECOND_MOMENTS_TENSOR: np.zeros(self._summary.length, np.float32),
-        }
-        self._is_plain_model = False
-        self._has_received = False
+        self._carried.reset()
         self._is_training = False
         self._round = 0
         """The number of the merge for which this member trained last."""
@@ -81,61 +85,71 @@ class AutoTraining:
 
     def on_weights_loaded(self, weights: Mapping[str, Any]) -> None:
         self._is_training = False
-        self._has_received |= weights.keys() >= AUTO_TENSORS
-        self._is_plain_model = not self._has_received  # A member may reload an export of its own swarm.
-        if weights.keys() >= AUTO_TENSORS:
-            self._received = {name: np.asarray(weights[name]).copy() for name in AUTO_TENSORS}
+        self._carried.receive(weights)
 
     def before_training(self) -> None:
         """Prepare the network and its optimizer for training from the loaded model. Further calls do nothing."""
-        if self._is_plain_model and not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                'This member has method="auto", but the loaded model was not created with it, so it trains with plain '
-                "FedAvg. The founder chooses the method for each new swarm, in its learner or in save_initial_model()."
-            )
-        if self._is_training or self._is_plain_model:
+        self._carried.warn_if_unused()
+        if self._is_training or self._carried.is_unused(MERGES_TENSOR):
             return
-        merges = int(self._received[MERGES_TENSOR][0])
+        received = self._carried.copy_values()
+        merges = int(received[MERGES_TENSOR][0])
         for names, layer in self._layers.items():
             merged = self._read_layer(names)
             if merges == self._round and names in self._trained:  # A member that was absent keeps its last measure.
                 layer.measure(self._trained[names], merged)
             for name, values in zip(names, layer.to_site(merged), strict=True):
-                self._network.write(self._network.tensor(name), values)
+                self._network.write(self._network.tensor(name), values.__getitem__)
             self._starts[names] = merged, self._read_layer(names)
-        self._adopt_second_moments()
+        for name, part in self._summary.slices.items():
+            self._adopt_second_moments(name, received[SECOND_MOMENTS_TENSOR][part])
         self._trained = {}
         self._round = merges + 1
         self._is_training = True
 
-    def _adopt_second_moments(self) -> None:
+    def _adopt_second_moments(self, name: str, received: TensorElementArray) -> None:
         network = self._network
-        for name, part in self._summary.slices.items():
-            if (state := network.adam_state(name)) is None:
-                continue
-            received = self._received[SECOND_MOMENTS_TENSOR][part]
-            roots = self._summary.rebuild(name, network.read(state.second), state.bias_correction, received)
-            if roots is not None:
-                network.write(state.second, np.square(roots) * state.bias_correction)
-                roots *= MAX_STEP
-                network.write(state.first, np.clip(np.nan_to_num(network.read(state.first)), -roots, roots))
+        if (state := network.adam_state(name)) is None:
+            return
+        roots = self._summary.rebuild(name, partial(network.read, state.second), state.bias_correction, received)
+        if roots is not None:
+            network.write(state.second, lambda block: np.square(roots.read(block)) * state.bias_correction)
+            network.write(state.first, partial(self._limit_first_moments, state, roots))
+
+    def _limit_first_moments(self, state: AdamState, roots: SharedRoots, block: Block) -> TensorElementArray:
+        limit = roots.read(block) * MAX_STEP
+        limited: TensorElementArray = np.clip(np.nan_to_num(self._network.read(state.first, block)), -limit, limit)
+        return limited
 
     def update_tensors(self) -> dict[str, TensorElementArray]:
         """Return the method's own tensors, and those that the update has in place of the network's."""
-        tensors = {name: values.copy() for name, values in self._received.items()}
+        tensors = self._carried.copy_values()
         if not self._is_training:
             return tensors
+        self._warn_of_unshared_moments()
         tensors[MERGES_TENSOR] += 1
         summary = tensors[SECOND_MOMENTS_TENSOR]
         for name, part in self._summary.slices.items():
             if state := self._network.adam_state(name):
-                moments = self._network.read(state.second)
+                moments = partial(self._network.read, state.second)
                 summary[part] = self._summary.summarize(name, moments, state.bias_correction, summary[part])
         for names, layer in self._layers.items():
             self._trained[names] = self._read_layer(names)
             tensors.update(zip(names, layer.to_swarm(*self._starts[names], self._trained[names]), strict=True))
         return tensors
+
+    def _warn_of_unshared_moments(self) -> None:
+        if self._has_checked_optimizers:
+            return
+        for optimizer, names in self._network.list_adaptive_optimizers().items():
+            self._has_checked_optimizers = True
+            if not any(map(self._network.adam_state, names)):
+                _log.warning(
+                    'method="auto" cannot share the moments of the optimizer %s, which can cost accuracy if the sites\' '
+                    "data differ. Its other parts still apply. To share them, use your framework's own Adam or AdamW. "
+                    "See docs/guides/training/non-iid-data.md.",
+                    optimizer,
+                )
 
     def _read_layer(self, names: BatchNormTensors[str]) -> BatchNormValues:
         return BatchNormTensors(*(self._network.read(self._network.tensor(name)).astype(np.float64) for name in names))

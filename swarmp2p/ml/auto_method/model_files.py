@@ -17,7 +17,7 @@ def add_method_tensors(model: Path, like: ModelFileSchema, out: Path, untrained:
     """
     if not uses_auto(like) or uses_auto(schema := read_schema(model)):
         return model
-    tensors = schema.by_name() | {name: like.by_name()[name] for name in AUTO_TENSORS}
+    tensors = schema.by_name() | {each.name: each for each in like.tensors if each.name in AUTO_TENSORS}
     target = canonical_model_file_schema(
         ((each.name, each.dtype, each.shape) for each in tensors.values()), schema.metadata
     )
@@ -29,4 +29,17 @@ def add_method_tensors(model: Path, like: ModelFileSchema, out: Path, untrained:
 
     untrained = tensors.keys() & (untrained or non_trainable_tensor_names(like))
     copy_tensors(model, out, mark_tensors_non_trainable(target, untrained), write_zeros)
+    return out
+
+
+def match_recipe_version(model: Path, like: ModelFileSchema, out: Path) -> Path:
+    """Return `model`, or its copy `out` in the layout `like` if that only lacks the tensors of a later recipe.
+
+    A founder's program may write its initial model at every start, and must still recognize its swarm after an upgrade.
+    """
+    own = {(each.name, each.dtype, each.shape) for each in read_schema(model).tensors}
+    earlier = {(each.name, each.dtype, each.shape) for each in like.tensors}
+    if not (uses_auto(like) and earlier < own and {name for name, _, _ in own - earlier} <= AUTO_TENSORS):
+        return model
+    copy_tensors(model, out, like)
     return out

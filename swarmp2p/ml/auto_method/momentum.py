@@ -3,7 +3,7 @@
 Members resume from z + beta (z - g), where z is the merged model and g its predecessor. A steady step thereby grows by
 the *gain* 1 / (1 - beta). The gain rises with each merge, and falls when training turns back against the swarm's previous
 direction. Members pass beta on in their updates, so the next model says how much of its change was momentum and how much
-was training. Nothing else is stored, so all members agree, also after a restart or a rollback.
+was training. All state is in the models, so all members agree, also after a restart or a rollback.
 """
 
 import math
@@ -15,12 +15,13 @@ import numpy as np
 
 from swarmp2p.common.files import pwrite_all
 from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, extrapolate_model
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.chunk_layout import TensorElementRange, iter_tensor_element_batches, read_in_compute_dtype
 from swarmp2p.ml.merge.floats import FLOATS
 from swarmp2p.ml.merge.mean_rules import AdaptiveServerOptimizer, FedAvgM
-from swarmp2p.ml.merge.method_tensors import MOMENTUM_TENSOR, uses_auto
+from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MOMENTUM_TENSOR, uses_auto
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import memory_map_model_file
 
@@ -78,31 +79,45 @@ def _measure_merge(models: Sequence[Path], momentum: float, weights: ModelFileSc
 
 
 class AdaptiveMomentumRule(MergedModelAdoptionRule):
-    """The apply rule of a swarm that uses `auto`."""
+    """The apply rule of a swarm that uses `auto`, and whose rounds have `interval` batches."""
 
     NAME = "auto"
     replaces_weights = False
     heads = 2
 
-    def extrapolate(self, ancestors: Sequence[Path], merged: Path, out: Path) -> None:
+    def __init__(self, interval: int) -> None:
+        super().__init__()
+        self._interval = interval
+
+    def extrapolate(self, ancestors: Sequence[Path], merged: Path, out: Path, *, rows: int = 0) -> None:
         model = memory_map_model_file(merged)
-        tensor = model.schema.by_name()[MOMENTUM_TENSOR]
-        momentum = min(max(float(model.read(TensorElementRange(tensor, 0, 1))[0]), 0.0), MAX_MOMENTUM)
-        momentum = next_momentum(
-            momentum, _measure_merge([merged, ancestors[0], ancestors[-1]], momentum, model.schema)
-        )
+        tensors = model.schema.by_name()
+        (claimed,) = model.read(TensorElementRange(tensors[MOMENTUM_TENSOR], 0, 1)).tolist()
+        momentum = min(max(claimed, 0.0), MAX_MOMENTUM)
+        merge = _measure_merge([merged, ancestors[0], ancestors[-1]], momentum, model.schema)
+        momentum = next_momentum(momentum, merge)
+        state = {}
+        if BUDGET_TENSOR in tensors:
+            stored = model.read(TensorElementRange(tensors[BUDGET_TENSOR], 0, 2)).tolist()
+            budget = MomentumBudget(*stored).with_rows(rows)
+            if momentum > 0:
+                momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model)
+            state[BUDGET_TENSOR] = np.array(budget, "<i8").tobytes()
+        state[MOMENTUM_TENSOR] = np.array(momentum, "<f4").tobytes()
         extrapolate_model(ancestors[0], merged, out, momentum)
         with out.open("r+b") as file:
-            pwrite_all(file.fileno(), np.array(momentum, "<f4").tobytes(), tensor.start)
+            for name, values in state.items():
+                pwrite_all(file.fileno(), values, tensors[name].start)
 
 
 def effective_apply_rule(
-    agreed: MergedModelAdoptionRule, rule: Rule, model: ModelFileSchema, *, is_nested: bool
+    agreed: MergedModelAdoptionRule, rule: Rule, model: ModelFileSchema, *, interval: int, is_nested: bool
 ) -> MergedModelAdoptionRule:
     """Return the apply rule that members follow. `auto` leaves momentum to terms that have a server optimizer or an
     apply rule of their own, and has none in nested swarms, whose members must resume from the merged model.
     """
-    return AdaptiveMomentumRule() if uses_auto(model) and is_plain_averaging(agreed, rule) and not is_nested else agreed
+    has_own_momentum = uses_auto(model) and is_plain_averaging(agreed, rule) and not is_nested
+    return AdaptiveMomentumRule(interval) if has_own_momentum else agreed
 
 
 def is_plain_averaging(apply_rule: MergedModelAdoptionRule, rule: Rule) -> bool:

@@ -75,8 +75,11 @@ class MergedModelAdoptionRule:
             "instead of mixing the two"
         )
 
-    def extrapolate(self, ancestors: Sequence[Path], merged: Path, out: Path) -> None:
-        """Write the weights from which training resumes, given one to `heads` predecessors of `merged`, newest first."""
+    def extrapolate(self, ancestors: Sequence[Path], merged: Path, out: Path, *, rows: int = 0) -> None:
+        """Write the weights from which training resumes, given one to `heads` predecessors of `merged`, newest first.
+
+        `rows` is the sum of the members' weights, or 0 if that is unknown.
+        """
         self.mix(ancestors[0], merged, out)
 
 

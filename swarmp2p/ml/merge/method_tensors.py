@@ -1,7 +1,7 @@
 """The tensors that the training method `auto` adds to a swarm's model (docs/reference/protocol.md).
 
-They are merged like any non-trainable tensor. Their names contain the recipe's version, so the initial model fixes the
-recipe for as long as the swarm runs.
+They are merged like any non-trainable tensor. The number in a name is the version of the recipe that introduced the tensor,
+so the initial model fixes the recipe for as long as the swarm runs.
 """
 
 from swarmp2p.core.errors import SchemaMismatch
@@ -9,27 +9,36 @@ from swarmp2p.core.tensor_schema import ModelFileSchema, canonical_model_file_sc
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, non_trainable_tensor_names
 
 _PREFIX = "swarmp2p.auto/"
-MERGES_TENSOR = f"{_PREFIX}1.merges"
 MOMENTUM_TENSOR = f"{_PREFIX}1.momentum"
+BUDGET_TENSOR = f"{_PREFIX}2.budget"
+MERGES_TENSOR = f"{_PREFIX}1.merges"
 SECOND_MOMENTS_TENSOR = f"{_PREFIX}1.second_moments"
-AUTO_TENSORS = frozenset({MERGES_TENSOR, MOMENTUM_TENSOR, SECOND_MOMENTS_TENSOR})
+NETWORK_TENSORS = frozenset({MERGES_TENSOR, SECOND_MOMENTS_TENSOR})
+"""The tensors that only learners with access to their layers and their optimizer have."""
+AUTO_TENSORS = NETWORK_TENSORS | {MOMENTUM_TENSOR, BUDGET_TENSOR}
 
 
 def uses_auto(schema: ModelFileSchema) -> bool:
-    return schema.by_name().keys() >= AUTO_TENSORS
+    return MOMENTUM_TENSOR in schema.by_name()
 
 
 def require_same_method(own: ModelFileSchema, swarm: ModelFileSchema) -> None:
     """Raise `SchemaMismatch` if the swarm's model has tensors of `auto` that a member's weights lack."""
-    if uses_auto(swarm) and not uses_auto(own):
-        raise SchemaMismatch(
-            'The founder has chosen the training method "auto", but this member uses another one.',
-            'Pass method="auto" to the learner or callback.',
-        )
-    if any(name.startswith(_PREFIX) for name in swarm.by_name().keys() - AUTO_TENSORS):
+    missing = swarm.by_name().keys() - own.by_name().keys()
+    if any(name.startswith(_PREFIX) for name in missing - AUTO_TENSORS):
         raise SchemaMismatch(
             'The swarm uses a newer version of the training method "auto".',
             "Install the release of swarmp2p that the founder uses.",
+        )
+    if MOMENTUM_TENSOR in missing:
+        raise SchemaMismatch(
+            'The founder has chosen the training method "auto", but this member uses another one.',
+            'Pass method="auto" to the learner or callback, or wrap your own learner in swarmp2p.AutoLearner.',
+        )
+    if missing & NETWORK_TENSORS:
+        raise SchemaMismatch(
+            'The founder\'s training method "auto" shares the state of the optimizer, which this learner cannot reach.',
+            'Use a PyTorch or Keras learner or callback with method="auto", as the founder does.',
         )
 
 

@@ -314,7 +314,8 @@ class ModelLoader:
         paths = await ctx.run_in_thread(lambda: [*map(ctx.content.path, takewhile(ctx.content.has, ancestors))])
         steps: list[WeightMixingStep] = []
         if paths:
-            steps.append((lambda _, merged, out: rule.extrapolate(paths, merged, out), paths[0]))
+            rows = sum(member.weight for member in view.members if member.status.enrolled)
+            steps.append((lambda _, merged, out: rule.extrapolate(paths, merged, out, rows=rows), paths[0]))
         state = ctx.learner.state
         # After an absence or a rollback, the member's weights say nothing about this model.
         if corrects_drift(rule, ctx.rule) and (

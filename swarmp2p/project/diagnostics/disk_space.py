@@ -29,7 +29,9 @@ def estimate_peak_disk_bytes(manifest: Manifest, *, with_auto: bool = False) -> 
         heads, is_plain = rule.heads, rule.wire.plain
     except ConfigError:  # A rule from another package may not be installed yet.
         heads, is_plain = 1, False
-    apply_rule = AdaptiveMomentumRule() if with_auto else parse_model_adoption_rule(manifest.apply)
+    apply_rule = (
+        AdaptiveMomentumRule(manifest.sync_interval) if with_auto else parse_model_adoption_rule(manifest.apply)
+    )
     models = 3  # The latest model, the best model and the model that is being merged.
     models += max(0, 2 * max(heads, apply_rule.heads) - 1)  # The predecessors of the latest and the best model.
     models += 1  # A new file that arrives before the one that it replaces is deleted.

@@ -1,0 +1,87 @@
+"""The state of the method `auto` that a learner receives with each model, and returns in its update.
+
+For the momentum and the drift correction, which the peer computes, a learner has to do no more than that.
+"""
+
+import logging
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import numpy as np
+
+from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, parse_json_string_list
+from swarmp2p.ml.merge.floats import TensorElementArray
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, BUDGET_TENSOR, MOMENTUM_TENSOR
+from swarmp2p.ml.merge.tensors import infer_weights_schema
+from swarmp2p.ml.merge.weights_description import OPTIONAL_TENSORS_METADATA_KEY, WeightsWithMetadata
+from swarmp2p.ml.update_size import TensorRole, tensor_roles
+
+_log = logging.getLogger(__name__)
+
+_FLAX_STATISTIC = re.compile(r"batch_stats|\.(mean|var)(\.value)?$")
+
+
+class CarriedTensors:
+    """The method's tensors in the model that a learner has loaded last. `extra` gives the initial values of further ones.
+
+    A learner offers the tensors of the newest recipe as optional ones, and its swarm takes those that its model has.
+    """
+
+    def __init__(self, extra: Mapping[str, TensorElementArray] | None = None) -> None:
+        self._initial = {
+            MOMENTUM_TENSOR: np.zeros(1, np.float32),
+            BUDGET_TENSOR: np.zeros(2, np.int64),
+            **(extra or {}),
+        }
+        self._has_warned = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Return to the state before the first model."""
+        self._received: dict[str, TensorElementArray] = {}
+        self._has_loaded = False
+
+    def receive(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Keep the method's tensors of a model that is being loaded, and return its other tensors."""
+        self._has_loaded = True
+        if MOMENTUM_TENSOR not in weights:  # A member may reload an export of its own swarm, so the state stays.
+            return weights
+        self._received = {name: np.asarray(weights[name]).copy() for name in self._initial if name in weights}
+        return {name: value for name, value in weights.items() if name not in AUTO_TENSORS}
+
+    def is_unused(self, name: str) -> bool:
+        """Return whether models have been loaded, and lacked this tensor."""
+        return self._has_loaded and name not in self._received
+
+    def warn_if_unused(self) -> None:
+        """Warn once if the swarm does not use the method. Call this before training."""
+        if self.is_unused(MOMENTUM_TENSOR) and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                'This member has method="auto", but the loaded model was not created with it, so it trains with plain '
+                "FedAvg. The founder chooses the method for each new swarm, in its learner or in save_initial_model()."
+            )
+
+    def copy_values(self) -> dict[str, TensorElementArray]:
+        """Return the tensors by name."""
+        return {name: values.copy() for name, values in (self._initial | self._received).items()}
+
+    def add_to(self, weights: Mapping[str, Any], untrained: Collection[str] | None = None) -> WeightsWithMetadata:
+        """Return a learner's `weights` with the method's tensors, and with a list of the tensors that get no momentum.
+
+        Those are the `untrained` ones. By default, they are a scaler's tensors and running statistics with usual names.
+        """
+        described = WeightsWithMetadata(weights)
+        optional = parse_json_string_list(described.metadata.get(OPTIONAL_TENSORS_METADATA_KEY, "")) or ()
+        described = WeightsWithMetadata(described, optional={*optional, *self._initial})
+        described.update(self.copy_values())
+        schema = infer_weights_schema(described)
+        if untrained is None:
+            roles = tensor_roles(schema)
+            untrained = [
+                name for name in weights if roles.get(name) is not TensorRole.TRAINED or _FLAX_STATISTIC.search(name)
+            ]
+        marked = mark_tensors_non_trainable(schema, {*untrained, *self._initial})
+        described.metadata[NON_TRAINABLE_METADATA_KEY] = marked.metadata[NON_TRAINABLE_METADATA_KEY]
+        return described
