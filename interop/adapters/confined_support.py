@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from interop.support.cli_runner import maximize_accuracy
 from swarmp2p.cli.local import new_command
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -33,6 +34,7 @@ run_learner(Counting())
 @pytest.fixture
 def folder(tmp_path: Path) -> ProjectDir:
     new_command.main([str(tmp_path / "heart"), "--for", "numpy"], standalone_mode=False)
+    maximize_accuracy(tmp_path / "heart")
     return ProjectDir.require(tmp_path / "heart")
 
 

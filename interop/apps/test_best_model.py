@@ -59,12 +59,14 @@ def test_the_python_example(tmp_path, monkeypatch):
 
     with torch.random.fork_rng():
         first = make_learner(0).get_weights()
-    history = simulate(lambda member: make_learner(merge_order[member]), members=3, rounds=20, initial_model=first)
+    history = simulate(
+        lambda member: make_learner(merge_order[member]), members=3, rounds=20, metric="loss", initial_model=first
+    )
     print(history.table())
     for home in homes:
         assert_same_weights(load_weights(home, "latest"), history.final)
         assert_same_weights(load_weights(home, "best"), history.best)
-    assert history.best_metric >= history.metric - 0.01  # The gain of a single member does not count.
+    assert history.best_metric <= history.metric + 0.01
 
 
 @pytest.mark.long
@@ -77,7 +79,7 @@ def test_the_five_commands_with_the_pytorch_template(tmp_path):
         edit(script, "\ntest_rows, train_rows =", SITE_ROWS)
         script.write_text(f'{script.read_text()}callback.save("results/best.safetensors")\n')
         simulated = json.loads(founder("simulate", "--members", 2, "--json", "--export-best", "simulated.safetensors"))
-        print(simulated["best_round"], [round_["metrics"]["accuracy"] for round_ in simulated["rounds"]])
+        print(simulated["best_round"], [round_["metrics"]["loss"] for round_ in simulated["rounds"]])
         labels = np.random.default_rng(0).integers(3, size=2000)
         parts = [*partition_data((np.arange(2000), labels), 2, None, 0).values()]
 

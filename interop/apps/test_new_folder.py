@@ -15,6 +15,7 @@ from interop.support.cli_runner import Site, edit, tickets_of
 from swarmp2p import ConfigError
 from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK
 from swarmp2p.common.ports import free_ports
+from swarmp2p.common.project_dir import BASELINE_METRICS_FILE, read_saved_command_state
 from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import read_weights
 from tests.long_runs import long_cases
@@ -24,6 +25,10 @@ from tests.long_runs import long_cases
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as opened:
         yield opened
+
+
+def read_baseline_metrics(site: Site) -> dict[str, float]:
+    return read_saved_command_state(site.folder / "me" / BASELINE_METRICS_FILE)["metrics"]
 
 
 @pytest.mark.parametrize(
@@ -43,11 +48,11 @@ def test_template_runs_directly_alone_in_simulation_and_in_a_swarm(
     ]
 
     for said in (founder("python", "program/train.py"), founder("run", "--local-only")):
-        assert (
-            float(re.findall(r"Trained a baseline model on local data only.* accuracy is ([\d.]*\d)", said)[0]) > 0.8
-        ), said
+        assert re.search(r"Trained a baseline model on local data only.* loss is \d", said), said
+    assert read_baseline_metrics(founder)["accuracy"] > 0.8
     simulated = json.loads(founder("simulate", "--members", "2", "--json"))["rounds"]
     assert [each["included"] for each in simulated] == [2, 2, 2, 2]
+    assert next(iter(simulated[-1]["metrics"])) == "loss"
     assert simulated[-1]["metrics"]["accuracy"] > 0.8
     assert simulated[-1]["metrics"]["AUC"] > 0.8
 
@@ -56,8 +61,10 @@ def test_template_runs_directly_alone_in_simulation_and_in_a_swarm(
     partner.cd("a-herz")
     said = partner("run")
     assert said.count("included 2") == 4
-    assert float(re.findall(r"accuracy is ([\d.]*\d)", said)[0]) > 0.8, said
+    assert float(re.findall(r"its AUC is ([\d.]*\d) and its loss is \d", said)[0]) > 0.8, said
     opened.until(r"Saved the best model to best_model\.safetensors.*when training on your data alone")
+    results = next(model for model in json.loads(founder("sites", "--json"))["models"] if model["best"])
+    assert min(row["metrics"]["accuracy"]["value"] for row in results["sites"]) > 0.8
     best = [site.folder / "best_model.safetensors" for site in (founder, partner)]
     assert best[0].read_bytes() == best[1].read_bytes()
     assert (
@@ -76,7 +83,8 @@ def test_the_monai_template_runs_unchanged_and_checks_real_data(stack: ExitStack
     site = Site(stack, made(tmp_path / "lesions", "monai"))
     edit(site.folder / "draft.toml", "max_rounds = 20", "max_rounds = 2")
     for said in (site("python", "program/train.py"), site("run", "--local-only")):
-        assert float(re.findall(r"Trained a baseline model.* Dice is ([\d.]*\d)", said)[0]) > 0.8, said
+        assert re.search(r"Trained a baseline model.* Dice loss is \d", said), said
+    assert read_baseline_metrics(site)["Dice"] > 0.8
 
     for name, value in (("imagesTr/a", 0), ("imagesTr/b", 0), ("labelsTr/a", 1), ("labelsTr/b", 255)):
         (path := site.folder / f"data/{name}.nii.gz").parent.mkdir(exist_ok=True)

@@ -227,7 +227,7 @@ with SwarmCallback(weights={"w": np.zeros(1)}, weight=10, evaluate=lambda: cases
 def test_trials_report_the_agreed_metric_and_keep_their_checkpoints_apart(stack: ExitStack, tmp_path: Path) -> None:
     site = Site(stack, made(tmp_path / "heart", "numpy"))
     (site.folder / "program/train.py").write_text(RESUMING)
-    edit(site.folder / "draft.toml", '"accuracy"', '"AUC"')
+    edit(site.folder / "draft.toml", '"loss", direction = "minimize"', '"AUC", direction = "maximize"')
     edit(site.folder / "draft.toml", "max_rounds = 20", "max_rounds = 1")
     for name in ("alone", "0", "compared/all"):
         (site.folder / "simulated" / name).mkdir(parents=True)

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 import pytest
 from eth_utils import keccak
 
+from interop.support.cli_runner import maximize_accuracy
 from interop.support.study_sites import Consortium
 
 
@@ -22,7 +23,7 @@ def test_report_compares_verified_runs_while_all_services_are_off(tmp_path):
     with ExitStack() as stack:
         consortium = Consortium(stack, tmp_path, ["north", "south", "west"], namespaces=False)
         north, *others = consortium.sites
-        consortium.found_and_serve()
+        consortium.found_and_serve(prepare=lambda founder: maximize_accuracy(founder.folder))
         for name, plan in (("folds", "[grid]\nfold = [0, 1]\n"), ("unseen", "leave_one_out = true\n")):
             consortium.propose(north, name, "--sites", "all", study=plan, rounds=1)
             consortium.approve(name, others)

@@ -144,6 +144,11 @@ def edit(path: Path, old: str, new: str) -> None:
     path.write_text(text.replace(old, new))
 
 
+def maximize_accuracy(folder: Path) -> None:
+    """Change the metric of a new project from the loss to the accuracy, for a script that replaces the template's."""
+    edit(folder / "draft.toml", 'name = "loss", direction = "minimize"', 'name = "accuracy", direction = "maximize"')
+
+
 def tickets_of(command: Command, *names: str) -> list[str]:
     """Return the tickets that `swarmp2p open` prints for `names`."""
     return [command.until(rf"{name}:\n  swarmp2p accept (\S+)\n")[1] for name in names]

@@ -49,7 +49,7 @@ def build_script_project_files(
     texts[DRAFT_MANIFEST_FILE] = texts[DRAFT_MANIFEST_FILE].replace('"my-swarm"', toml_string(name))
     texts["README.md"] = texts["README.md"].replace("my-swarm", name)
     if framework == "monai":
-        texts[DRAFT_MANIFEST_FILE] = texts[DRAFT_MANIFEST_FILE].replace('"accuracy"', '"Dice"')
+        texts[DRAFT_MANIFEST_FILE] = _rename_metric(texts[DRAFT_MANIFEST_FILE], "Dice loss")
         command = "`python program/predict.py IMAGE.nii.gz LABELS.nii.gz` segments a new volume."
         texts["README.md"] = re.sub(r"`python predict\.py`.*", command, texts["README.md"])
         texts["README.md"] += "\n" + _read_project_template_file("README_monai.md")
@@ -116,8 +116,7 @@ def _build_tabular_data_project_files(
             "Use a table with at least two classes, or choose another column with --label.",
         )
     # Unlike the AUC, the log loss exists at a site that lacks a class. Unlike accuracy, it rewards calibrated risks.
-    metric = f'"{"loss" if classes else "RMSE"}", direction = "minimize"'
-    draft = _read_project_template_file(DRAFT_MANIFEST_FILE).replace('"accuracy", direction = "maximize"', metric)
+    draft = _rename_metric(_read_project_template_file(DRAFT_MANIFEST_FILE), "loss" if classes else "RMSE")
     texts = {
         f"{TRAINING_SCRIPT_DIR}/{TRAINING_SCRIPT_FILE}": _read_project_template_file(f"table_{framework}.py").replace(
             '"LABEL"', toml_string(drafted.label)
@@ -136,6 +135,11 @@ def _build_tabular_data_project_files(
         f"{DATA_DIR}/{data.name} is a link to your table. Review the column definitions in "
         f"{TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}, because your partners will receive that file.",
     )
+
+
+def _rename_metric(draft: str, name: str) -> str:
+    """Return the text of `draft.toml` with another loss as the swarm's metric."""
+    return draft.replace('metric = { name = "loss"', f"metric = {{ name = {toml_string(name)}")
 
 
 def _read_project_template_file(name: str) -> str:

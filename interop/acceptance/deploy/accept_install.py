@@ -66,11 +66,11 @@ def test_installation_and_the_five_commands(source, shell):
     opened = shell(source, f"{ACTIVATE}cd heart\n{OPEN.replace('swarmp2p open', listen)}")
     (ticket,) = tickets_of(opened, "south")
     joined = shell(source, f"{ACTIVATE}mkdir partner; cd partner\n{JOIN.replace('TICKET', ticket)}", "y\n").ends()
-    accuracy = re.search(r"Saved the best model to best_model.safetensors.* accuracy is ([\d.]+\d)", joined)
-    assert float(accuracy[1]) > 0.8
+    auc = re.search(r"Saved the best model to best_model.safetensors.* AUC is ([\d.]*\d)", joined)
+    assert float(auc[1]) > 0.9
     opened.until("Saved the best model")
     shell(source, "cmp heart/best_model.safetensors partner/heart/best_model.safetensors").ends()
-    print(source, accuracy[0])
+    print(source, auc[0])
 
     # The hint for a missing extra must not need a compiler either.
     code = "from swarmp2p.common.extras import install_command; print(install_command('gpus'))"

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from interop.acceptance.deploy import ranks_member
 from interop.acceptance.deploy.ranks_member import CASES, COLLECTIVE_TIMEOUT, Case, train
-from interop.support.cli_runner import Site, edit, tickets_of
+from interop.support.cli_runner import Site, edit, maximize_accuracy, tickets_of
 from swarmp2p import load_model
 from swarmp2p.adapters.torch import save_initial_model
 from swarmp2p.common.ports import free_ports
@@ -58,6 +58,7 @@ def test_ddp_fsdp_accelerate_and_one_rank_share_a_swarm_and_survive_a_killed_ran
     sites = {name: make_site(stack, tmp_path / name) for name in ("single", *partners)}
     founder = sites["single"]
     shutil.copy(Path(__file__).with_name("ranks_script.py"), new_project(founder, "torch"))
+    maximize_accuracy(founder.folder)
     # Rounds wait for all members, however long a busy machine takes to restart one.
     edit(founder.folder / "draft.toml", "timing.interval = 10", "timing.interval = 200")
     edit(founder.folder / "draft.toml", "rounds = { ", "rounds = { min_updates = 4, ")

@@ -13,7 +13,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from interop.acceptance.deploy.slurm_cluster import CONTROLLER_PORT, GATEWAY_ADDRESS, SlurmCluster, wait_until
-from interop.support.cli_runner import edit
+from interop.support.cli_runner import edit, maximize_accuracy
 from interop.support.study_sites import Consortium, Hospital
 from swarmp2p.common.ports import free_ports
 
@@ -66,6 +66,7 @@ def start_limited_swarm(stack, cluster, folder, engine):
         )
         if site is founder:
             (site.folder / "program/train.py").write_text(Path(__file__).with_name("slurm_train.py").read_text())
+            maximize_accuracy(site.folder)
             edit(site.folder / "draft.toml", "sync_interval = 20", f"sync_interval = {INTERVAL}")
             edit(site.folder / "draft.toml", "timing.interval = 10", "timing.interval = 200")
         elif engine == "apptainer":  # The partner has to see how the setting changes its review.

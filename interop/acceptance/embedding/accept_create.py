@@ -80,7 +80,9 @@ def test_the_readme_example_trains_on_three_hosts_with_one_open_port(tmp_path, i
 
 
 def test_a_notebook_founds_a_swarm_across_cells_and_repeats_one(tmp_path):
-    start = "peer = BlockingSwarmPeer.create(home='state', learner=learner, members=3, rounds=20).start()"
+    start = (
+        "peer = BlockingSwarmPeer.create(home='state', learner=learner, members=3, rounds=20, metric='loss').start()"
+    )
     cells = [
         MODEL_AND_DATA.replace("int(sys.argv[1])", "0") + SWARM_CODE.splitlines()[0],
         start,

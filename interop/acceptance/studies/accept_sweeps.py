@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from interop.support.cli_runner import maximize_accuracy
 from interop.support.study_sites import Consortium
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.privacy.ledger import Ledger
@@ -44,7 +45,7 @@ swarmp2p.run_learner(StepCounter())
 @pytest.fixture(scope="module")
 def consortium(module_stack, tmp_path_factory):
     sites = Consortium(module_stack, tmp_path_factory.mktemp("sites"), ["north", "south", "west"], namespaces=True)
-    sites.found_and_serve()
+    sites.found_and_serve(prepare=lambda founder: maximize_accuracy(founder.folder))
     return sites
 
 

@@ -13,7 +13,7 @@ import torch
 from monai import transforms
 from monai.data import CacheDataset, DataLoader, create_test_image_3d
 from monai.inferers import sliding_window_inference
-from monai.losses import DiceCELoss
+from monai.losses import DiceCELoss, DiceLoss
 from monai.metrics import compute_dice
 from monai.networks.nets import UNet
 
@@ -119,15 +119,19 @@ def train(folder: Path) -> None:
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)  # For real volumes, try 0.001.
 
     def evaluate() -> SampleScores:
-        """Return each test case's mean Dice over the structures. An absent structure scores 1 unless it is predicted."""
-        one_hot, dice = transforms.AsDiscrete(to_onehot=CLASSES), []
+        """Return each test case's mean Dice over the structures, and its Dice loss, which selects the best model.
+
+        An absent structure has a Dice of 1 unless it is predicted, so the Dice could favor a model that finds nothing.
+        """
+        one_hot = transforms.AsDiscrete(to_onehot=CLASSES)
+        dice, losses = [], []
         for case in test_set:
-            predicted = one_hot(predict_probabilities(model, case["image"]).argmax(dim=0, keepdim=True))
-            scores = compute_dice(
-                predicted[None], one_hot(case["label"])[None], include_background=False, ignore_empty=False
-            )
-            dice.append(scores.mean().item())
-        return SampleScores({"Dice": dice})
+            probabilities = predict_probabilities(model, case["image"])
+            predicted = one_hot(probabilities.argmax(dim=0, keepdim=True))[None]
+            truth = one_hot(case["label"])[None]
+            dice.append(compute_dice(predicted, truth, include_background=False, ignore_empty=False).mean().item())
+            losses.append(DiceLoss(include_background=False)(probabilities[None], truth).item())
+        return SampleScores({"Dice": dice, "Dice loss": losses})
 
     with SwarmCallback(
         model=model, optimizer=optimizer, method="auto", weight=len(train_set), evaluate=evaluate
