@@ -84,7 +84,7 @@ bench-default-model: $(VENV) $(RDATASETS) $(GENE_TABLES) ## Compare the model of
 bench-statistics-drafts: $(VENV) $(RDATASETS) ## Count the drafted regressions that pass without consent, on twelve tables
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.statistics_drafts $(ARGS)
 
-bench-best-model: $(VENV) ## Compare the swarm's best model with that of pooled validation (has bounds)
+bench-best-model: $(VENV) $(RDATASETS) ## Compare the swarm's best model with that of pooled validation (has bounds)
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.best_model $(ARGS)
 
 bench-boosting: $(VENV) ## Measure the time and memory of boosted trees on up to a million rows (has bounds)
@@ -93,7 +93,7 @@ bench-boosting: $(VENV) ## Measure the time and memory of boosted trees on up to
 bench-language-model: $(VENV) ## Compare a small transformer's loss with wire=topk and with float32 (has bounds)
 	$(BIN)/python -m benchmarks.learning.language_model $(ARGS)
 
-bench-biased-sites: $(VENV) ## Compare method="auto" with pooled training and other methods, e.g. ARGS="--banking77 DIR" (has bounds)
+bench-biased-sites: $(VENV) $(RDATASETS) ## Compare method="auto" with pooled training and other methods, e.g. ARGS="--banking77 DIR" (has bounds)
 	@tools/system-packages fashion-mnist
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.biased_sites $(ARGS)
 

@@ -1,54 +1,130 @@
 """Compares a swarm's best model with the one that pooled validation would choose: `python -m benchmarks.learning.best_model`.
 
-Members train a small network on the digits for 100 rounds, and validate on a fifth of their own rows. The figures are
-mean accuracies on 450 separate test rows. In the task that overfits, 30% of the members' labels are random. Training
-does not depend on the choice, so each run is judged again for every metric, `report` and `patience`.
+Members with biased data train a small network, and validate on a fifth of their own rows. Training does not depend on
+the choice of the best model, so each run is trained once, and its recorded scores are replayed for every metric and
+`report`. A choice is behind if its accuracy on separate test rows is more than two points below that of the round which
+one party with all validation rows would choose by the same metric.
 
-The command fails if, without early stopping, the best model misses its bound or does not beat an overfitted latest one.
+The command fails if, with either metric, more than 2% of the runs are behind with shared scores, or 5% with votes only.
+The strict rule, which swarms with a robust merge rule use, and the latest model are shown for comparison.
 """
 
 import argparse
 import json
+import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
-from itertools import product
+from functools import cache, partial
+from itertools import product, starmap
+from multiprocessing import get_context
 from pathlib import Path
-from statistics import mean
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+import pandas as pd
 from safetensors.numpy import load_file
 from sklearn.datasets import load_digits
 
+from benchmarks.learning.biased_sites.encoding import encode_columns
+from benchmarks.learning.public_tables import TABLES
 from swarmp2p import simulate
-from swarmp2p.control.terms.manifest import ModelValidationDisclosureMode
 from swarmp2p.simulation import History
 from swarmp2p.simulation.best_model import BestModelSelector
 from swarmp2p.simulation.members import MemberModelEvaluation
 from swarmp2p.simulation.settings import SimulationSettings
 
-MAX_GAP: dict[ModelValidationDisclosureMode, float] = {"metric": 0.01, "votes": 0.02}
-"""The accuracy that the best model may lose against pooled validation, by what the members share."""
-ROUNDS = 100
-TEST_ROWS = 450
+ROUNDS = 30
 MIN_ROWS_PER_MEMBER = 25
 BATCH_SIZE = 32
-DIRICHLET_ALPHA = {"equal": 100.0, "skewed": 0.3}
+METRICS = ("accuracy", "loss")
+METHODS = ("fedavg", "auto")
+REFERRAL_PROBABILITIES = np.array([0.2, 0.95])
+"""The probability that a row belongs to the referral center, without and with the outcome."""
+SETTINGS_BY_CHOICE = {
+    "Shared scores": {"report": "metric"},
+    "Votes only": {"report": "votes"},
+    "Strict rule, scores": {"report": "metric", "rule": "coordinate_median"},
+    "Strict rule, votes": {"report": "votes", "rule": "coordinate_median"},
+}
+LATEST = "Latest model"
+MAX_POINTS_BEHIND = 2
+MAX_SHARE_BEHIND = {"Shared scores": 0.02, "Votes only": 0.05}
+
+Gaps = dict[str, dict[str, float]]
+"""The points of test accuracy that a run loses against pooled validation, by metric and then by choice."""
+
+
+@cache
+def read_digits() -> tuple[Any, Any]:
+    images, labels = load_digits(return_X_y=True)
+    return (images / 16).astype(np.float32), labels
+
+
+@cache
+def read_table(name: str) -> tuple[Any, Any]:
+    """Return the inputs and the class indices of one of the public tables."""
+    table = TABLES[name]
+    rows, _ = table.load()
+    labels = pd.factorize(rows.pop(table.label), sort=True)[0]
+    return encode_columns(rows), labels
 
 
 @dataclass(frozen=True)
 class Task:
-    """The share of random labels, and the settings of the training."""
+    """A dataset, and the settings of the training.
 
-    label_noise: float
-    hidden: int
-    rate: float
-    sync_interval: int
+    Attributes:
+        max_member_rows: The number of rows that the members have together, or None for all but the test rows.
+        label_noise: The share of the members' labels that are random.
+        has_referral_center: Whether the first member has nearly all cases of a binary outcome.
+    """
+
+    read: Callable[[], tuple[Any, Any]]
+    test_rows: int
+    hidden: int = 32
+    rate: float = 0.1
+    sync_interval: int = 20
+    max_member_rows: int | None = None
+    label_noise: float = 0.0
+    has_referral_center: bool = False
 
 
-TASKS = {"plain": Task(0.0, 32, 0.1, 10), "overfits": Task(0.3, 64, 0.3, 40)}
+TASKS = {
+    "plain": Task(read_digits, 450),
+    "overfits": Task(read_digits, 450, hidden=64, rate=0.3, sync_interval=60, label_noise=0.3),
+    "jobs": Task(partial(read_table, "hpc_data"), 1500),
+    "loans": Task(partial(read_table, "credit_data"), 2000, hidden=64, rate=0.3, sync_interval=30, max_member_rows=600),
+    "thyroid": Task(partial(read_table, "thyroid"), 2000, has_referral_center=True),
+    "deaths": Task(partial(read_table, "flchain"), 2000, has_referral_center=True),
+}
+
+
+class Scenario(NamedTuple):
+    """A key of `TASKS`, and the concentration of the Dirichlet distribution that divides each class among the members."""
+
+    task: str
+    alpha: float
+
+
+SCENARIOS = {
+    "Digits, skewed": Scenario("plain", 0.3),
+    "Digits, nearly disjoint": Scenario("plain", 0.05),
+    "Digits, skewed, noisy labels": Scenario("overfits", 0.3),
+    "Computing jobs, skewed": Scenario("jobs", 0.3),
+    "600 loans, skewed": Scenario("loans", 1.0),
+    "Thyroid disease, referral center": Scenario("thyroid", 10.0),
+    "Deaths, referral center": Scenario("deaths", 10.0),
+}
+
+
+class Run(NamedTuple):
+    scenario: str
+    members: int
+    method: str
+    seed: int
 
 
 def forward(weights: Mapping[str, Any], x: Any) -> tuple[Any, Any]:
@@ -68,14 +144,14 @@ def score(weights: Mapping[str, Any], x: Any, y: Any) -> dict[str, float]:
 class Network:
     """A learner that validates on the first fifth of its rows."""
 
-    def __init__(self, x: Any, y: Any, task: Task, rng: np.random.Generator) -> None:
+    def __init__(self, x: Any, y: Any, classes: int, task: Task, rng: np.random.Generator) -> None:
         self.validation_rows = len(y) // 5
         self.weight = len(y) - self.validation_rows
         self._x = x
         self._y = y
         self._rate = task.rate
         self._rng = rng
-        shapes = {"w1": (64, task.hidden), "b1": (task.hidden,), "w2": (task.hidden, 10), "b2": (10,)}
+        shapes = {"w1": (x.shape[1], task.hidden), "b1": (task.hidden,), "w2": (task.hidden, classes), "b2": (classes,)}
         self.set_weights({name: rng.normal(0, 0.1 * (len(shape) - 1), shape) for name, shape in shapes.items()})
 
     def train(self, interval: int) -> None:
@@ -101,112 +177,143 @@ class Network:
 
 def split_by_class(labels: Any, members: int, alpha: float, rng: np.random.Generator) -> list[Any]:
     """Return each member's rows, where a Dirichlet distribution gives its share of each class."""
-    while True:
-        shares = rng.dirichlet([alpha] * members, 10).cumsum(axis=1)
-        owner = (rng.random((len(labels), 1)) > shares[labels]).sum(axis=1)
-        parts = [np.flatnonzero(owner == member) for member in range(members)]
-        if min(map(len, parts)) >= MIN_ROWS_PER_MEMBER:
-            return parts
+    for _ in range(100_000):
+        shares = rng.dirichlet([alpha] * members, labels.max() + 1).cumsum(axis=1)
+        owner = (rng.random((len(labels), 1)) > shares[labels, :-1]).sum(axis=1)
+        if np.bincount(owner, minlength=members).min() >= MIN_ROWS_PER_MEMBER:
+            return [np.flatnonzero(owner == member) for member in range(members)]
+    raise ValueError(f"No split gives each of {members} members {MIN_ROWS_PER_MEMBER} rows. Pass fewer --members.")
 
 
-def train(task: Task, members: int, alpha: float, seed: int) -> tuple[History, list[Network]]:
-    """Simulate one swarm, and check that the file of its best model has the accuracy that is recorded for its round."""
-    images, labels = load_digits(return_X_y=True)
-    rng = np.random.default_rng(seed)
-    test, rest = np.split(rng.permutation(len(labels)), [TEST_ROWS])
-    x = (images / 16).astype(np.float32)
-    noisy = np.where(rng.random(len(rest)) < task.label_noise, rng.integers(10, size=len(rest)), labels[rest])
-    parts = split_by_class(labels[rest], members, alpha, rng)
-    learners = [Network(x[rest][part], noisy[part], task, rng.spawn(1)[0]) for part in parts]
+def split_with_referrals(labels: Any, members: int, alpha: float, rng: np.random.Generator) -> list[Any]:
+    """Return the rows of a referral center, and then those of the clinics, which divide the rest by class."""
+    is_referred = rng.random(len(labels)) < REFERRAL_PROBABILITIES[labels]
+    rest = np.flatnonzero(~is_referred)
+    clinics = split_by_class(labels[rest], members - 1, alpha, rng)
+    return [np.flatnonzero(is_referred), *(rest[rows] for rows in clinics)]
+
+
+def train(task: Task, members: int, alpha: float, seed: int, method: str = "fedavg") -> tuple[History, list[Network]]:
+    """Simulate one swarm, and check that the file of its best model has the test scores of the best round."""
+    x, labels = task.read()
+    classes = int(labels.max()) + 1
+    rng = np.random.default_rng([seed, members])
+    test, rest = np.split(rng.permutation(len(labels)), [task.test_rows])
+    rest = rest[: task.max_member_rows]
+    noisy = np.where(rng.random(len(rest)) < task.label_noise, rng.integers(classes, size=len(rest)), labels[rest])
+    split = split_with_referrals if task.has_referral_center else split_by_class
+    parts = split(labels[rest], members, alpha, rng)
+    learners = [Network(x[rest[part]], noisy[part], classes, task, rng.spawn(1)[0]) for part in parts]
+    score_on_test_rows = partial(score, x=x[test], y=labels[test])
     history = simulate(
         lambda member: learners[member],
         members=members,
         rounds=ROUNDS,
         sync_interval=task.sync_interval,
-        evaluate=lambda learner: score(learner.get_weights(), x[test], labels[test]),
+        method=method,
+        metric="accuracy",
+        evaluate=lambda learner: score_on_test_rows(learner.get_weights()),
     )
     with TemporaryDirectory() as folder:
-        history.save(file := Path(folder, "best.safetensors"), "best")
-        if score(load_file(file), x[test], labels[test])["accuracy"] != history.best_metric:
+        file = Path(folder, "best.safetensors")
+        history.save(file, "best")
+        if score_on_test_rows(load_file(file)) != history.rounds[history.best_round - 1].metrics:
             raise RuntimeError("The saved best model is not that of the best round.")
     return history, learners
 
 
-def choose_in_swarm(
-    history: History, learners: list[Network], metric: str, report: ModelValidationDisclosureMode, patience: int
-) -> int:
-    """Return the round that the members choose."""
-    settings = SimulationSettings({"metric": metric, "patience": patience, "report": report})
+def choose_in_swarm(history: History, learners: Sequence[Network], metric: str, arguments: Mapping[str, str]) -> int:
+    """Return the round that the members choose, given further `arguments` of `simulate`."""
+    settings = SimulationSettings({"metric": metric, **arguments})
     selector = BestModelSelector(settings.resolve(len(learners)), settings.draft)
     for round_ in history.rounds:
         results = zip(round_.members.values(), learners, strict=True)
         selector.judge(round_.number, [MemberModelEvaluation(each, {}, learner.weight) for each, learner in results])
-        if selector.stop_reason is not None:
-            break
     return selector.best_round
 
 
-def choose_pooled(history: History, learners: list[Network], metric: str, patience: int) -> int:
-    """Return the round that one trusted party with all validation rows would choose."""
-    values = [[metrics[metric] for metrics in round_.members.values()] for round_ in history.rounds]
-    pooled = np.array(values) @ [learner.validation_rows for learner in learners] * (-1 if metric == "loss" else 1)
-    best = 0
-    for index in range(1, len(pooled)):
-        if pooled[index] > pooled[best] + 1e-9:
-            best = index
-        elif 0 < patience <= index - best:
-            break
-    return best + 1
+def choose_pooled(history: History, learners: Sequence[Network], metric: str) -> int:
+    """Return the round that one trusted party with all validation rows would choose. Of equal ones, it is the first."""
+    values = np.array([[metrics[metric] for metrics in round_.members.values()] for round_ in history.rounds])
+    totals = (values @ [learner.validation_rows for learner in learners]).round(6)
+    return int(totals.argmin() if metric == "loss" else totals.argmax()) + 1
 
 
-def measure(task: Task, members: int, alpha: float, seeds: int) -> dict[tuple[str, int], dict[str, float]]:
-    """Return the mean test accuracy of each choice, by metric and patience."""
-    runs = [train(task, members, alpha, seed) for seed in range(seeds)]
-    results = {}
-    for metric, patience in product(("accuracy", "loss"), (0, 10)):
-        chosen = {"latest": [ROUNDS] * seeds, "pooled": [choose_pooled(*run, metric, patience) for run in runs]}
-        chosen |= {report: [choose_in_swarm(*run, metric, report, patience) for run in runs] for report in MAX_GAP}
-        results[metric, patience] = {
-            name: mean(run[0].rounds[round_ - 1].metrics["accuracy"] for run, round_ in zip(runs, rounds, strict=True))
-            for name, rounds in chosen.items()
-        }
-    return results
+def measure(run: Run) -> Gaps:
+    """Train a swarm, and compare every way to choose its best model with pooled validation."""
+    logging.getLogger("swarmp2p").setLevel(logging.ERROR)
+    task, alpha = SCENARIOS[run.scenario]
+    history, learners = train(TASKS[task], run.members, alpha, run.seed, run.method)
+    if choose_in_swarm(history, learners, "accuracy", {}) != history.best_round:
+        raise RuntimeError(f"The replay of {run} chooses another round than its simulation.")
+    accuracy = {round_.number: 100 * round_.metrics["accuracy"] for round_ in history.rounds}
+    gaps = {}
+    for metric in METRICS:
+        chosen = {name: choose_in_swarm(history, learners, metric, each) for name, each in SETTINGS_BY_CHOICE.items()}
+        chosen[LATEST] = ROUNDS
+        reference = accuracy[choose_pooled(history, learners, metric)]
+        # Without rounding, a gap of exactly two points could count as more.
+        gaps[metric] = {name: round(reference - accuracy[round_], 6) for name, round_ in chosen.items()}
+    return gaps
 
 
-def find_misses(task: Task, figures: Mapping[str, float]) -> list[str]:
-    """Return the kinds of `report` with which the best model is not good enough."""
-    return [
-        report
-        for report, gap in MAX_GAP.items()
-        if figures[report] < figures["pooled"] - gap or (task.label_noise and figures[report] <= figures["latest"])
-    ]
+def count_behind(results: Sequence[Gaps], metric: str, choice: str) -> int:
+    return sum(gaps[metric][choice] > MAX_POINTS_BEHIND for gaps in results)
+
+
+def format_table(results: Mapping[Run, Gaps]) -> str:
+    """Return a Markdown table of the number of runs that are behind, with the largest loss in parentheses."""
+    groups: dict[str, list[Gaps]] = {}
+    for run, gaps in results.items():
+        groups.setdefault(run.scenario, []).append(gaps)
+    for method in dict.fromkeys(run.method for run in results):
+        groups[f"All with `{method}`"] = [gaps for run, gaps in results.items() if run.method == method]
+    groups["All"] = list(results.values())
+    choices = [*SETTINGS_BY_CHOICE, LATEST]
+    lines = [f"| Task | Metric | Runs | {' | '.join(choices)} |", "|---" * (3 + len(choices)) + "|"]
+    for metric, (label, group) in product(METRICS, groups.items()):
+        cells = [label, metric, str(len(group))]
+        for choice in choices:
+            worst = max(0, *(gaps[metric][choice] for gaps in group))
+            cells.append(f"{count_behind(group, metric, choice)} ({worst:.1f})")
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def check_aims(results: Sequence[Gaps]) -> bool:
+    """Print the share of runs that are behind beside each aim, and return whether all aims are met."""
+    verdicts = []
+    for metric, (choice, aim) in product(METRICS, MAX_SHARE_BEHIND.items()):
+        share = count_behind(results, metric, choice) / len(results)
+        verdicts.append(share <= aim)
+        print(f"{choice}, {metric}: {share:.1%} are behind (aim: {aim:.0%}, {'met' if share <= aim else 'missed'})")
+    return all(verdicts)
 
 
 def main() -> int:
-    """Print the results, and return 1 if a bound is missed."""
+    """Print the results, and return 1 if an aim is missed."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.best_model", description=__doc__)
-    parser.add_argument("--task", action="append", choices=TASKS, help="run only this task; may be repeated")
-    parser.add_argument("--members", type=int, nargs="+", default=[2, 4, 10])
-    parser.add_argument("--seeds", type=int, default=10)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run only the tasks whose name contains this")
+    parser.add_argument("--members", type=int, nargs="+", default=[2, 3, 4, 6, 10], metavar="N")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
+    parser.add_argument("--seeds", type=int, default=3, metavar="N")
+    parser.add_argument("--processes", type=int, default=2, metavar="N")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures of each run")
     options = parser.parse_args()
-    print("Test accuracy. The figures in parentheses are with patience=10.")
-    print("task      members  classes  metric    latest  pooled         combined       votes only", flush=True)
-    rows = []
-    for name, members, classes in product(options.task or TASKS, options.members, DIRICHLET_ALPHA):
-        results = measure(TASKS[name], members, DIRICHLET_ALPHA[classes], options.seeds)
-        for metric in ("accuracy", "loss"):
-            full = results[metric, 0]
-            early = results[metric, 10]
-            misses = find_misses(TASKS[name], full)
-            case = {"task": name, "members": members, "classes": classes, "metric": metric}
-            rows.append(case | {"accuracy": full, "with_patience": early, "misses": misses})
-            columns = "  ".join(f"{full[key]:.3f} ({early[key]:.3f})" for key in ("pooled", *MAX_GAP))
-            note = f"  missed with report={' and '.join(misses)}" if misses else ""
-            print(f"{name:8}  {members:7}  {classes:7}  {metric:8}  {full['latest']:6.3f}  {columns}{note}", flush=True)
+    scenarios = [name for name in SCENARIOS if options.only in name]
+    if not scenarios:
+        parser.error(f"No task is left. The tasks are: {'; '.join(SCENARIOS)}")
+    if min(options.members) < 2 or options.seeds < 1:
+        parser.error("A run needs at least two --members, and --seeds must be at least 1.")
+    runs = list(starmap(Run, product(scenarios, options.members, options.methods, range(options.seeds))))
+    with ProcessPoolExecutor(options.processes, get_context("fork")) as pool:
+        results = dict(zip(runs, pool.map(measure, runs), strict=True))
+    print(f"Runs more than {MAX_POINTS_BEHIND} points behind pooled validation, and the largest loss in points:\n")
+    print(format_table(results), end="\n\n")
     if options.json:
-        options.json.write_text(json.dumps(rows, indent=1), encoding="utf-8")
-    return int(any(row["misses"] for row in rows))
+        figures = [run._asdict() | {"points_behind": gaps} for run, gaps in results.items()]
+        options.json.write_text(json.dumps(figures, indent=1), encoding="utf-8")
+    return int(not check_aims(list(results.values())))
 
 
 if __name__ == "__main__":

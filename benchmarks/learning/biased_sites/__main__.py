@@ -6,26 +6,22 @@ The command fails if `auto` diverges where FedAvg does not. It prints the other 
 import argparse
 import json
 import logging
-import math
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
-from statistics import mean, median
-
-import numpy as np
 
 from benchmarks.learning.biased_sites.costs import print_costs
-from benchmarks.learning.biased_sites.plot import plot_accuracy
-from benchmarks.learning.biased_sites.runs import SWARMS, Experiment, Outcome, Run
+from benchmarks.learning.biased_sites.plot import LABELS, plot_accuracy
+from benchmarks.learning.biased_sites.report import Report
+from benchmarks.learning.biased_sites.runs import MAIN_TRAINERS, TRAINERS, Experiment, Outcome, Run
 from benchmarks.learning.biased_sites.scenarios import SCENARIOS, Scenario
 from swarmp2p.ml.plots import render_inline_svg
 
-TRAINERS = ("Pooled", "Alone", *SWARMS)
-STRESSES = {"3 times the rate": (3, 20), "Interval of 5": (1, 5), "Interval of 200": (1, 200)}
+STRESS_RATE_FACTOR = 3
 BANKING77_SOURCE = "banking_data/ in the GitHub repository PolyAI-LDN/task-specific-datasets"
 
 
@@ -41,78 +37,57 @@ def perform_all(runs: Sequence[Run], banking77: Path, processes: int, kept: Path
     with ProcessPoolExecutor(processes, get_context("fork")) as pool:
         for run, outcome in zip(missing, pool.map(partial(perform, banking77=banking77), missing), strict=True):
             known[str(run)] = asdict(outcome)
-            print(f"{run}: {outcome.best:.3f}", file=sys.stderr, flush=True)
+            print(
+                f"{run}: {outcome.best:.3f} / {outcome.latest:.3f} in {outcome.cpu_seconds:.1f} s",
+                file=sys.stderr,
+                flush=True,
+            )
             if kept:
                 with kept.open("a") as file:
                     print(json.dumps([str(run), asdict(outcome)]), file=file)
     return {run: Outcome(**known[str(run)]) for run in runs}
 
 
-def mean_accuracy(results: Mapping[Run, Outcome], seeds: range, trainer: str, rows: Sequence[Scenario]) -> float:
-    """Return the mean test accuracy of the exported models, in percent."""
-    return 100 * mean(results[Run(row, trainer, seed)].best for row in rows for seed in seeds)
+def plan_runs(scenarios: Sequence[Scenario], trainers: Sequence[str], seeds: int, rate_factor: float) -> list[Run]:
+    return [
+        Run(row, trainer, seed, rate_factor)
+        for row in scenarios
+        for trainer in trainers
+        if row.is_classification or trainer in MAIN_TRAINERS
+        for seed in range(seeds * row.seed_factor)
+    ]
 
 
-def print_accuracy(results: Mapping[Run, Outcome], scenarios: Sequence[Scenario], seeds: range) -> None:
-    points = partial(mean_accuracy, results, seeds)
-
-    def share_of_rounds(row: Scenario) -> float:
-        """Return the share of the rounds after which `auto` has the accuracy of FedAvg's last model."""
-        curves = [results[Run(row, "auto", seed)].curve for seed in seeds]
-        goal = mean(results[Run(row, "FedAvg", seed)].latest for seed in seeds)
-        reached = np.flatnonzero(np.mean(curves, 0) >= goal if all(curves) else [])
-        return float(reached[0] + 1) / len(curves[0]) if len(reached) else math.inf
-
-    def print_row(label: str, rows: Sequence[Scenario], last: str = "") -> None:
-        print("|", " | ".join([label, *(f"{points(trainer, rows):.1f}" for trainer in TRAINERS), last]), "|")
-
-    print(f"| Task, optimizer, sites | {' | '.join(TRAINERS)} | Rounds |\n{'|---' * (len(TRAINERS) + 2)}|")
-    for row in scenarios:
-        share = share_of_rounds(row)
-        print_row(f"{row}{' (reserved)' * row.is_reserved}", [row], f"{share:.0%}" if share <= 1 else "never")
-    print_row("Mean", scenarios)
-    if reserved := [row for row in scenarios if row.is_reserved]:
-        print_row("Mean of the reserved rows", reserved)
-    pooled, plain, auto = (points(trainer, scenarios) for trainer in ("Pooled", "FedAvg", "auto"))
-    print(
-        f"\nGap to pooled training: {pooled - auto:.1f} points (goal: 2, and a third of FedAvg's {pooled - plain:.1f})"
-    )
-    worst = min(points("auto", [row]) - points("FedAvg", [row]) for row in scenarios)
-    print(f"Worst row against FedAvg: {worst:+.1f} points (goal: -1)")
-    if biased := [row for row in scenarios if row.sites != "equal"]:
-        print(f"Rounds in the median biased row: {median(map(share_of_rounds, biased)):.0%} (goal: 33%)")
-
-
-def print_stress(results: Mapping[Run, Outcome]) -> None:
-    print("| Setting | Trainer | Mean accuracy | Diverged runs |\n|---|---|---|---|")
-    for label, stress in STRESSES.items():
-        for trainer in ("FedAvg", "auto"):
-            chosen = [
-                each
-                for run, each in results.items()
-                if (run.trainer, run.rate_factor, run.interval) == (trainer, *stress)
-            ]
-            diverged = sum(each.has_diverged for each in chosen)
-            print(
-                f"| {label} | {trainer} | {100 * mean(each.best for each in chosen):.1f} | {diverged} of {len(chosen)} |"
-            )
-
-
-def main() -> int:
+def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.biased_sites", description=__doc__)
     parser.add_argument(
         "--banking77", type=Path, metavar="DIR", help=f"a copy of {BANKING77_SOURCE}, for the LoRA rows"
     )
-    parser.add_argument("--only", default="", metavar="TEXT", help="run only the rows whose name contains this")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run only the rows whose name or kind contains this")
+    parser.add_argument("--skip-reserved", action="store_true", help="omit the reserved rows, to work on the recipe")
+    parser.add_argument(
+        "--trainers",
+        nargs="+",
+        choices=TRAINERS,
+        metavar="NAME",
+        help=f"some of {', '.join(TRAINERS)}; default: all, or FedAvg and auto with --stress",
+    )
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--stress", action="store_true", help="try three times the learning rate, and other intervals")
+    mode.add_argument("--stress", action="store_true", help="compare with FedAvg at three times the learning rate")
     mode.add_argument("--costs", action="store_true", help="compare the traffic and the CPU time with FedAvg")
-    mode.add_argument("--svg", type=Path, metavar="FILE", help="also draw the accuracies into this file")
-    parser.add_argument("--seeds", type=int, metavar="N", help="default: 3, or 1 with --stress")
+    mode.add_argument("--svg", type=Path, metavar="FILE", help="also draw the classification rows into this file")
+    parser.add_argument(
+        "--seeds", type=int, metavar="N", help="default: 3, or 1 with --stress; small tables get a multiple"
+    )
     parser.add_argument("--processes", type=int, default=2, metavar="N")
     parser.add_argument("--keep", type=Path, metavar="FILE", help="append each result to this file, and resume from it")
-    options = parser.parse_args()
-    scenarios = [row for row in SCENARIOS if options.only in str(row)]
+    return parser
+
+
+def select_scenarios(parser: argparse.ArgumentParser, options: argparse.Namespace) -> list[Scenario]:
+    scenarios = [row for row in SCENARIOS if options.only in str(row) or options.only in row.kind]
+    if options.skip_reserved:
+        scenarios = [row for row in scenarios if not row.is_reserved]
     if options.banking77 is None and any(row.task == "LoRA" for row in scenarios):
         print(f"Skipping the LoRA rows. For those, pass a copy of {BANKING77_SOURCE} as --banking77.")
         scenarios = [row for row in scenarios if row.task != "LoRA"]
@@ -120,30 +95,32 @@ def main() -> int:
         parser.error(f"{options.banking77} has no train.csv. Pass a copy of {BANKING77_SOURCE}.")
     if not scenarios:
         parser.error(f"No row is left. The rows are: {'; '.join(map(str, SCENARIOS))}")
+    if (options.costs or options.svg) and not any(row.is_classification for row in scenarios):
+        parser.error("--costs and --svg use the classification rows, but none is left. Change --only.")
+    return scenarios
+
+
+def main() -> int:
+    parser = make_parser()
+    options = parser.parse_args()
+    scenarios = select_scenarios(parser, options)
+    banking77 = options.banking77 or Path()
     if options.costs:
-        print_costs(scenarios, options.banking77 or Path())
+        print_costs([row for row in scenarios if row.is_classification], banking77)
         return 0
-    seeds = range(options.seeds or (1 if options.stress else 3))
-    trainers = ("FedAvg", "auto") if options.stress else TRAINERS
-    runs = [Run(row, trainer, seed) for row in scenarios for trainer in trainers for seed in seeds]
-    if options.stress:
-        runs = [
-            run._replace(rate_factor=factor, interval=interval)
-            for run in runs
-            for factor, interval in STRESSES.values()
-        ]
-    results = perform_all(runs, options.banking77 or Path(), options.processes, options.keep)
-    if options.stress:
-        print_stress(results)
-    else:
-        print_accuracy(results, scenarios, seeds)
+    trainers = options.trainers or (("FedAvg", "auto") if options.stress else TRAINERS)
+    if options.svg and not set(LABELS) <= set(trainers):
+        parser.error(f"--svg needs the trainers {', '.join(LABELS)}. Add them to --trainers.")
+    seeds = options.seeds or (1 if options.stress else 3)
+    runs = plan_runs(scenarios, list(dict.fromkeys(trainers)), seeds, STRESS_RATE_FACTOR if options.stress else 1)
+    if not runs:
+        parser.error(f"No run is left, because these rows have only the trainers {', '.join(MAIN_TRAINERS)}.")
+    report = Report(perform_all(runs, banking77, options.processes, options.keep))
+    print(report.to_markdown())
     if options.svg:
-        accuracies = {name: [mean_accuracy(results, seeds, name, [row]) for row in scenarios] for name in TRAINERS}
+        accuracies = {trainer: report.classification_accuracies(trainer) for trainer in LABELS}
         options.svg.write_text(render_inline_svg(plot_accuracy(accuracies)), encoding="utf-8")
-    diverged = {run for run, outcome in results.items() if outcome.has_diverged}
-    failures = [run for run in diverged if run.trainer == "auto" and run._replace(trainer="FedAvg") not in diverged]
-    print("Runs in which only auto diverges:", *sorted(map(str, failures)) or ["none"], sep="\n")
-    return int(bool(failures))
+    return int(bool(report.runs_where_only_auto_diverges()))
 
 
 if __name__ == "__main__":

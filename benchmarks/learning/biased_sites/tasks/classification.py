@@ -1,24 +1,27 @@
-"""Public datasets, each with a model and the usual learning rates.
+"""Classification of tables, images and text.
 
 The output of frozen layers is computed once, so that pretrained models fit into an hour on two cores.
 """
 
 import csv
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from copy import deepcopy
-from dataclasses import dataclass, field
-from functools import cache, partial
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import torch
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
+from torch.nn.functional import avg_pool2d
 
 import examples.fashion.__main__ as fashion
-import examples.heart.__main__ as heart
-import examples.thyroid.__main__ as thyroid
+from benchmarks.learning.biased_sites.encoding import encode_columns
+from benchmarks.learning.biased_sites.tasks.base import Task, make_mlp
+from benchmarks.learning.public_tables import read_r_dataset
 
 IMAGE_MODEL = "resnet18.a1_in1k"
 TEXT_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
@@ -27,45 +30,36 @@ TOKENS = 12
 FROZEN_TEXT_LAYERS = 4
 
 
-@dataclass(frozen=True)
-class Task:
-    """A dataset, and how one would train on it at a single site.
-
-    Attributes:
-        sources: The hospital of each row, if the dataset says so.
-        rates: The learning rate of each optimizer.
-        like_trainer: Whether to clip the gradients and decay the rate linearly, as the Transformers `Trainer` does.
-    """
-
-    x: Tensor
-    y: Tensor
-    make_model: Callable[[], nn.Module]
-    sources: Any = None
-    rates: Mapping[str, float] = field(default_factory=lambda: {"SGD": 0.1, "momentum": 0.01, "AdamW": 0.001})
-    batch_size: int = 32
-    rounds: int = 30
-    like_trainer: bool = False
-
-
 def _tabular_task(x: Any, y: Any, sources: Any = None) -> Task:
-    def make_model() -> nn.Module:
-        return nn.Sequential(nn.Linear(x.shape[1], 64), nn.ReLU(), nn.Linear(64, int(y.max()) + 1))
-
+    make_model = partial(make_mlp, x.shape[1], int(y.max()) + 1)
     return Task(torch.tensor(x, dtype=torch.float32), torch.tensor(y), make_model, sources)
 
 
-def _digits() -> Task:
+def digits() -> Task:
     x, y = load_digits(return_X_y=True)
     return _tabular_task(x / 16, y)
 
 
-def _patients(load: Callable[[], tuple[Any, Any, Any]]) -> Task:
+def patients(load: Callable[[], tuple[Any, Any, Any]]) -> Task:
     x, y, sources = load()
     x = x[:, ~np.isnan(x).all(0)]
     return _tabular_task(np.nan_to_num((x - np.nanmean(x, 0)) / (np.nanstd(x, 0) + 1e-6)), y, sources)
 
 
-def _cnn(normalization: Callable[[int], nn.Module]) -> Task:
+def thumbnails() -> Task:
+    """Classify the images of Fashion-MNIST at half their resolution, as rows of a table."""
+    images, labels = fashion.load("t10k")
+    return _tabular_task(avg_pool2d(images, 2).flatten(1).numpy(), labels.numpy())
+
+
+def leaves() -> Task:
+    """Recognize 32 species of plants by the measurements of a leaf."""
+    rows = read_r_dataset("modeldata/leaf_id_flavia")
+    task = _tabular_task(encode_columns(rows.select_dtypes("number")), pd.factorize(rows.species, sort=True)[0])
+    return replace(task, rates={"Adam": 0.003})
+
+
+def cnn(normalization: Callable[[int], nn.Module]) -> Task:
     def make_model() -> nn.Module:
         return nn.Sequential(
             nn.Conv2d(1, 16, 6, 4, 1), normalization(16), nn.ReLU(),
@@ -76,18 +70,20 @@ def _cnn(normalization: Callable[[int], nn.Module]) -> Task:
     return Task(*fashion.load("t10k"), make_model, batch_size=16, rounds=24)
 
 
-def _resnet() -> Task:
+def resnet() -> Task:
     """Fine-tune the second stage of ResNet-18 and a new head. The images are too small for its later stages."""
     import timm
 
-    resnet: Any = timm.create_model(IMAGE_MODEL, pretrained=True).eval()
-    frozen = nn.Sequential(resnet.conv1, resnet.bn1, resnet.act1, resnet.maxpool, resnet.layer1)
+    pretrained: Any = timm.create_model(IMAGE_MODEL, pretrained=True).eval()
+    frozen = nn.Sequential(pretrained.conv1, pretrained.bn1, pretrained.act1, pretrained.maxpool, pretrained.layer1)
     x, y = (each[:4000] for each in fashion.load("t10k"))
     with torch.no_grad():
         features = torch.cat([frozen(batch.expand(-1, 3, -1, -1)) for batch in torch.split(x, 100)])
 
     def make_model() -> nn.Module:
-        return nn.Sequential(deepcopy(resnet.layer2), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, 10)).train()
+        return nn.Sequential(
+            deepcopy(pretrained.layer2), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, 10)
+        ).train()
 
     return Task(features, y, make_model, batch_size=8, rounds=9)
 
@@ -107,7 +103,7 @@ class _TextClassifier(nn.Module):
         return self.head(hidden[:, 0])
 
 
-def _lora(banking77: Path) -> Task:
+def lora(banking77: Path) -> Task:
     from peft import LoraConfig, inject_adapter_in_model
     from transformers import AutoModel, AutoTokenizer
 
@@ -131,19 +127,4 @@ def _lora(banking77: Path) -> Task:
         return model.train()
 
     labels = torch.tensor([intents.index(row["category"]) for row in rows])
-    return Task(hidden, labels, make_model, rates={"AdamW": 0.002}, batch_size=4, rounds=9, like_trainer=True)
-
-
-@cache
-def load_task(name: str, banking77: Path = Path()) -> Task:
-    """Return a task by name. Only "LoRA" needs the directory of the Banking77 dataset."""
-    loaders: dict[str, Callable[[], Task]] = {
-        "Digits": _digits,
-        "Thyroid": partial(_patients, thyroid.load),
-        "Heart": partial(_patients, heart.load),
-        "CNN": partial(_cnn, nn.Identity),
-        "BatchNorm CNN": partial(_cnn, nn.BatchNorm2d),
-        "ResNet": _resnet,
-        "LoRA": partial(_lora, banking77),
-    }
-    return loaders[name]()
+    return Task(hidden, labels, make_model, rates={"AdamW": 0.002}, batch_size=4, rounds=9, schedule="linear")
