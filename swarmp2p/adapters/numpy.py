@@ -167,7 +167,7 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         Raises:
             ConfigError: If the step function returns a list, a tuple or an array instead of arrays by name.
         """
-        self._check_method()
+        GeneralMethods.before_training(self)
         for _ in range(interval):
             step_result = self._step(self.weights)
             if isinstance(step_result, Mapping):

@@ -15,6 +15,7 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state, gen_batches, indexable, shuffle
 
 from swarmp2p.adapters.keywords import CallbackKeywords
+from swarmp2p.adapters.sklearn_auto_method import create_auto_method
 from swarmp2p.adapters.sklearn_pipeline import (
     FederatedPreprocessingSteps,
     SharedTargetScaler,
@@ -23,6 +24,7 @@ from swarmp2p.adapters.sklearn_pipeline import (
 from swarmp2p.adapters.tensor_selection import require_callable, require_callback_argument, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.auto_learner import GeneralMethods
 
@@ -133,7 +135,7 @@ def require_averageable_estimator(estimator: Any) -> None:
         )
 
 
-class FittedEstimatorAdapter(LoopModel):
+class FittedEstimatorAdapter(GeneralMethods, LoopModel):
     """An adapter that lets `TrainingLoop` read and write the coefficients of a fitted scikit-learn estimator.
 
     The arrays are written in place, because the optimizer holds references to them. They are looked up on each access,
@@ -141,12 +143,26 @@ class FittedEstimatorAdapter(LoopModel):
 
     Args:
         estimator: A fitted linear model or multilayer perceptron.
+        method: The training method, `"fedavg"` or `"auto"`.
     """
 
     trains_plain_network = True
 
-    def __init__(self, estimator: Any) -> None:
+    def __init__(self, estimator: Any, method: str = "fedavg") -> None:
         self.estimator = estimator
+        if method != "fedavg":  # A subclass may have an attribute `method` of its own.
+            self.use_method(method)
+
+    def use_method(self, method: str) -> None:
+        """Switch to the training method `"fedavg"` or `"auto"` before any training. `simulate` calls this."""
+        super().use_method(method)
+        self.trains_plain_network = self.method.is_plain
+
+    def _create_auto_method(self) -> CarriedTensors:
+        return create_auto_method(self.estimator, self._coefficient_arrays())
+
+    def _copy_coefficients(self) -> dict[str, NDArray[Any]]:
+        return {name: np.array(value) for name, value in self._coefficient_arrays().items()}
 
     def _coefficient_arrays(self) -> dict[str, NDArray[Any]]:
         estimator = self.estimator
@@ -159,7 +175,8 @@ class FittedEstimatorAdapter(LoopModel):
 
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the coefficients under scikit-learn's attribute names."""
-        return {name: np.array(value) for name, value in self._coefficient_arrays().items()}
+        weights: dict[str, NDArray[Any]] = self._add_method_tensors(self._copy_coefficients())
+        return weights
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Copy merged coefficients into the estimator.
@@ -171,12 +188,13 @@ class FittedEstimatorAdapter(LoopModel):
             SchemaMismatch: If an array is missing or has a different shape.
         """
         arrays = self._coefficient_arrays()
-        require_matching_shapes(arrays, weights)
+        require_matching_shapes(arrays, self._take_method_tensors(weights))
         for name, value in arrays.items():
             np.copyto(value, weights[name])
 
     def reset_training_state(self) -> None:
-        """Reset a multilayer perceptron's optimizer. A peer calls this after a rollback."""
+        """Reset a multilayer perceptron's optimizer and the training method. A peer calls this after a rollback."""
+        super().reset_training_state()
         optimizer = getattr(self.estimator, "_optimizer", None)
         if hasattr(optimizer, "velocities"):  # SGD also holds the current learning rate, which must stay.
             for velocity in self.estimator._optimizer.velocities:
@@ -225,12 +243,10 @@ class SwarmCallback(TrainingLoop):
             )
         attributes = {"columns": "feature_names_in_", "classes": "classes_"}
         defaults: dict[str, Any] = {name: getattr(estimator, attribute, None) for name, attribute in attributes.items()}
-        super().__init__(
-            manifest, FittedEstimatorAdapter(estimator), method=method, **defaults | dict[str, Any](options)
-        )
+        super().__init__(manifest, FittedEstimatorAdapter(estimator, method), **defaults | dict[str, Any](options))
 
 
-class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
+class SklearnLearner(FittedEstimatorAdapter):
     """A learner for `SwarmPeer`, `swarmp2p run` and simulations that trains a scikit-learn estimator on local data.
 
     The estimator's coefficients are merged, so after training it predicts with the swarm's coefficients. Other state,
@@ -278,8 +294,6 @@ class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
         evaluate: Callable[[], Any] | None = None,
         method: str = "fedavg",
     ) -> None:
-        if method != "fedavg":  # A subclass may have an attribute `method` of its own.
-            self.use_method(method)
         classes = get_pandas_column_categories(y) if classes is None else classes
         self._given_rows = x if isinstance(x, list) or hasattr(x, "iloc") else None
         """The caller's list or DataFrame, until it is found to have been resized in place."""
@@ -301,7 +315,6 @@ class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
         if size < 1:
             samples = "1 sample" if len(y) == 1 else f"{len(y)} samples"
             raise ConfigError(f"Cannot split {samples} into batches of {size}.", "Pass a `batch_size` of at least 1.")
-        super().__init__(estimator)
         self.weight = len(y)
         self._evaluate = require_callable("evaluate", evaluate)
         fit_arguments = {"classes": resolve_class_labels(estimator, y, classes)} if is_classifier(estimator) else {}
@@ -309,6 +322,7 @@ class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
         require_matching_feature_count(estimator, self._preprocessing.zero_row)
         if not hasattr(estimator, "n_features_in_"):
             _initialize_coefficients(estimator, self._preprocessing.zero_row, y, fit_arguments)
+        super().__init__(estimator, method)
         # Rows that the caller drops from a DataFrame in place must not shift the others against their targets.
         self._x, self._y = x.copy(deep=False) if hasattr(x, "iloc") else x, y
         self._batches = _batch_indices(estimator, len(y), size) if len(y) else None
@@ -318,16 +332,6 @@ class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
             classes=getattr(estimator, "classes_", None),
             vocabulary=self._preprocessing.categories,
         )
-
-    def use_method(self, method: str) -> None:
-        """Switch to the training method `"fedavg"` or `"auto"` before any training. `simulate` calls this."""
-        super().use_method(method)
-        self.trains_plain_network = self.method.is_plain
-
-    def reset_training_state(self) -> None:
-        """Reset a multilayer perceptron's optimizer and the training method. A peer calls this after a rollback."""
-        FittedEstimatorAdapter.reset_training_state(self)
-        GeneralMethods.reset_training_state(self)
 
     def train(self, interval: int) -> None:
         """Call `partial_fit` on the next `interval` batches.
@@ -340,7 +344,7 @@ class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
                 "The training data passed to SklearnLearner is empty.", "Pass at least one sample in `x` and `y`."
             )
         self._warn_if_resized()
-        self._check_method()
+        self.before_training()
         self._preprocessing.mark_used()
         y = self._y if self._target_scaler is None else self._target_scaler.scale_for_training()
         for start in range(0, interval, BATCHES_PER_PREPROCESSING_CALL):
@@ -377,7 +381,7 @@ class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the coefficients and of the scalers' statistics, by name."""
         target = {} if self._target_scaler is None else self._target_scaler.get_weights()
-        own = self._description.with_weights(super().get_weights() | self._preprocessing.get_weights() | target)
+        own = self._description.with_weights(self._copy_coefficients() | self._preprocessing.get_weights() | target)
         weights: dict[str, NDArray[Any]] = self._add_method_tensors(own)
         return weights
 
@@ -391,7 +395,6 @@ class SklearnLearner(FittedEstimatorAdapter, GeneralMethods):
             SchemaMismatch: If an array is missing or has a different shape, or the model has other columns or classes.
         """
         self._description.require_same_meaning(weights)
-        weights = self._take_method_tensors(weights)
         super().set_weights(weights)
         self._preprocessing.set_weights(weights)
         if self._target_scaler is not None:

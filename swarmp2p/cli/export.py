@@ -91,6 +91,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         names |= read_names(names_file(manifest))
     contributions = KnownRoles.read(home, terms.contract).list_contributions(model.tally, terms, names) if terms else ()
     model_warnings = [] if out_dir else read_model_warnings(expand_user(out))
+    model_warnings = [*model_warnings, *filter(None, [model.warning])]
     body = {
         "file": str(out),
         "which": kind,

@@ -1,19 +1,32 @@
 """The rule by which members choose the swarm's best model (docs/reference/protocol.md, section 9).
 
-The contract only counts votes. A member decides its vote with `vote_for_model`, from the scores that it knows. Peers,
-`simulate` and the protocol simulator all use these functions.
+The contract only counts votes. A member decides its vote with a `VotingRule`, from the comparisons that it knows. Peers,
+`simulate` and the protocol simulator all use it.
 """
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from typing import NamedTuple, TypeVar
 
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.round_rules import is_majority
 
+MemberT = TypeVar("MemberT")
+
 MAX_GAIN = 1e200
 """The largest difference of two scores that counts, so that no weighted sum overflows."""
+MAX_LOSS_RATIO = 30
+"""The multiple of every other member's loss, and of 1, beyond which a member's data is taken to be broken."""
+RECORD_GAIN = 1.0
+BETTER_GAIN = 0.1
+WORSE_GAIN = -0.4
+"""The gains that stand in for scores in a swarm that shares only votes.
+
+If members disagree, the later model is usually the better one, so "worse" weighs less than a member's best score so far.
+A model that only beats the kept one weighs little, or else a series of lucky scores would carry the choice far into
+overfitting. `make bench-best-model` measures the result.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +39,8 @@ class ScoreComparison:
     gain: float | None
     """The result of `score_gain`, or None if the member has no score of the best model."""
     weight: int
+    loss: float | None = None
+    """The larger of the two models' losses, if the member shares it. A negative score counts as a negated loss."""
 
 
 def score_gain(score: float, reference: float, *, maximize: bool, min_delta: float = 0.0) -> float:
@@ -35,11 +50,6 @@ def score_gain(score: float, reference: float, *, maximize: bool, min_delta: flo
     """
     change = score - reference if maximize else reference - score
     return 0.0 if 0 <= change <= min_delta else max(-MAX_GAIN, min(MAX_GAIN, change - min_delta))
-
-
-def gain_sign(gain: float) -> float:
-    """Return 1, 0 or -1, which is all that a swarm that shares only votes learns of a gain."""
-    return float((gain > 0) - (gain < 0))
 
 
 def select_score_senders(weights: Mapping[int, int]) -> set[int]:
@@ -58,19 +68,84 @@ def needs_more_gains(gains: Sequence[float], *, colluders: int) -> bool:
     return sum(gain != 0 for gain in gains) <= colluders
 
 
+@dataclass(frozen=True, slots=True)
+class VotingRule:
+    """What a member shares of its comparison, and how it votes.
+
+    By default, all members follow the weighted sum of their gains, so the model with the best mean score wins. That trusts
+    their scores, just as averaging trusts their updates.
+
+    Attributes:
+        colluders: The tolerated number of dishonest members.
+        is_strict: Whether that many false scores must be unable to choose a worse model. An honest member then cannot
+            either, if it alone sees a gain.
+        only_votes: Whether members keep their scores to themselves.
+    """
+
+    colluders: int
+    is_strict: bool
+    only_votes: bool = False
+
+    def disclose(self, own: ScoreComparison, *, is_record: bool) -> ScoreComparison:
+        """Return what the others learn of a comparison. `is_record` says that the member has never had a better score."""
+        if self.only_votes and own.gain:
+            own = replace(own, gain=WORSE_GAIN if own.gain < 0 else RECORD_GAIN if is_record else BETTER_GAIN)
+        return self.limit(own)
+
+    def limit(self, comparison: ScoreComparison) -> ScoreComparison:
+        """Return a comparison without anything that the members of this swarm do not share."""
+        gain = comparison.gain
+        if self.only_votes and self.is_strict:
+            return replace(comparison, gain=gain and math.copysign(1, gain), weight=1, loss=None)
+        if self.only_votes:
+            return replace(comparison, gain=gain and max(WORSE_GAIN, min(RECORD_GAIN, gain)), loss=None)
+        return replace(comparison, loss=None) if self.is_strict else comparison
+
+    def follows_own_score(self, own: ScoreComparison) -> bool:
+        """Return whether no other member's comparison can change this member's vote."""
+        return self.only_votes and self.is_strict and bool(own.gain)
+
+    def vote(self, me: MemberT, comparisons: Mapping[MemberT, ScoreComparison], *, has_blocked: bool = False) -> bool:
+        """Return whether the member `me` votes that a merged model is better than the swarm's best one.
+
+        Args:
+            me: The member that votes.
+            comparisons: Its own comparison and those that it knows of the others, each with a gain.
+            has_blocked: As in `vote_for_model`.
+        """
+        gains = {member: (each.gain or 0.0) * each.weight for member, each in comparisons.items()}
+        if self.follows_own_score(comparisons[me]):
+            return gains[me] > 0
+        if (outlier := find_outlier(comparisons)) is not None:
+            gains[outlier] = 0.0
+        own = gains.pop(me)
+        liars = self.colluders if self.is_strict else 0
+        return vote_for_model(own, [*gains.values()], colluders=liars, has_blocked=has_blocked)
+
+
+def find_outlier(comparisons: Mapping[MemberT, ScoreComparison]) -> MemberT | None:
+    """Return the member whose loss is so much larger than all others that its gain does not count, if there is one.
+
+    A loss has no bound, so one faulty sensor reading among a member's validation rows would otherwise choose the model.
+    """
+    losses = {member: each.loss for member, each in comparisons.items() if each.loss is not None}
+    if len(losses) < 2:
+        return None
+    worst, next_worst = sorted(losses, key=losses.__getitem__, reverse=True)[:2]
+    return worst if losses[worst] > MAX_LOSS_RATIO * max(1.0, losses[next_worst]) else None
+
+
 def vote_for_model(own: float, others: Sequence[float], *, colluders: int, has_blocked: bool = False) -> bool:
-    """Return whether a member votes that a merged model is better than the swarm's best one.
+    """Return whether the members' gains add up to an improvement, as far as this member can trust them.
 
-    The member follows the sum of all gains, in which the `colluders` largest count only as much as the next one. It
-    overrules its own gain only if more than `colluders` members found the opposite, so that one of them is honest.
-    Otherwise, its own gain decides. If that is 0, it has nothing to lose, and the plain sum of the others decides.
-
-    With one colluder, the gains 9, 0 and 0 thus get three votes, and 9, -1 and -1 get none.
+    Without `colluders`, the plain sum decides. Otherwise, that many of the largest gains count only as much as the next
+    one, and the member overrules its own gain only if more than `colluders` members found the opposite, so that one of them
+    is honest. With one colluder, the gains 9, 0 and 0 thus get three votes, and 9, -1 and -1 get none.
 
     Args:
-        own: The member's gain, times its weight.
-        others: The known gains of the other members, times their weights. Up to `colluders` of them may be false.
-        colluders: The tolerated number of dishonest members.
+        own: The member's gain, times its weight. It breaks a tie.
+        others: The known gains of the other members, times their weights.
+        colluders: The number of those that may be false.
         has_blocked: Whether the previous model failed only for lack of this member's vote. Without `others`, this is
             the only sign that another member's score has improved.
     """

@@ -1,7 +1,9 @@
 """A peer's vote on the head, from the score comparisons in its local state (docs/reference/protocol.md, section 9)."""
 
-from swarmp2p.core.best_model import ScoreComparison, needs_more_gains, select_score_senders, vote_for_model
-from swarmp2p.core.chain_view import Member, View
+from dataclasses import replace
+
+from swarmp2p.core.best_model import ScoreComparison, VotingRule, needs_more_gains, select_score_senders
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.round_rules import is_majority
@@ -29,9 +31,10 @@ def should_send_comparison(view: View, store: LocalState, config: Config, last_s
     senders = score_senders(view)
     if store.me in senders or (last_sent is not None and _promises_another(view, last_sent)):
         return True
-    if not _weighted_gain(view, store, view.member(store.me)) or senders.intersection(awaited_comparisons(view, store)):
+    known = usable_comparisons(view, store)
+    if store.me not in known or not known[store.me].gain or senders.intersection(awaited_comparisons(view, store)):
         return False
-    gains = [gain for address in senders if (gain := _weighted_gain(view, store, view.member(address))) is not None]
+    gains = [known[address].gain or 0.0 for address in senders & known.keys()]
     return is_majority(len(gains), len(senders - store.offline)) and needs_more_gains(gains, colluders=config.f)
 
 
@@ -47,7 +50,7 @@ def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
     could cost this member its place in the round.
     """
     is_stopped = view.phase is Phase.STOPPED
-    if _weighted_gain(view, store, view.member(store.me)) is None or view.judged_round == view.head_round:
+    if store.me not in usable_comparisons(view, store) or view.judged_round == view.head_round:
         return []
     if view.seal_at and not is_stopped:
         return []
@@ -64,34 +67,39 @@ def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
     ]
 
 
-def cast_vote(view: View, store: LocalState, config: Config, flags: ValidationReportFlag) -> ValidationReportFlag:
+def cast_vote(view: View, store: LocalState, rule: VotingRule, flags: ValidationReportFlag) -> ValidationReportFlag:
     """Return the `flags` of this member's report on the head with its final vote, and remember a denial.
 
     Members that are still awaited are not awaited again until they send another comparison.
     """
-    own = _weighted_gain(view, store, view.member(store.me))
-    if own is None or not flags & ValidationReportFlag.HAS_REPORT:
+    known = usable_comparisons(view, store)
+    if store.me not in known or not flags & ValidationReportFlag.HAS_REPORT:
         return flags
+    if not rule.is_strict:
+        # The member with the most data is often the slowest to validate. Without its comparison of the previous model as
+        # an estimate, the quicker members would decide alone in every round.
+        known = usable_comparisons(view, store, view.judged_round) | known
     for address in awaited_comparisons(view, store):
         del store.comparisons[address]
-    others = [_weighted_gain(view, store, member) for member in view.members if member.address != store.me]
-    if vote_for_model(
-        own,
-        [gain for gain in others if gain is not None],
-        colluders=config.f,
-        has_blocked=store.last_denial == (view.judged_round, view.best_round, view.stale),
-    ):
+    has_blocked = store.last_denial == (view.judged_round, view.best_round, view.stale)
+    if rule.vote(store.me, known, has_blocked=has_blocked):
         return flags | ValidationReportFlag.IMPROVED
     store.last_denial = (view.head_round, view.best_round, view.stale)
     return flags & ~ValidationReportFlag.IMPROVED
 
 
-def _weighted_gain(view: View, store: LocalState, member: Member | None) -> float | None:
-    if member is None or not member.status.enrolled or member.is_observer:
-        return None
-    comparison = store.comparisons.get(member.address)
-    if comparison is None or comparison.gain is None:
-        return None
-    if (comparison.round, comparison.best_round) != (view.head_round, view.best_round):
-        return None
-    return comparison.gain * min(comparison.weight, member.max_weight)
+def usable_comparisons(view: View, store: LocalState, round_: int | None = None) -> dict[Address, ScoreComparison]:
+    """Return the voters' comparisons of a round's model, by default the head, with the present best model.
+
+    Each has a gain, and at most the weight that its author was invited with.
+    """
+    models = (view.head_round if round_ is None else round_), view.best_round
+    return {
+        member.address: replace(comparison, weight=min(comparison.weight, member.max_weight))
+        for member in view.members
+        if member.status.enrolled
+        and not member.is_observer
+        and (comparison := store.comparisons.get(member.address)) is not None
+        and comparison.gain is not None
+        and (comparison.round, comparison.best_round) == models
+    }

@@ -27,17 +27,21 @@ class GeneralMethods:
     def use_method(self, method: str) -> None:
         """Switch to the training method `"fedavg"` or `"auto"` before any training. `simulate` calls this."""
         self.method = require_general_method(method, type(self).__name__)
-        self._carried = None if self.method.is_plain else CarriedTensors()
+        self._carried = None if self.method.is_plain else self._create_auto_method()
+
+    def _create_auto_method(self) -> CarriedTensors:
+        return CarriedTensors()
 
     def _add_method_tensors(self, weights: Any, untrained: Collection[str] | None = None) -> Any:
         return weights if self._carried is None else self._carried.add_to(weights, untrained)
 
     def _take_method_tensors(self, weights: Any) -> Any:
-        return weights if self._carried is None else self._carried.receive(weights)
+        return weights if self._carried is None else self._carried.on_weights_loaded(weights)
 
-    def _check_method(self) -> None:
+    def before_training(self) -> None:
+        """Let the training method prepare for the next batches."""
         if self._carried is not None:
-            self._carried.warn_if_unused()
+            self._carried.before_training()
 
     def reset_training_state(self) -> None:
         """Reset the training method. A peer calls this after a rollback."""
@@ -126,7 +130,7 @@ class AutoModel(GeneralMethods):
 
     def before_training(self) -> None:
         """Prepare for a training loop's next batches."""
-        self._check_method()
+        super().before_training()
         if (prepare := getattr(self.__wrapped__, "before_training", None)) is not None:
             prepare()
 
@@ -162,7 +166,7 @@ class AutoLearner(AutoModel):
 
     def train(self, interval: int) -> PartialTrainingResult | None:
         """Call the learner's `train`."""
-        self._check_method()
+        GeneralMethods.before_training(self)
         result: PartialTrainingResult | None = self.__wrapped__.train(interval)
         return result
 

@@ -136,6 +136,8 @@ class Result(_CidReprMixin, _JsonMixin):
     """Each member's part in the merges that lead to `head`, sorted by name. It is empty if this peer lacks the history."""
     is_best_judged: bool = field(default=True, compare=False)
     """Whether enough members have validated a model for the swarm to choose the best one."""
+    model_warning: str = field(default="", compare=False)
+    """An explanation if `best` or `head` is clearly worse on this member's validation data than the other, or else empty."""
 
 
 @_accepts_older_pickles

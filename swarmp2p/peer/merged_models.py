@@ -19,6 +19,7 @@ from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, MergedModel
+from swarmp2p.peer.model_comparison import explain_worse_model
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
 from swarmp2p.peer.saved_models import MODEL_KINDS, Merge, ModelKind, SavedModels, read_model, write_exported_model
 
@@ -82,6 +83,12 @@ class MergedModels:
         if not await trio.to_thread.run_sync(self._ctx.content.has, model.digest):
             await self._ctx.fetcher.fetch_file(model.digest, self._manifest.size)
 
+    def explain_worse_model(self, used: Digest | None = None) -> str:
+        """Say which model is clearly worse for this member than the other, or return "". With `used`, it must be that one."""
+        return explain_worse_model(
+            self._ctx.home.path, self.current("latest").digest, self.current("best").digest, used
+        )
+
     def export(self, destination: Path, model: ModelVersion) -> BestModel:
         """Write a stored model atomically, without the merge rule's state, and with tied tensors under all their names.
 
@@ -90,6 +97,8 @@ class MergedModels:
         content = self._ctx.content
         copy_unchanged = partial(content.export, model.digest, destination)
         write_exported_model(content.path(model.digest), destination, self._rule, copy_unchanged)
+        if warning := self.explain_worse_model(model.digest):
+            _log.warning("%s", warning)
         return BestModel(self.cid(model), self._ctx.origin.earlier_rounds + model.round, destination)
 
     def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:

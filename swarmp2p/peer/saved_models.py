@@ -29,6 +29,7 @@ from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import with_saved_description
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
+from swarmp2p.peer.model_comparison import explain_worse_model
 
 _log = logging.getLogger(__name__)
 
@@ -37,6 +38,8 @@ MODEL_KINDS: tuple[ModelKind, ...] = ("latest", "best")
 FLUSH_INTERVAL = 30.0
 """The shortest time in seconds between two flushes of a kind of model."""
 _SWARM_FILE = "swarm.json"
+_warned: set[tuple[Path, ModelKind]] = set()
+"""The models of which `load_weights` has warned. An app may load one again after every round."""
 
 
 def parse_model_kind(which: str) -> ModelKind:
@@ -128,6 +131,18 @@ def _list_newest_first(folder: Path, kind: ModelKind) -> list[Path]:
     return sorted(paths, reverse=True)
 
 
+def explain_worse_saved_model(home: Path, used: Digest) -> str:
+    """Return a warning if `used` is the home's best or latest model, and clearly worse here than the other, or else ""."""
+    latest, best = (list_saved_models(home, kind) for kind in MODEL_KINDS)
+    return explain_worse_model(home, latest[0][0], best[0][0], used) if latest and best else ""
+
+
+def _warn_once_if_worse(home: Path, kind: ModelKind, used: Digest) -> None:
+    if (home, kind) not in _warned and (warning := explain_worse_saved_model(home, used)):
+        _warned.add((home, kind))
+        _log.warning("%s", warning)
+
+
 @simplify_user_facing_errors()
 def load_weights(
     home: str | Path,
@@ -137,6 +152,8 @@ def load_weights(
     experiment: str | None = None,
 ) -> dict[str, Any]:
     """Read a merged model from a member's home directory, without a network. A peer may be running there.
+
+    A warning is logged if the model is clearly worse on the member's validation data than the other of the two.
 
     Args:
         home: The member's home directory, or the `.safetensors` file of an exported model.
@@ -171,7 +188,8 @@ def load_weights(
         tried = paths
         for path in paths:
             try:
-                if path.name.endswith(hash_file(path).digest.hex()):
+                if path.name.endswith((digest := hash_file(path).digest).hex()):
+                    _warn_once_if_worse(folder.parent, kind, digest)
                     return read_model(path, rule_from_id(swarm.rule), framework)
             except (OSError, RuntimeError):  # PyTorch reports a missing file as a RuntimeError.
                 if path.exists():

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, describe_reversed_direction, known_direction
-from swarmp2p.core.best_model import score_gain
+from swarmp2p.core.best_model import MAX_LOSS_RATIO, score_gain
 
 _log = logging.getLogger(__name__)
 
@@ -21,8 +21,6 @@ REMEMBERED_SCORES = 5
 """The number of recent scores, all of which must be far better than a collapsed one, so that a swing is no collapse."""
 MIN_SCORES_BEFORE_COLLAPSE = 3
 """The number of positive scores that suffices. A loss needs all remembered ones, to have a range."""
-OUTVOTED_MODELS = 10
-"""The number of consecutive models that must be far better for this member than an unchanged best model."""
 MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
 """The number of merges after which the learner's local model is validated once, for comparison.
 
@@ -31,7 +29,7 @@ By then, the merged model should be close to it, even if the members' data diffe
 
 
 class ScoreMonitor:
-    """A record of one member's recent scores, which warns if they collapse, only decline, or are outvoted.
+    """A record of one member's recent scores, which warns if they collapse or only decline.
 
     It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning.
     """
@@ -45,8 +43,6 @@ class ScoreMonitor:
         self._largest_magnitude = 0.0
         self._may_be_reversed = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
         """Whether the direction is a default, and the swarm's best model is one of the first two seen."""
-        self._best_round = 0
-        self._outvoted_models = 0
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
             _log.warning("%s", warning)
 
@@ -80,7 +76,6 @@ class ScoreMonitor:
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
         self._check_direction(round_, score, best_round)
-        self._check_best(score, best_round, best)
 
     def _gain(self, score: float, reference: float) -> float:
         return score_gain(score, reference, maximize=self._metric.maximize)
@@ -136,20 +131,13 @@ class ScoreMonitor:
                 not self._metric.maximize,
             )
 
-    def _check_best(self, score: float, best_round: int, best: float | None) -> None:
-        is_outvoted = best is not None and best_round == self._best_round and self._is_far_worse(best, score)
-        self._best_round = best_round
-        self._outvoted_models = self._outvoted_models + 1 if is_outvoted else 0
-        if self._outvoted_models == OUTVOTED_MODELS:
-            _log.warning(
-                "On %s, the latest model's %s is %.3g, but that of the swarm's best model is only %.3g. Too few other "
-                "members have found an improvement. Consider using the latest model. "
-                "See docs/concepts/best-model.md",
-                self._subject,
-                self._metric.name,
-                score,
-                best,
-            )
+
+def describe_outlier(subject: str, metric: Metric) -> str:
+    """Return the warning for a member that `find_outlier` has named. `subject` names its validation data."""
+    return (
+        f"The {metric.name} on {subject} is more than {MAX_LOSS_RATIO} times as bad as at any other member, so it does not "
+        "count toward the best model while that lasts. Check that data for an extreme value or another unit."
+    )
 
 
 def warn_if_merged_model_much_worse(local: float | None, merged: float | None, metric: Metric) -> None:

@@ -862,6 +862,7 @@ class SwarmPeer:
             without_final_model=self._name_members_without_final_model(),
             contributions=tracker.list_contributions(),
             is_best_judged=is_best_judged(view, self._ctx.config.contracts, tracker.tally),
+            model_warning=self._models.explain_worse_model(),
         )
 
     def status(self) -> Status:
@@ -1073,6 +1074,8 @@ class SwarmPeer:
         The file has the model's CID, unless the swarm's merge rule stores its own state, such as server momentum, as
         tensors in models. Those tensors are left out. The CID also differs if the model has tied tensors, which the
         swarm stores once and the file has under all their names.
+
+        A warning is logged if the model is clearly worse on this member's validation data than the other of the two.
 
         Args:
             path: The destination file, which is replaced atomically.

@@ -29,7 +29,14 @@ from swarmp2p.core.round_rules import round_of_best_model
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.peer.saved_models import MODEL_KINDS, ModelKind, list_saved_models, read_saved_swarm, write_exported_model
+from swarmp2p.peer.saved_models import (
+    MODEL_KINDS,
+    ModelKind,
+    explain_worse_saved_model,
+    list_saved_models,
+    read_saved_swarm,
+    write_exported_model,
+)
 from swarmp2p.peer.status_file import read_status
 from swarmp2p.reporting.record_follower import RecordFollower
 
@@ -55,6 +62,7 @@ class ExportedModel:
         tally: The count of the merges that lead to the model, or None if the home's record does not reach that far.
         is_best_judged: Whether validation has chosen the swarm's best model, or None if the home does not know.
         best_note: The explanation if too few members have validated.
+        warning: The explanation if the swarm's other model is clearly better on the member's validation data.
     """
 
     cid: str
@@ -65,6 +73,7 @@ class ExportedModel:
     tally: MergeTally | None = None
     is_best_judged: bool | None = None
     best_note: str = ""
+    warning: str = ""
 
     @property
     def is_final(self) -> bool:
@@ -194,7 +203,9 @@ def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destina
                 continue
             round_ = _find_round(home, manifest, models, kind, digest)
             has_stopped = models.has_stopped_with(kind, current)
-            model = ExportedModel(cid_text(digest, size), round_, has_stopped)
+            model = ExportedModel(
+                cid_text(digest, size), round_, has_stopped, warning=explain_worse_saved_model(home, digest)
+            )
             if digest != current:
                 model = replace(model, missing_cid=cid_text(current, size), missing_round=models.round_of(current))
             if round_ is not None and models.round_of(digest) is None:  # The peer has recorded it in the meantime.

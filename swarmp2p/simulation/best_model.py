@@ -2,16 +2,25 @@
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, infer_direction
-from swarmp2p.core.best_model import count_votes, gain_sign, needs_more_gains, select_score_senders, vote_for_model
+from swarmp2p.core.best_model import (
+    ScoreComparison,
+    VotingRule,
+    count_votes,
+    find_outlier,
+    needs_more_gains,
+    select_score_senders,
+)
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
+from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.peer.model_comparison import ModelComparison
 from swarmp2p.peer.round.best_score import BestScore
-from swarmp2p.peer.score_warnings import ScoreMonitor
+from swarmp2p.peer.score_warnings import ScoreMonitor, describe_outlier
 from swarmp2p.simulation.data import UNNAMED_METRIC, weighted_mean_metrics
 from swarmp2p.simulation.members import MemberModelEvaluation
 
@@ -33,6 +42,8 @@ class BestModelSelector:
     draft: Draft
     """The layers behind `terms`, which show whether the metric and its direction are only defaults."""
     warns: bool = True
+    names: Sequence[str] = ()
+    """The members' names, for warnings."""
     best_round: int = field(default=0, init=False)
     """The round of the best model. Until enough members have reported on a model, this is the latest round."""
     stop_reason: str | None = field(default=None, init=False)
@@ -42,8 +53,9 @@ class BestModelSelector:
     def __post_init__(self) -> None:
         self.members = self.terms.initial_members
         self.patience = self.terms.patience
-        self.report = "votes" if self.terms.only_votes else "metric"
         self._f = self.terms.f
+        self._rule = VotingRule(self._f, not rule_from_draft(self.terms.rule).OF_THE_MEAN, self.terms.only_votes)
+        self._outliers: set[int] = set()
         self._min_reports = max(self.terms.min_updates, math.ceil(round(self.terms.fraction * self.members, 4)))
         self._real_peers: BestModelSelector | None = None
         """The choice by a real swarm's default metric, if the members report that but choose by another."""
@@ -122,27 +134,45 @@ class BestModelSelector:
         if self.warns:
             self._check_trend(round_, best, scores, evaluations)
         findings = {index: self._voters[index].best_score.record(model, scores[index], best) for index in scores}
-        gains = {index: gain * evaluations[index].weight for index, (_, gain) in findings.items() if gain is not None}
-        weights = {index: evaluation.weight for index, evaluation in enumerate(evaluations)}
-        if self.report == "votes":
-            gains = {index: gain_sign(gain) for index, gain in gains.items()}
-        senders = select_score_senders(weights) & gains.keys()
-        if needs_more_gains([gains[index] for index in senders], colluders=self._f):
-            senders = {*gains}
-        votes = []
-        for index, (vote, _) in findings.items():
-            voter = self._voters[index]
-            if index in gains and (self.report != "votes" or gains[index] == 0):
-                vote = vote_for_model(
-                    gains[index],
-                    [gains[other] for other in senders - {index}],
-                    colluders=self._f,
-                    has_blocked=voter.last_denial == (self._judged_round, self.best_round, self._stale),
-                )
-                if not vote:
-                    voter.last_denial = (round_, self.best_round, self._stale)
-            votes.append(vote)
-        return votes
+        comparisons = {
+            index: self._rule.disclose(
+                ScoreComparison(round_, self.best_round, finding.gain, evaluations[index].weight, finding.loss),
+                is_record=finding.is_record,
+            )
+            for index, finding in findings.items()
+            if finding.gain is not None
+        }
+        senders = (
+            select_score_senders({index: each.weight for index, each in enumerate(evaluations)}) & comparisons.keys()
+        )
+        if needs_more_gains([comparisons[index].gain or 0.0 for index in senders], colluders=self._f):
+            senders = {*comparisons}
+        self._warn_of_outlier(find_outlier(comparisons))
+        return [
+            self._vote(round_, index, {each: comparisons[each] for each in {index, *senders}})
+            if index in comparisons
+            else finding.is_better
+            for index, finding in findings.items()
+        ]
+
+    def _vote(self, round_: int, index: int, known: Mapping[int, ScoreComparison]) -> bool:
+        voter = self._voters[index]
+        has_blocked = voter.last_denial == (self._judged_round, self.best_round, self._stale)
+        vote = self._rule.vote(index, known, has_blocked=has_blocked)
+        if not (vote or self._rule.follows_own_score(known[index])):
+            voter.last_denial = (round_, self.best_round, self._stale)
+        return vote
+
+    def _warn_of_outlier(self, index: int | None) -> None:
+        if self.warns and self.names and index is not None and index not in self._outliers:
+            self._outliers.add(index)
+            _log.warning("%s", describe_outlier(f"the validation data of member {self.names[index]}", self._metric))
+
+    def compare_models(self, last_round: int) -> dict[str, ModelComparison]:
+        """Return by name the members for which the best or the latest model is clearly worse than the other."""
+        models = _model_id(last_round), _model_id(self.best_round)
+        found = (voter.best_score.compare(*models, is_final=True) for voter in self._voters)
+        return {name: comparison for name, comparison in zip(self.names, found, strict=False) if comparison}
 
     def _check_trend(
         self, round_: int, best: bytes, scores: dict[int, float], evaluations: Sequence[MemberModelEvaluation]

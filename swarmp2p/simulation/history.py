@@ -1,6 +1,7 @@
 """The results of a simulation: its rounds, its best and final models, and the local-only and centralized baselines."""
 
 import json
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -14,11 +15,14 @@ from swarmp2p.ml.detail_summary import describe_bad_calibration
 from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
 from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata
+from swarmp2p.peer.model_comparison import ModelComparison
 from swarmp2p.peer.saved_models import ModelKind, parse_model_kind
 from swarmp2p.simulation.data import Metrics
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +110,7 @@ class History:
         best_by: The name of the metric by which they chose it.
         stop_reason: Why the members stopped before the last round, if they did.
         is_best_judged: Whether enough members validated to choose `best`.
+        model_comparisons: The members for which `best` and `final` clearly differ.
     """
 
     rounds: list[SimulatedRound] = field(default_factory=list)
@@ -147,6 +152,8 @@ class History:
     """Why the members stopped before the last round: "patience" or "target". None if they did not."""
     is_best_judged: bool = False
     """Whether enough members validated to choose `best`. Otherwise, it is the last merged model."""
+    model_comparisons: Mapping[str, ModelComparison] = field(default_factory=dict)
+    """By member name, the scores of `best` and `final` where one is clearly worse. `model_warning` words them."""
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
@@ -163,8 +170,16 @@ class History:
         """The primary metric of the best model, or None if there is none."""
         return self.rounds[self.best_round - 1].metric if self.rounds else None
 
+    def model_warning(self, which: ModelKind = "best") -> str:
+        """Say at which members the "best" or the "latest" model is clearly worse than the other. The text may be empty."""
+        names = [name for name, each in self.model_comparisons.items() if each.worse == parse_model_kind(which)]
+        if not names:
+            return ""
+        others = f" (and likewise at {', '.join(names[1:])})" if names[1:] else ""
+        return self.model_comparisons[names[0]].describe(f"the validation data of member {names[0]}{others}")
+
     def save(self, path: str | Path, which: ModelKind = "latest") -> None:
-        """Write a model as a safetensors file.
+        """Write a model as a safetensors file, and log its `model_warning`, if it has one.
 
         Args:
             path: The file to write.
@@ -178,6 +193,8 @@ class History:
             key: text for key, text in self.model_metadata.items() if key in MODEL_DESCRIPTION_METADATA_KEYS
         }
         write_weights_with_framework_metadata(weights, path)
+        if warning := self.model_warning(which):
+            _log.warning("%s", warning)
 
     def to_json(self, path: str | Path | None = None) -> str:
         """Serialize the metrics of the rounds and baselines as JSON. The weights are not included.

@@ -750,7 +750,7 @@ def simulate(
         rounds = manifest.max_rounds
         sync_interval = manifest.sync_interval
         overlap = bool(manifest.settings.overlap)
-        selector = BestModelSelector(manifest, settings.draft)
+        selector = BestModelSelector(manifest, settings.draft, names=[*rows])
         batches = rounds * sync_interval * parse_integer_option("inner_rounds", inner_rounds)
         factory = MemberFactory(
             make_learner,
@@ -807,6 +807,7 @@ def simulate(
                     history.best = history.final
                     history.best_round = round_.number
                     history.best_by = selector.metric_name
+                history.model_comparisons = selector.compare_models(round_.number)
                 if on_round is not None:
                     on_round(round_)
                 if selector.stop_reason is not None and round_.number < rounds:

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import tracemalloc
 from functools import cache, partial
 from itertools import cycle
 from pathlib import Path
@@ -21,7 +22,14 @@ from swarmp2p import BlockingSwarmPeer, ConfigError, PrivacyBudget, TorchLearner
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
 from swarmp2p.core.errors import SchemaMismatch
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, MERGES_TENSOR, MOMENTUM_TENSOR, SECOND_MOMENTS_TENSOR
+from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
+from swarmp2p.ml.merge.method_tensors import (
+    AUTO_TENSORS,
+    BUDGET_TENSOR,
+    MERGES_TENSOR,
+    MOMENTUM_TENSOR,
+    SECOND_MOMENTS_TENSOR,
+)
 from swarmp2p.peer.saved_models import list_saved_models
 from swarmp2p.testing.memory_swarm import run_memory_swarm
 from tests.long_runs import long_cases
@@ -36,6 +44,7 @@ pytestmark = [
     ),  # Lightning causes these.
 ]
 
+ARCHIVE = Path(__file__).parents[2] / "interop/released/auto_method"
 X = torch.tensor(load_digits().data / 16, dtype=torch.float32)
 Y = torch.tensor(load_digits().target)
 TEST, VALIDATION, TRAINING = torch.randperm(len(Y), generator=torch.Generator().manual_seed(0)).tensor_split([450, 720])
@@ -273,11 +282,94 @@ def test_a_rollback_forgets_the_sites_statistics_but_an_absence_does_not():
     assert not shift_in_training(2).any()
 
 
-def test_version_1_continues_from_its_archived_model():
-    folder = Path(__file__).parents[2] / "interop/released/auto_method"
+@pytest.mark.parametrize(("version", "rounds"), [(1, 4), (2, 12)])
+def test_each_version_continues_from_its_archived_model(version, rounds):
     make = partial(make_learner, members=2, make=normed)
-    final = train(make, members=2, rounds=4, sync_interval=3, initial_model=folder / "1.safetensors").final
-    assert_close(final, load_file(folder / "1-continued.safetensors"), rtol=0, atol=1e-3)
+    final = train(
+        make, members=2, rounds=rounds, sync_interval=3, initial_model=ARCHIVE / f"{version}.safetensors"
+    ).final
+    assert_close(final, load_file(ARCHIVE / f"{version}-continued.safetensors"), rtol=0, atol=1e-3)
+
+
+def test_a_founder_that_writes_its_initial_model_at_every_start_resumes_a_swarm_of_version_1(tmp_path):
+    def run_founder():
+        learner = make_learner(0)
+        swarmp2p.save_initial_model(learner.model, tmp_path / "first.safetensors", method="auto")
+        options = {"members": 1, "rounds": 2, "metric": "loss", "initial_model": tmp_path / "first.safetensors"}
+        with BlockingSwarmPeer.create(home=tmp_path / "home", learner=learner, listen=listen, **options) as peer:
+            return peer.run()
+
+    def initialize_version_1(carried, extra):
+        initialize(carried, extra)
+        del carried._initial[BUDGET_TENSOR]
+
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
+    initialize = CarriedTensors.__init__
+    with pytest.MonkeyPatch.context() as earlier_release:
+        earlier_release.setattr(CarriedTensors, "__init__", initialize_version_1)
+        earlier_release.setattr("swarmp2p.adapters.torch_auto_method.AUTO_TENSORS", AUTO_TENSORS - {BUDGET_TENSOR})
+        result = run_founder()
+    assert run_founder() == result
+    assert BUDGET_TENSOR not in read_stored_model(tmp_path / "home")
+
+
+class RenamedAdam(torch.optim.Optimizer):
+    """An optimizer that names its state as those of bitsandbytes do."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr, "betas": (0.9, 0.999)})
+
+    @torch.no_grad()
+    def step(self):
+        for weight in self.param_groups[0]["params"]:
+            squares = self.state[weight].setdefault("state2", torch.ones_like(weight)).lerp_(weight.grad**2, 0.001)
+            weight -= self.defaults["lr"] * weight.grad / squares.sqrt()
+
+
+@pytest.mark.parametrize(
+    ("make_optimizer", "named"),
+    [
+        (RenamedAdam, "RenamedAdam"),
+        (torch.optim.RMSprop, "RMSprop"),
+        (torch.optim.Adafactor, "Adafactor"),
+        (torch.optim.NAdam, None),
+        (partial(torch.optim.SGD, momentum=0.9), None),
+    ],
+)
+def test_an_adaptive_optimizer_whose_moments_are_not_shared_is_named_once(caplog, make_optimizer, named):
+    model = network()
+    optimizer = make_optimizer(model.parameters(), lr=0.001)
+
+    def step(x, y):
+        optimizer.zero_grad()
+        cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+    learner = TorchLearner(model, [(X[:32], Y[:32])], step, weight=32, optimizer=optimizer, method="auto")
+    for _ in range(3):
+        learner.set_weights(learner.get_weights())
+        learner.train(1)
+    assert len(caplog.messages) == bool(named)
+    assert not named or f"optimizer {named}," in caplog.text
+
+
+def test_the_moments_of_a_large_tensor_are_replaced_without_a_copy_of_it():
+    model = nn.Embedding(16_384, 768)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    model.weight.grad = torch.rand_like(model.weight)
+    learner = TorchLearner(model, [0], lambda _: optimizer.step(), weight=100, optimizer=optimizer, method="auto")
+    learner.train(1)
+    learner.set_weights(learner.get_weights())
+    before = optimizer.state[model.weight]["exp_avg_sq"][-1].clone()
+    tracemalloc.start()  # It sees NumPy's arrays, in which the method computes.
+    try:
+        learner.before_training()
+        learner.view_weights()
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert optimizer.state[model.weight]["exp_avg_sq"][-1].std() < before.std() / 10
+    assert peak < model.weight.nbytes / 2
 
 
 def keras_network():

@@ -6,6 +6,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
+from swarmp2p import simulate
+from swarmp2p.adapters.numpy import NumpyLearner
+from swarmp2p.common.ports import free_ports
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.tensors import read_weights
 
@@ -59,3 +62,29 @@ def test_callback_hooks_return_the_current_parameters(monkeypatch: pytest.Monkey
     assert callback.loop._learner._evaluate() == 2
     with pytest.raises(ConfigError, match=r"`evaluate` must be callable, but got 0\.5"):
         SwarmCallback("swarm.toml", weight=1, evaluate=0.5)  # type: ignore[arg-type]
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_the_method_auto_gives_the_same_weights_as_with_numpy(tmp_path):
+    def step(params):
+        return {"w": params["w"] + 0.125}
+
+    first = {"w": np.full(3, 100, np.float32)}
+    save_initial_model(first, tmp_path / "first.safetensors", method="auto")
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
+    create = {
+        "invite": [],
+        "rounds": 4,
+        "sync_interval": 2,
+        "initial_model": tmp_path / "first.safetensors",
+        "listen": listen,
+    }
+    callback = SwarmCallback(method="auto", home=tmp_path / "home", create=create, weight=1, on_round=repr)
+    params = callback.on_train_begin(first)
+    while not callback.loop.stopped:
+        params = callback.on_batch_end(step(params))
+    params = callback.on_train_end(params)
+    expected = simulate(lambda: NumpyLearner(first, step, method="auto"), members=1, rounds=4, sync_interval=2).final
+    np.testing.assert_array_equal(params["w"], expected["w"])
+    assert params["w"][0] > 101

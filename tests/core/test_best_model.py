@@ -4,7 +4,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmp2p.core.best_model import MAX_GAIN, count_votes, gain_sign, score_gain, select_score_senders, vote_for_model
+from swarmp2p.core.best_model import (
+    MAX_GAIN,
+    ScoreComparison,
+    VotingRule,
+    count_votes,
+    find_outlier,
+    score_gain,
+    select_score_senders,
+    vote_for_model,
+)
 
 GAINS = st.sampled_from([-50.0, -3.0, -1.0, 0.0, 0.0, 1.0, 2.0, 50.0])
 LIES = st.sampled_from([-MAX_GAIN * 2**32, -50.0, -1.0, 0.0, 1.0, 50.0, MAX_GAIN * 2**32])
@@ -109,8 +118,70 @@ def test_a_gain_must_exceed_min_delta(score, gain):
     assert score_gain(score, 1, maximize=True, min_delta=0.25) == gain
 
 
-def test_the_sign_of_a_gain_hides_its_size():
-    assert [gain_sign(gain) for gain in (-7, -0.5, 0, 0.5, 7)] == [-1, -1, 0, 1, 1]
+def comparison(gain, weight=1, loss=None):
+    return ScoreComparison(2, 1, gain, weight, loss)
+
+
+def votes_by(rule, *comparisons):
+    return [rule.vote(member, dict(enumerate(comparisons))) for member in range(len(comparisons))]
+
+
+@pytest.mark.parametrize("clinics", [1, 2, 9])
+def test_a_gain_that_one_member_sees_wins_by_default_but_not_under_the_strict_rule(clinics):
+    comparisons = [comparison(0.5), *[comparison(-0.05)] * clinics]
+    assert all(votes_by(VotingRule(1, is_strict=False), *comparisons))
+    assert sum(votes_by(VotingRule(1, is_strict=True), *comparisons)) <= 1
+
+
+@pytest.mark.parametrize(("weight", "vote"), [(9, True), (11, False)])
+def test_all_members_follow_the_weighted_mean(weight, vote):
+    assert votes_by(VotingRule(1, is_strict=False), comparison(1.0), comparison(-0.1, weight)) == [vote] * 2
+
+
+@pytest.mark.parametrize(
+    ("losses", "outlier"),
+    [
+        ((0.001, 30), None),
+        ((0.001, 30.1), 1),
+        ((301, 2, 10), 0),
+        ((300, 2, 10), None),
+        ((1e9, None), None),
+        ((1e9, None, 0), 0),
+    ],
+)
+def test_a_loss_is_an_outlier_far_above_all_others_and_above_one(losses, outlier):
+    assert find_outlier({member: comparison(0, loss=loss) for member, loss in enumerate(losses)}) == outlier
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_an_outlier_follows_the_others(sign):
+    comparisons = comparison(-sign * 1e6, loss=2e6), comparison(sign * 0.01, loss=0.5)
+    assert votes_by(VotingRule(1, is_strict=False), *comparisons) == [sign > 0] * 2
+
+
+@pytest.mark.parametrize(
+    ("is_strict", "only_votes", "gains", "weight", "loss"),
+    [
+        (False, False, [-7, 0, 0.5, 7, None], 9, 3),
+        (True, False, [-7, 0, 0.5, 7, None], 9, None),
+        (False, True, [-0.4, 0, 0.1, 1, None], 9, None),
+        (True, True, [-1, 0, 1, 1, None], 1, None),
+    ],
+)
+def test_a_member_discloses_only_what_its_swarm_shares(is_strict, only_votes, gains, weight, loss):
+    rule = VotingRule(1, is_strict, only_votes)
+    sent = [rule.disclose(comparison(gain, 9, 3), is_record=gain == 7) for gain in (-7, 0, 0.5, 7, None)]
+    assert sent == [comparison(gain, weight, loss) for gain in gains]
+
+
+def test_with_only_votes_a_false_gain_counts_no_more_than_a_true_one():
+    rule = VotingRule(1, is_strict=False, only_votes=True)
+    assert [rule.limit(comparison(gain)).gain for gain in (-MAX_GAIN, MAX_GAIN)] == [-0.4, 1]
+
+
+def test_with_only_votes_the_strict_rule_lets_nobody_overrule_a_members_own_score():
+    rule = VotingRule(1, is_strict=True, only_votes=True)
+    assert votes_by(rule, *map(comparison, (-1, 0, 1, 1, 1))) == [False, True, True, True, True]
 
 
 def test_a_single_report_decides_only_in_earlier_contracts_and_never_reaches_the_target():

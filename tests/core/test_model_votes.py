@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarmp2p.core.best_model import ScoreComparison
+from swarmp2p.core.best_model import ScoreComparison, VotingRule
 from swarmp2p.core.model_votes import (
     awaited_comparisons,
     cast_vote,
@@ -20,6 +20,8 @@ LARGE = collecting(20, best_round=1)
 """A swarm in which the members 0 to 16 always send their comparisons."""
 NO = ValidationReportFlag.HAS_REPORT
 YES = NO | ValidationReportFlag.IMPROVED
+STRICT = VotingRule(CONFIG.f, is_strict=True)
+COMBINED = VotingRule(CONFIG.f, is_strict=False)
 PREVIOUS = ScoreComparison(round=1, best_round=1, gain=-1.0, weight=1)
 
 
@@ -93,18 +95,18 @@ def test_only_online_members_that_will_send_are_awaited():
 
 def test_a_member_that_was_awaited_in_vain_is_not_awaited_again():
     store = store_with({0: 1}, late=[2])
-    cast_vote(VIEW, store, CONFIG, NO)
+    cast_vote(VIEW, store, STRICT, NO)
     assert awaited_comparisons(VIEW, store) == []
 
 
 def test_the_others_scores_can_change_a_vote_in_both_directions():
-    assert cast_vote(VIEW, store_with({0: -1, 1: 2, 2: 2}), CONFIG, NO) == YES
-    assert cast_vote(VIEW, store_with({0: 1, 1: -2, 2: -2}), CONFIG, YES) == NO
+    assert cast_vote(VIEW, store_with({0: -1, 1: 2, 2: 2}), STRICT, NO) == YES
+    assert cast_vote(VIEW, store_with({0: 1, 1: -2, 2: -2}), STRICT, YES) == NO
 
 
 def test_a_member_without_a_score_or_a_report_keeps_its_flags():
-    assert cast_vote(VIEW, store_with({0: None, 1: 2, 2: 2}), CONFIG, NO) == NO
-    assert cast_vote(VIEW, store_with({0: 1}), CONFIG, ValidationReportFlag(0)) == 0
+    assert cast_vote(VIEW, store_with({0: None, 1: 2, 2: 2}), STRICT, NO) == NO
+    assert cast_vote(VIEW, store_with({0: 1}), STRICT, ValidationReportFlag(0)) == 0
 
 
 @pytest.mark.parametrize(
@@ -121,13 +123,27 @@ def test_a_member_without_a_score_or_a_report_keeps_its_flags():
 def test_a_gain_counts_with_the_invited_weight_and_only_for_the_same_two_models(author, comparison, flags):
     store = store_with({0: -5})
     store.comparisons[author.address] = comparison
-    assert cast_vote(replace(VIEW, members=(member(0), author)), store, replace(CONFIG, f=0), NO) == flags
+    assert cast_vote(replace(VIEW, members=(member(0), author)), store, COMBINED, NO) == flags
 
 
 @pytest.mark.parametrize(("stale", "flags"), [(0, YES), (1, NO)])
 def test_a_member_with_a_tie_gives_way_only_if_its_last_denial_blocked_the_decision(stale, flags):
     store = store_with({0: 0})
-    assert cast_vote(VIEW, store, CONFIG, NO) == NO
+    assert cast_vote(VIEW, store, STRICT, NO) == NO
     store.comparisons[address(0)] = ScoreComparison(3, 1, 0, 1)
     later = replace(VIEW, round=4, head_round=3, judged_round=2, stale=stale)
-    assert cast_vote(later, store, CONFIG, NO) == flags
+    assert cast_vote(later, store, STRICT, NO) == flags
+
+
+@pytest.mark.parametrize(
+    ("rule", "late", "flags"),
+    [
+        (COMBINED, ScoreComparison(3, 1, 2, 1), YES),
+        (COMBINED, ScoreComparison(2, 1, 2, 1), NO),
+        (COMBINED, ScoreComparison(3, 0, 2, 1), NO),
+        (VotingRule(0, is_strict=True), ScoreComparison(3, 1, 2, 1), NO),
+    ],
+)
+def test_a_late_members_comparison_of_the_previous_model_stands_in_for_its_next(rule, late, flags):
+    store = a_store(0, comparisons={address(0): ScoreComparison(4, 1, -1, 1), address(1): late})
+    assert cast_vote(replace(VIEW, round=5, head_round=4, judged_round=3), store, rule, NO) == flags

@@ -83,30 +83,35 @@ def test_a_member_starts_against_its_drift_unless_it_has_overshot(tmp_path, trai
     )
 
 
-@pytest.mark.parametrize(("interval", "gain"), [(1, 3), (5, 3), (10, 5), (20, 10), (200, 10)])
+@pytest.mark.parametrize(("interval", "gain"), [(1, 2), (5, 2), (8, 3.6), (20, 10), (200, 10)])
 def test_a_short_interval_limits_the_gain_only_in_version_2(tmp_path, interval, gain):
     settings = {"interval": interval, "rows": lambda _: 10**6}
     assert run_rounds(tmp_path, step_forward, 7, budget=[0, 0], **settings)[1][-1] == pytest.approx(1 - 1 / gain)
     assert run_rounds(tmp_path, step_forward, 7, **settings)[1][-1] == pytest.approx(0.9)
 
 
-@pytest.mark.parametrize(("rows", "batches"), [(3, 900), (300, 900), (600, 1800)])
-def test_the_momentum_stands_in_for_three_batches_per_row(tmp_path, rows, batches):
-    _, momenta = run_rounds(tmp_path, step_forward, 16, budget=[0, 0], rows=lambda _: rows)
-    assert sum(20 * momenta / (1 - momenta)) == pytest.approx(batches, rel=0.02)
+@pytest.mark.parametrize(("rows", "batches"), [(3, 2250), (300, 2250), (400, 3000)])
+def test_the_momentum_ends_after_as_many_batches_as_the_rows_allow(tmp_path, rows, batches):
+    _, momenta = run_rounds(tmp_path, step_forward, 22, budget=[0, 0], rows=lambda _: rows)
+    assert sum(20 * momenta / (1 - momenta)) == pytest.approx(batches, rel=0.05)
     assert momenta[-1] == 0
 
 
 def test_the_budget_grows_with_new_rows_and_does_not_shrink_with_absent_ones(tmp_path):
-    _, momenta = run_rounds(tmp_path, step_forward, 16, budget=[0, 0], rows=lambda number: 900 * (number == 10))
-    assert momenta[9] == 0
-    assert all(momenta[10:] > 0)
+    _, momenta = run_rounds(tmp_path, step_forward, 22, budget=[0, 0], rows=lambda number: 900 * (number == 18))
+    assert momenta[17] == 0
+    assert all(momenta[18:] > 0)
 
 
-def test_a_model_that_moves_far_uses_up_the_budget_sooner():
-    assert MomentumBudget(1000, 0).spend(0.5, 20, 0.001) == (0.5, (1000, 7))
-    assert MomentumBudget(1000, 0).spend(0.5, 20, 0.1) == (0.5, (1000, 40))
-    assert MomentumBudget(1000, 980).spend(0.5, 20, 0.1) == (pytest.approx(0.25), (1000, 1000))
+@pytest.mark.parametrize(
+    ("relative_change", "cosine", "cost"), [(0.001, 0, 14), (0.001, -1, 14), (0.001, 1, 3), (0.125, 0, 100)]
+)
+def test_a_round_costs_more_if_it_turns_or_moves_the_model_far(relative_change, cosine, cost):
+    assert MomentumBudget(1000, 0).spend(0.5, 20, relative_change, cosine) == (0.5, (1000, cost))
+
+
+def test_the_last_rows_pay_for_a_smaller_momentum():
+    assert MomentumBudget(1000, 950).spend(0.5, 20, 0.125, 0) == (0.25, (1000, 1000))
 
 
 @pytest.mark.parametrize(("claimed", "valid"), [((-5, -5), (300, 0)), ((2**63 - 1,) * 2, (MAX_ROWS, MAX_ROWS))])
@@ -170,5 +175,5 @@ def test_a_newer_recipe_is_named():
 
 def test_a_learner_that_cannot_reach_its_optimizer_is_told_why_it_cannot_join():
     own = {"w": np.ones(1), MOMENTUM_TENSOR: np.ones(1)}
-    with pytest.raises(SchemaMismatch, match="PyTorch or Keras"):
+    with pytest.raises(SchemaMismatch, match="optimizer"):
         require_same_method(infer_weights_schema(own), infer_weights_schema(own | {MERGES_TENSOR: np.ones(1)}))

@@ -1,7 +1,10 @@
 """Peers choose the best model by their combined score, and choose the same one as their simulation."""
 
 import math
+import shutil
 import struct
+from itertools import product
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -9,13 +12,17 @@ import trio
 from safetensors.numpy import load_file
 from sklearn.datasets import load_digits
 
-from swarmp2p import simulate
+from swarmp2p import load_weights, simulate
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.best_model import ScoreComparison
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_cbor_list, encode_score_comparison
 from swarmp2p.peer import score_exchange
-from swarmp2p.testing.memory_swarm import run_all
+from swarmp2p.peer.model_comparison import explain_worse_model
+from swarmp2p.peer.score_warnings import describe_outlier
+from swarmp2p.reporting.model_export import export_model
+from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
+from swarmp2p.testing.memory_swarm import run_all, run_memory_swarm
 from tests.peer.memory_swarm_support import NAMES, PATIENT
 from tests.peer.swarm_support import START, Average
 from tests.quick_swarm import open_quick_swarm
@@ -58,12 +65,13 @@ async def choose(folder, scores, *, report="metric", patience=0, name="accuracy"
         kept = [round(float(model["mean"][0])) for model in await train(swarm, learners)]
     history = simulate(
         lambda member: Scripted(scores[member]), members=len(scores), rounds=rounds, sync_interval=1,
-        metric=metric, report=report, patience=patience,
+        metric=metric, report=report, patience=patience, rule=settings.get("rule"),
     )  # fmt: skip
     assert [history.best_round, len(history.rounds)] == kept
     return kept
 
 
+ROBUST = {"rule": "coordinate_median/1"}
 TWO_GAIN_MUCH = [[0.5, 0.7, 0.9], [0.5, 0.7, 0.9], [0.9, 0.89, 0.88], [0.9, 0.9, 0.9]]
 
 
@@ -72,16 +80,77 @@ async def test_large_gains_outweigh_small_losses(tmp_path, settings):
     assert await choose(tmp_path, TWO_GAIN_MUCH, **settings) == [3, 3]
 
 
-async def test_with_votes_only_each_member_counts_the_same_and_no_score_is_sent(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("settings", "best", "messages"),
+    [({}, 3, {(None, 10), (-0.4, 10), (0, 10), (1, 10)}), (ROBUST, 1, {(None, 1), (-1, 1), (0, 1), (1, 1)})],
+    ids=["default", "robust"],
+)
+async def test_with_votes_only_no_score_is_sent(tmp_path, monkeypatch, settings, best, messages):
     sent = set()
 
     def encode(comparison):
+        assert comparison.loss is None
         sent.add((comparison.gain, comparison.weight))
         return encode_score_comparison(comparison)
 
     monkeypatch.setattr(score_exchange, "encode_score_comparison", encode)
-    assert await choose(tmp_path, TWO_GAIN_MUCH[1:], report="votes") == [1, 3]
-    assert sent == {(None, 1), (-1, 1), (0, 1), (1, 1)}
+    assert await choose(tmp_path, TWO_GAIN_MUCH[1:], report="votes", **settings) == [best, 3]
+    assert sent == messages
+
+
+CENTER = [0.3, 0.5, 0.7]
+CLINIC = [0.99, 0.95, 0.9]
+
+
+@pytest.mark.parametrize("unit", [None, 1e6], ids=["accuracy", "loss"])
+async def test_a_gain_that_only_one_of_two_members_sees_wins(tmp_path, unit):
+    scores = [CENTER, CLINIC] if unit is None else [[unit * (1 - each) for each in own] for own in (CENTER, CLINIC)]
+    assert await choose(tmp_path, scores, name="accuracy" if unit is None else "loss") == [3, 3]
+
+
+async def test_a_swarm_of_an_earlier_release_keeps_the_strict_rule(tmp_path, monkeypatch):
+    learners = {"center": Scripted(CENTER), "clinic": Scripted(CLINIC)}
+    async with open_quick_swarm(
+        START, [*learners], rounds=3, folder=tmp_path, settings=PATIENT, sync_interval=1
+    ) as swarm:
+        monkeypatch.setattr(InMemorySwarmContractClient, "has_strict_votes", True, raising=False)
+        await run_all(swarm, learners)
+        assert swarm.chain.model.best_round == 1
+
+
+async def test_a_member_with_a_huge_loss_is_left_out_and_told_once(tmp_path, caplog):
+    assert await choose(tmp_path, [[0.9, 0.5, 0.4, 0.6], [1e4, 3e4, 5e4, 1e3]], name="loss") == [3, 4]
+    assert [each for each in caplog.messages if "does not count" in each and "member 1" not in each] == [
+        describe_outlier("this member's validation data", Metric("loss", False, None, 0))
+    ]
+    assert caplog.text.count("validation data of member 1 is more than") == 1
+
+
+@pytest.mark.integration
+def test_each_member_is_told_which_model_is_clearly_worse_on_its_own_data(tmp_path, caplog):
+    scores = {"north": [0.5, 0.9, 0.6], "south": [0.5, 0.7, 0.8], "east": [0.5, 0.8, 0.77]}
+    learners = {name: Scripted(own) for name, own in scores.items()}
+    result = run_memory_swarm(learners, folder=tmp_path, rounds=3, sync_interval=1)
+    findings = {
+        ("north", "latest"): "latest model is clearly worse than the best one: its accuracy is 0.6, against 0.9",
+        ("south", "best"): "best model is clearly worse than the latest one: its accuracy is 0.7, against 0.8",
+    }
+    assert findings["north", "latest"] in result.model_warning
+    for name, which in product(scores, ("best", "latest")):
+        warning = export_model(tmp_path / name, None, which, tmp_path / "out.safetensors").warning
+        assert findings[name, which] in warning if (name, which) in findings else warning == ""
+        caplog.clear()
+        for _ in range(2):
+            load_weights(tmp_path / name, which)
+        assert caplog.messages == ([warning] if warning else [])
+
+
+def test_an_archived_comparison_is_read_only_for_its_own_models(tmp_path):
+    shutil.copytree(Path(__file__).parents[2] / "interop/released/model_comparisons/1", tmp_path / "models")
+    assert "0.62, against 0.81" in explain_worse_model(tmp_path, b"\1" * 32, b"\2" * 32)
+    assert explain_worse_model(tmp_path, b"\3" * 32, b"\2" * 32) == ""
+    (tmp_path / "models/comparison.json").write_text("")
+    assert explain_worse_model(tmp_path, b"\1" * 32, b"\2" * 32) == ""
 
 
 @pytest.mark.integration
@@ -138,7 +207,7 @@ def test_a_simulation_hears_the_last_of_twenty_members(report):
 @pytest.mark.parametrize("report", ["metric", "votes"])
 async def test_an_early_record_of_one_member_does_not_block_later_models(tmp_path, report):
     scores = [[0.5, 0.9, 0.4, 0.6], [0.5, 0.4, 0.9, 0.6]]
-    assert await choose(tmp_path, scores, report=report) == [4, 4]
+    assert await choose(tmp_path, scores, report=report, **ROBUST) == [4, 4]
 
 
 @pytest.mark.integration
@@ -149,9 +218,9 @@ async def test_a_member_with_a_perfect_score_blocks_neither_its_partner_nor_the_
 
 
 @pytest.mark.parametrize("members", [2, 4])
-async def test_one_member_can_neither_choose_the_model_nor_stop_the_swarm(tmp_path, members):
+async def test_with_a_robust_rule_one_member_can_neither_choose_the_model_nor_stop_the_swarm(tmp_path, members):
     honest, false = [0.5, 0.6, 0.7, 0.4], [0, -1e30, -2e30, 1e30]
-    kept = await choose(tmp_path, [honest] * (members - 1) + [false], patience=1)
+    kept = await choose(tmp_path, [honest] * (members - 1) + [false], patience=1, **ROBUST)
     assert kept == ([3, 4] if members == 4 else [1, 4])
 
 
@@ -218,9 +287,9 @@ async def test_on_skewed_digits_the_best_model_is_as_good_as_the_latest(tmp_path
     assert best > 0.9
 
 
-@pytest.mark.parametrize("gain", [None, 0.0, -1e-300, 0.1])
-def test_a_comparison_keeps_every_bit(gain):
-    comparison = ScoreComparison(7, 3, gain, 120)
+@pytest.mark.parametrize(("gain", "loss"), [(None, None), (0.0, 0.0), (-1e-300, 1e200), (0.1, None)])
+def test_a_comparison_keeps_every_bit(gain, loss):
+    comparison = ScoreComparison(7, 3, gain, 120, loss)
     assert decode_score_comparison(encode_score_comparison(comparison)) == comparison
 
 
@@ -228,6 +297,9 @@ def test_a_comparison_keeps_every_bit(gain):
     "fields",
     [
         *([7, 3, struct.pack(">d", gain), 1] for gain in (math.nan, math.inf, -1e300)),
+        *([7, 3, b"", 1, struct.pack(">d", loss)] for loss in (math.nan, math.inf, -1)),
+        [7, 3, b"", 1, b""],
+        [7, 3, b"", 1, bytes(8), bytes(8)],
         [7, 3, 0.5, 1],
         [7, 3, b"\0", 1],
         [7, 3, b"", 0],

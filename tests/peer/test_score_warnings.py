@@ -1,4 +1,4 @@
-"""Warnings about scores that collapse, only decline, or are outvoted, and none about ordinary ones."""
+"""Warnings about scores that collapse or only decline, and none about ordinary ones."""
 
 import pytest
 
@@ -81,12 +81,3 @@ def test_a_maximized_loss_is_reported_at_once(caplog):
     ScoreMonitor(Metric("cross_entropy", True, None, 0.0))
     (warning,) = caplog.messages
     assert "maximize=False" in warning
-
-
-def test_a_member_learns_that_the_best_model_is_far_worse_on_its_data(caplog):
-    watch(ACCURACY, [0.38, 0.5, *[0.72] * 12], best=0.38, best_round=99)
-    assert caplog.messages == []  # With drifting data, the best model always lags.
-    watch(ACCURACY, [0.38, 0.5, *[0.72] * 12], best=0.38)
-    (warning,) = caplog.messages
-    assert "0.72" in warning
-    assert "0.38" in warning

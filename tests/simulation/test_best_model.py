@@ -44,7 +44,9 @@ def test_the_best_model_is_offered_beside_the_final_one(tmp_path, caplog):
     assert [load_file(tmp_path / name)["count"][0] for name in ("best", "final")] == [3, 8]
     assert json.loads(history.to_json())["best_round"] == 3
     assert "round 3 as the best" in history.describe_best()
-    assert caplog.messages == []
+    assert history.model_warning("best") == ""
+    assert "member 0 (and likewise at 1, 2)" in history.model_warning("latest")
+    assert caplog.messages == [history.model_warning("latest")]
 
 
 @pytest.mark.parametrize(

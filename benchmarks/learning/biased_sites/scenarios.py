@@ -74,7 +74,7 @@ SCENARIOS = (
     Scenario("Digits", "AdamW", "disjoint", 4),
     Scenario("Digits", "SGD", "disjoint", 4),
     Scenario("Digits", "momentum", "skewed", 10),
-    Scenario("Digits", "AdamW", "disjoint", 10, is_reserved=True),
+    Scenario("Digits", "AdamW", "disjoint", 10),
     Scenario("Digits", "momentum", "shifted", 4, is_reserved=True),
     Scenario("Thyroid", "AdamW", "disjoint", 2),
     Scenario("Thyroid", "momentum", "equal", 4),

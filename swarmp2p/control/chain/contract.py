@@ -71,6 +71,13 @@ class _StateRefreshPolicy:
         return {"seconds": self.lag, "topics": [*map(to_hex, self.topics)], "from": to_hex(account)}
 
 
+COMBINED_SCORES_MARK = b"scores/2"
+"""The start of the random salt of a contract whose members may choose the best model by their combined score.
+
+A key in the manifest could say the same, but would shut out the members on earlier releases.
+"""
+
+
 class SwarmContract(ContractClient):
     """A client for one swarm's contract, which implements `Control`.
 
@@ -115,6 +122,8 @@ class SwarmContract(ContractClient):
         self._grace: int | None = None
         self._poll_requested = False
         """Whether `look` has asked for the state to be read immediately."""
+        self.has_strict_votes = True
+        """Whether the swarm was founded with the strict rule for the best model. `check_creation` finds that out."""
 
     # Reading
 
@@ -158,7 +167,8 @@ class SwarmContract(ContractClient):
         salt_offset = len(compiled.bytecode) + 32 if deployed_config.contracts > 2 else None
         salt_args = () if salt_offset is None else (bytes(32),)
         creation = contract_creation_code(compiled, swarm_config_to_abi_tuple(deployed_config), *salt_args)
-        await verify_deployment(self.rpc, self.address, transaction, creation, description, salt_offset)
+        salt = await verify_deployment(self.rpc, self.address, transaction, creation, description, salt_offset)
+        self.has_strict_votes = not salt.startswith(COMBINED_SCORES_MARK)
 
     @property
     def notices_at_once(self) -> bool:
@@ -661,6 +671,7 @@ async def deploy_swarm_contract(
         load_compiled_contract("Swarm", config.contracts),
         journal,
         swarm_config_to_abi_tuple(config),
+        salt_prefix=COMBINED_SCORES_MARK,
     )
 
 

@@ -44,6 +44,7 @@ async def deploy_contract(
     compiled: Artefact,
     journal: TransactionJournal | None,
     *arguments: Any,
+    salt_prefix: bytes = b"",
 ) -> DeployedContractAddressAndTx:
     """Deploy a contract.
 
@@ -54,6 +55,7 @@ async def deploy_contract(
         compiled: The compiled contract.
         journal: The journal that stores the transaction before it is sent, if any.
         *arguments: The constructor's arguments, without the random salt that some constructors take last.
+        salt_prefix: The first bytes of that salt.
 
     Raises:
         TransactionFailed: If the constructor reverts or the account cannot pay for gas.
@@ -63,7 +65,8 @@ async def deploy_contract(
     # The intent includes a hash of the data without the salt, because an earlier run may have journaled a deployment
     # with other arguments.
     intent = f"deploy:{name}:{keccak256(unsalted_code)[:8].hex()}"
-    data = contract_creation_code(compiled, *arguments, secrets.token_bytes(32)) if takes_salt else unsalted_code
+    salt = salt_prefix + secrets.token_bytes(32 - len(salt_prefix))
+    data = contract_creation_code(compiled, *arguments, salt) if takes_salt else unsalted_code
     try:
         receipt = await TransactionSender(rpc, secret, compiled, journal).send(intent, None, data)
     except TransactionFailed as error:
@@ -103,7 +106,7 @@ async def verify_deployment(
     expected_code: bytes,
     description: str,
     salt_offset: int | None = None,
-) -> None:
+) -> bytes:
     """Verify that a transaction deployed the contract at `address` with exactly the expected creation code.
 
     This proves that the contract has the expected code and that its storage began as the constructor leaves it.
@@ -115,6 +118,9 @@ async def verify_deployment(
         expected_code: The expected creation code, including the constructor arguments.
         description: A description of the expected contract, for error messages.
         salt_offset: The offset of 32 bytes in the creation code that may have any value, or `None` if there are none.
+
+    Returns:
+        Those bytes, if there are any.
 
     Raises:
         WrongChain: If the deployment differs, or no node has the transaction.
@@ -134,10 +140,10 @@ async def verify_deployment(
             "Do not use this swarm manifest (swarm.toml), because it cannot be trusted.",
         )
     code = from_hex(data) if is_hex_data(data) else b""
+    salt = b""
     if salt_offset is not None:
-        expected_code = (
-            expected_code[:salt_offset] + code[salt_offset : salt_offset + 32] + expected_code[salt_offset + 32 :]
-        )
+        salt = code[salt_offset : salt_offset + 32]
+        expected_code = expected_code[:salt_offset] + salt + expected_code[salt_offset + 32 :]
     if code != expected_code:
         raise WrongChain(
             f"The contract deployed by transaction {to_hex(transaction)} is not {description}: its code or "
@@ -151,6 +157,7 @@ async def verify_deployment(
             f"The transaction {to_hex(transaction)} deployed {description}, but not at {to_hex(address)}.",
             "Do not use this swarm manifest (swarm.toml), because it cannot be trusted.",
         )
+    return salt
 
 
 async def _fetch_tx_data_from_any_node(

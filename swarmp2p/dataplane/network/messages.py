@@ -266,18 +266,30 @@ def decode_model_announcement(data: bytes) -> tuple[int, str]:
 def encode_score_comparison(comparison: ScoreComparison) -> bytes:
     """Encode a member's comparison of a merged model with the best one."""
     gain = b"" if comparison.gain is None else _GAIN_FORMAT.pack(comparison.gain)
-    return encode_cbor_list(["score", comparison.round, comparison.best_round, gain, comparison.weight])
+    loss = [] if comparison.loss is None else [_GAIN_FORMAT.pack(comparison.loss)]
+    return encode_cbor_list(["score", comparison.round, comparison.best_round, gain, comparison.weight, *loss])
 
 
 def decode_score_comparison(data: bytes) -> ScoreComparison:
     """Decode a member's comparison of a merged model with the best one. Raise `MessageRefused` for any other data."""
     match decode_cbor_list(data):
-        case ["score", round_, best_round, bytes(packed), weight] if len(packed) in (0, _GAIN_FORMAT.size):
-            gain = _GAIN_FORMAT.unpack(packed)[0] if packed else None
-            if gain is None or abs(gain) <= MAX_GAIN:
-                rounds = _ROUND_NUMBER_CODEC.read(round_), _ROUND_NUMBER_CODEC.read(best_round)
-                return ScoreComparison(*rounds, gain, _WEIGHT_CODEC.read(weight))
+        case ["score", round_, best_round, gain, weight, *loss] if len(loss) <= 1:
+            return ScoreComparison(
+                _ROUND_NUMBER_CODEC.read(round_),
+                _ROUND_NUMBER_CODEC.read(best_round),
+                None if gain == b"" else _decode_score_number(gain, -MAX_GAIN),
+                _WEIGHT_CODEC.read(weight),
+                _decode_score_number(loss[0], 0) if loss else None,
+            )
     raise MessageRefused("The peer's message is not a valid comparison of validation scores.")
+
+
+def _decode_score_number(packed: object, minimum: float) -> float:
+    if isinstance(packed, bytes) and len(packed) == _GAIN_FORMAT.size:
+        (number,) = _GAIN_FORMAT.unpack(packed)
+        if minimum <= number <= MAX_GAIN:
+            return float(number)
+    raise MessageRefused("The peer's comparison of validation scores has an invalid number.")
 
 
 def encode_progress(notice: Progress) -> bytes:

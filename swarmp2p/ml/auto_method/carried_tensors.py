@@ -29,7 +29,7 @@ class CarriedTensors:
     """
 
     def __init__(self, extra: Mapping[str, TensorElementArray] | None = None) -> None:
-        self._initial = {
+        self._initial: dict[str, TensorElementArray] = {
             MOMENTUM_TENSOR: np.zeros(1, np.float32),
             BUDGET_TENSOR: np.zeros(2, np.int64),
             **(extra or {}),
@@ -42,7 +42,7 @@ class CarriedTensors:
         self._received: dict[str, TensorElementArray] = {}
         self._has_loaded = False
 
-    def receive(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
+    def on_weights_loaded(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
         """Keep the method's tensors of a model that is being loaded, and return its other tensors."""
         self._has_loaded = True
         if MOMENTUM_TENSOR not in weights:  # A member may reload an export of its own swarm, so the state stays.
@@ -50,22 +50,22 @@ class CarriedTensors:
         self._received = {name: np.asarray(weights[name]).copy() for name in self._initial if name in weights}
         return {name: value for name, value in weights.items() if name not in AUTO_TENSORS}
 
-    def is_unused(self, name: str) -> bool:
+    def _is_unused(self, name: str) -> bool:
         """Return whether models have been loaded, and lacked this tensor."""
         return self._has_loaded and name not in self._received
 
-    def warn_if_unused(self) -> None:
-        """Warn once if the swarm does not use the method. Call this before training."""
-        if self.is_unused(MOMENTUM_TENSOR) and not self._has_warned:
+    def before_training(self) -> None:
+        """Warn once if the swarm does not use the method."""
+        if self._is_unused(MOMENTUM_TENSOR) and not self._has_warned:
             self._has_warned = True
             _log.warning(
                 'This member has method="auto", but the loaded model was not created with it, so it trains with plain '
                 "FedAvg. The founder chooses the method for each new swarm, in its learner or in save_initial_model()."
             )
 
-    def copy_values(self) -> dict[str, TensorElementArray]:
-        """Return the tensors by name."""
-        return {name: values.copy() for name, values in (self._initial | self._received).items()}
+    def update_tensors(self) -> dict[str, TensorElementArray]:
+        """Return the method's tensors for this member's update."""
+        return {name: self._received.get(name, initial).copy() for name, initial in self._initial.items()}
 
     def add_to(self, weights: Mapping[str, Any], untrained: Collection[str] | None = None) -> WeightsWithMetadata:
         """Return a learner's `weights` with the method's tensors, and with a list of the tensors that get no momentum.
@@ -75,7 +75,7 @@ class CarriedTensors:
         described = WeightsWithMetadata(weights)
         optional = parse_json_string_list(described.metadata.get(OPTIONAL_TENSORS_METADATA_KEY, "")) or ()
         described = WeightsWithMetadata(described, optional={*optional, *self._initial})
-        described.update(self.copy_values())
+        described.update(self.update_tensors())
         schema = infer_weights_schema(described)
         if untrained is None:
             roles = tensor_roles(schema)

@@ -1,5 +1,5 @@
-"""The part of `auto` that needs a network's layers and optimizer: what a PyTorch or Keras learner does before a round's
-first batch, and what it adds to its update.
+"""The part of `auto` that needs a network's layers and optimizer: what a learner does before a round's first batch,
+and what it adds to its update.
 """
 
 import logging
@@ -45,7 +45,7 @@ class NetworkAccess(Protocol):
         """Overwrite a tensor in place, one block at a time."""
 
 
-class AutoTraining:
+class AutoTraining(CarriedTensors):
     """The adjustment of a learner's Adam moments and BatchNorm layers. Its state is rebuilt after a restart.
 
     A loaded model stays exactly as it is until `before_training`, because most models are only evaluated.
@@ -65,17 +65,16 @@ class AutoTraining:
         self._network = network
         self._summary = MomentSummary(shapes)
         self._layers = {names: SiteNormalization(epsilon) for names, epsilon in batch_norms.items()}
-        self._carried = CarriedTensors(
+        self._has_checked_optimizers = False
+        super().__init__(
             {MERGES_TENSOR: np.zeros(1, np.int64), SECOND_MOMENTS_TENSOR: np.zeros(self._summary.length, np.float32)}
         )
-        self._has_checked_optimizers = False
-        self.reset()
 
     def reset(self) -> None:
         """Return to the state before the first model."""
         for layer in self._layers.values():
             layer.reset()
-        self._carried.reset()
+        super().reset()
         self._is_training = False
         self._round = 0
         """The number of the merge for which this member trained last."""
@@ -83,16 +82,16 @@ class AutoTraining:
         """Each layer as it was loaded, and as training began."""
         self._trained: dict[BatchNormTensors[str], BatchNormValues] = {}
 
-    def on_weights_loaded(self, weights: Mapping[str, Any]) -> None:
+    def on_weights_loaded(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
         self._is_training = False
-        self._carried.receive(weights)
+        return super().on_weights_loaded(weights)
 
     def before_training(self) -> None:
         """Prepare the network and its optimizer for training from the loaded model. Further calls do nothing."""
-        self._carried.warn_if_unused()
-        if self._is_training or self._carried.is_unused(MERGES_TENSOR):
+        super().before_training()
+        if self._is_training or self._is_unused(MERGES_TENSOR):
             return
-        received = self._carried.copy_values()
+        received = super().update_tensors()
         merges = int(received[MERGES_TENSOR][0])
         for names, layer in self._layers.items():
             merged = self._read_layer(names)
@@ -123,7 +122,7 @@ class AutoTraining:
 
     def update_tensors(self) -> dict[str, TensorElementArray]:
         """Return the method's own tensors, and those that the update has in place of the network's."""
-        tensors = self._carried.copy_values()
+        tensors = super().update_tensors()
         if not self._is_training:
             return tensors
         self._warn_of_unshared_moments()

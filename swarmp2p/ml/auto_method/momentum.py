@@ -101,7 +101,7 @@ class AdaptiveMomentumRule(MergedModelAdoptionRule):
             stored = model.read(TensorElementRange(tensors[BUDGET_TENSOR], 0, 2)).tolist()
             budget = MomentumBudget(*stored).with_rows(rows)
             if momentum > 0:
-                momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model)
+                momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model, merge.cosine)
             state[BUDGET_TENSOR] = np.array(budget, "<i8").tobytes()
         state[MOMENTUM_TENSOR] = np.array(momentum, "<f4").tobytes()
         extrapolate_model(ancestors[0], merged, out, momentum)

@@ -7,22 +7,27 @@ outdated direction, and the two momenta compound until the model oscillates. So 
 tell the two apart. But the fewer rows a swarm has, the sooner it starts to memorize. The momentum therefore has a *budget*,
 which is the swarm's number of rows. Each extrapolation uses up some rows: for the batches of training that it stands in
 for, or for the distance that it covers, whichever costs more. The first measure suits wide or pretrained networks, which
-memorize without moving far, and the second suits high learning rates.
+memorize without moving far, and the second suits high learning rates. Rounds that keep their direction cost less, because
+the models of biased sites take a straighter path than one that fits noise.
 
-For example, a gain of 10 on rounds of 20 batches stands in for 180 batches, which cost 60 rows. A swarm with 600 rows has
-ten such rounds, and one with 60,000 rows has a thousand. After that, members go on without momentum.
+For example, a gain of 10 on rounds of 20 batches stands in for 180 batches. They cost 120 rows, or 72 at a cosine of 0.5
+between the rounds. A swarm with 720 rows has ten such rounds, and one with 72,000 rows has a thousand. After that, members
+go on without momentum.
 """
 
 import math
 from typing import NamedTuple
 
-GAIN_PER_BATCH = 0.5
-"""The largest gain for each batch of the interval."""
-SHORT_INTERVAL_GAIN = 3.0
-"""The gain that any interval allows."""
-BATCHES_PER_ROW = 3
-ROWS_PER_MODEL_NORM = 800
+import numpy as np
+
+INTERVALS = (5, 20)
+MAX_GAINS = (2.0, 10.0)
+"""The largest gain for rounds of up to 5 and of at least 20 batches. It rises evenly in between."""
+ROWS_PER_BATCH = 2 / 3
+ROWS_PER_MODEL_NORM = 1600
 """The cost of moving the model by as much as its own norm."""
+STEADY_DISCOUNT = 0.8
+"""The share of the cost that is waived if training has exactly the direction of the previous change."""
 MIN_ROWS = 300
 """The smallest budget. It also serves members whose weights are not row counts, such as 1."""
 MAX_ROWS = 2**20
@@ -40,17 +45,22 @@ class MomentumBudget(NamedTuple):
         rows = min(max(self.rows, rows, MIN_ROWS), MAX_ROWS)
         return MomentumBudget(rows, min(max(self.used, 0), rows))
 
-    def spend(self, momentum: float, interval: int, relative_change: float) -> tuple[float, "MomentumBudget"]:
+    def spend(
+        self, momentum: float, interval: int, relative_change: float, cosine: float | None
+    ) -> tuple[float, "MomentumBudget"]:
         """Return as much of `momentum` as the limits allow, and the budget after its use.
 
         Args:
             momentum: The coefficient that version 1 of the recipe would use. It must be positive.
             interval: The batches per round.
             relative_change: The norm of the change that is extrapolated, divided by that of the model.
+            cosine: The similarity of the round's training to the previous change, or None if there is none.
         """
+        price = 1 - STEADY_DISCOUNT * (1 if cosine is None else max(0, cosine))
+        cost_per_gain = price * ROWS_PER_BATCH * interval
+        cost_per_momentum = price * ROWS_PER_MODEL_NORM * relative_change
         left = self.rows - self.used
-        max_gain = min(max(SHORT_INTERVAL_GAIN, GAIN_PER_BATCH * interval), 1 + left * BATCHES_PER_ROW / interval)
-        momentum = min(momentum, 1 - 1 / max_gain, left / ROWS_PER_MODEL_NORM / relative_change)
-        batches = interval * momentum / (1 - momentum)
-        cost = max(batches / BATCHES_PER_ROW, momentum * relative_change * ROWS_PER_MODEL_NORM)
+        max_gain = min(float(np.interp(interval, INTERVALS, MAX_GAINS)), 1 + left / cost_per_gain)
+        momentum = min(momentum, 1 - 1 / max_gain, left / cost_per_momentum)
+        cost = max(cost_per_gain * momentum / (1 - momentum), cost_per_momentum * momentum)
         return momentum, self._replace(used=self.used + min(left, math.ceil(cost)))

@@ -38,7 +38,7 @@ def require_same_method(own: ModelFileSchema, swarm: ModelFileSchema) -> None:
     if missing & NETWORK_TENSORS:
         raise SchemaMismatch(
             'The founder\'s training method "auto" shares the state of the optimizer, which this learner cannot reach.',
-            'Use a PyTorch or Keras learner or callback with method="auto", as the founder does.',
+            'Use the same kind of learner or callback as the founder, with method="auto".',
         )
 
 

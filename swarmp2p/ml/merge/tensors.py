@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any, Literal, TypeAlias
 
@@ -68,6 +69,7 @@ Weights: TypeAlias = Mapping[str, Array] | Path
 
 COPY_BUFFER_BYTES = 1 << 20
 """The number of bytes that are copied between files at a time."""
+MAX_CACHED_HEADER_BYTES = 1 << 18
 TORCH_PICKLE_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt")
 """The file extensions of PyTorch's pickle-based checkpoints."""
 
@@ -85,6 +87,10 @@ def validate_model_output_path(path: str | Path) -> Path:
     return output_path
 
 
+_parse_recent_schema = lru_cache(maxsize=4)(parse_schema)
+"""`parse_schema` with a cache, because all models of a swarm have one header, which a round reads many times."""
+
+
 def read_schema(path: Path) -> ModelFileSchema:
     """Read the schema of a safetensors file and check it against the file's size.
 
@@ -95,8 +101,9 @@ def read_schema(path: Path) -> ModelFileSchema:
     with path.open("rb") as file:
         prefix = file.read(HEADER_LENGTH_PREFIX_BYTES)
         try:
-            return parse_schema(
-                prefix + file.read(parse_header_length(prefix, size) - HEADER_LENGTH_PREFIX_BYTES), size
+            head = prefix + file.read(parse_header_length(prefix, size) - HEADER_LENGTH_PREFIX_BYTES)
+            return (
+                _parse_recent_schema(head, size) if len(head) <= MAX_CACHED_HEADER_BYTES else parse_schema(head, size)
             )
         except SwarmError as error:
             raise MalformedModel(f"{path.name}: {error.args[0]}", error.hint) from None

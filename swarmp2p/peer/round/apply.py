@@ -37,6 +37,7 @@ from swarmp2p.peer.learner import (
     has_finished_training,
     parse_metrics,
 )
+from swarmp2p.peer.model_comparison import ModelComparison, save_comparison
 from swarmp2p.peer.model_files import ScratchFiles, require_matching_learner, save_learner_weights
 from swarmp2p.peer.round.best_score import to_millionths
 from swarmp2p.peer.round.line import ModelLine
@@ -177,6 +178,7 @@ class ModelLoader:
         """The number of merged models that were loaded after training."""
         self._line = line
         self._requested_best: Digest | None = None
+        self._may_have_comparison = True
 
     async def apply(self, action: Apply) -> None:
         """Load a stored model into the learner and validate it, unless the learner already has it.
@@ -371,6 +373,12 @@ class ModelLoader:
             self._ctx.unchanged_training.on_loaded(head, schema)
         return metric
 
+    def _may_be_last(self, model: Digest) -> bool:
+        """Return whether the swarm ends with `model`, or would stop early if that is no improvement."""
+        view = self._ctx.view
+        is_last = view.phase is Phase.STOPPED or view.merged_rounds + (model != view.head) >= view.max_rounds
+        return is_last or 0 < self._ctx.config.patience <= view.stale + 1
+
     def _score_for_vote(
         self, model: Digest, path: Path, score: Callable[[Path], float | None], scratch: ScratchFiles
     ) -> float | None:
@@ -382,8 +390,7 @@ class ModelLoader:
         view = ctx.view
         best = self._best_to_compare(model)
         line = self._line.state
-        is_last = view.phase is Phase.STOPPED or view.merged_rounds + (model != view.head) >= view.max_rounds
-        is_decisive = is_last or 0 < ctx.config.patience <= view.stale + 1
+        is_decisive = self._may_be_last(model)
 
         def rescore_best(metric: float | None) -> bool:
             weight = None if ctx.is_nested else ctx.store.weight  # An inner swarm's varies with turnout.
@@ -423,8 +430,10 @@ class ModelLoader:
             line = self._line.state
             suspects = ctx.oversized_updates.senders(view.head_round)
             line.monitor.add(view.head_round, metric, view.best_round, line.best_score.of(view.best), suspects)
-            improved, gain = line.best_score.record(head, metric, view.best)
-            self._scores.share(gain)
+            finding = line.best_score.record(head, metric, view.best)
+            improved = finding.is_better
+            self._scores.share(finding.gain, finding.loss, is_record=finding.is_record)
+            await self._save_comparison(line.best_score.compare(head, view.best, is_final=self._may_be_last(head)))
         reached = ctx.manifest.metric.has_reached_target(metric)
         flags = ValidationReportFlag.HAS_REPORT
         flags |= ValidationReportFlag.IMPROVED if improved else ValidationReportFlag(0)
@@ -432,3 +441,12 @@ class ModelLoader:
         report = ModelValidationReport(head, 0 if ctx.manifest.only_votes else to_millionths(metric), flags)
         await trio.to_thread.run_sync(ctx.home.journal.set_report, report)
         return report
+
+    async def _save_comparison(self, comparison: ModelComparison | None) -> None:
+        if comparison is None and not self._may_have_comparison:
+            return
+        try:
+            await trio.to_thread.run_sync(save_comparison, self._ctx.home.path, comparison)
+            self._may_have_comparison = comparison is not None
+        except (SwarmError, OSError) as error:
+            _log.info("Could not store the comparison of the best model with the latest one: %s", error)

@@ -1,14 +1,34 @@
 """A member's score of the swarm's best model, which is valid only for the data on which it was measured."""
 
 import math
+from typing import NamedTuple
 
 from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE, Metric
-from swarmp2p.core.best_model import score_gain
+from swarmp2p.core.best_model import MAX_GAIN, score_gain
 from swarmp2p.core.types import Digest
+from swarmp2p.peer.model_comparison import ModelComparison
 
 MAX_METRIC_IN_MILLIONTHS = 2**63 - 1
 """The largest metric value in millionths, because the contract stores it as an int64."""
 MAX_ROUNDS_BETWEEN_CHECKS = 8
+CLEAR_DROP = 0.05
+"""The drop beyond which a positive score is clearly worse than another. Above 1, it is a fraction of the better score."""
+CLEAR_LOSS_INCREASE = 0.2
+"""The relative increase beyond which a loss is clearly worse than another. A negative score counts as a negated loss."""
+NEGLIGIBLE_LOSS = 0.02
+"""The share of the largest loss so far that is too small to matter, because a loss near zero can multiply without harm."""
+
+
+class Finding(NamedTuple):
+    """How a merged model compares on this member's data."""
+
+    is_better: bool
+    gain: float | None
+    """The gain over the swarm's best model, or None if that model's score is unknown."""
+    is_record: bool
+    """Whether the model beats all that the member has scored on this data."""
+    loss: float
+    """The value for `ScoreComparison.loss`."""
 
 
 def to_millionths(metric: float) -> int:
@@ -28,6 +48,7 @@ class BestScore:
         self._metric = metric
         self._data_version: object = None
         self._own_record: float | None = None
+        self._largest_magnitude = 0.0
         self._scores: dict[Digest, float] = {}
         """The scores of the models that are or may become the swarm's best."""
         self._last_best: Digest | None = None
@@ -36,6 +57,7 @@ class BestScore:
     def reset(self) -> None:
         """Forget all scores."""
         self._own_record = None
+        self._largest_magnitude = 0.0
         self._scores = {}
 
     def set_data_version(self, version: object) -> None:
@@ -72,13 +94,9 @@ class BestScore:
             self._own_record = score
             self._scores = {swarm_best: score}
 
-    def record(self, model: Digest, score: float, swarm_best: Digest) -> tuple[bool, float | None]:
-        """Record the score of a merged model.
-
-        Returns:
-            Whether the score is an improvement for this member, and its gain over the swarm's best model. The gain is
-            None if that model's score is unknown.
-        """
+    def record(self, model: Digest, score: float, swarm_best: Digest) -> Finding:
+        """Record the score of a merged model."""
+        self._largest_magnitude = max(self._largest_magnitude, abs(score))
         is_own_record = self._own_record is None or self._gain(score, self._own_record) > 0
         if is_own_record:
             self._own_record = score
@@ -89,7 +107,30 @@ class BestScore:
             self._models_since_best = 0
         if model != swarm_best:
             self._models_since_best += 1
-        return (is_own_record if gain is None else gain > 0), gain
+        losses = (-each if self._metric.maximize else each for each in self._scores.values())
+        loss = min(max(0.0, *losses), MAX_GAIN)
+        return Finding(is_own_record if gain is None else gain > 0, gain, is_own_record, loss)
+
+    def compare(self, latest: Digest, swarm_best: Digest, *, is_final: bool) -> ModelComparison | None:
+        """Return the scores of the latest and the best model, if both are known and one is clearly worse.
+
+        While training goes on, a better model is normal, and is about to become the best. So unless `is_final`, it counts
+        only if the members have passed over an earlier one.
+        """
+        if latest not in self._scores or swarm_best not in self._scores:
+            return None
+        scores = self._scores[latest], self._scores[swarm_best]
+        if self._is_clearly_worse(*scores):
+            return ModelComparison(self._metric.name, "latest", latest.hex(), swarm_best.hex(), *scores)
+        if self._is_clearly_worse(*reversed(scores)) and (is_final or self._models_since_best > 1):
+            return ModelComparison(self._metric.name, "best", latest.hex(), swarm_best.hex(), *scores)
+        return None
+
+    def _is_clearly_worse(self, score: float, reference: float) -> bool:
+        drop = round(-score_gain(score, reference, maximize=self._metric.maximize), 12)
+        if self._metric.maximize and reference > 0:
+            return drop > CLEAR_DROP * max(1.0, reference)
+        return drop > max(CLEAR_LOSS_INCREASE * abs(reference), NEGLIGIBLE_LOSS * self._largest_magnitude)
 
     def _gain(self, score: float, reference: float) -> float:
         return score_gain(score, reference, maximize=self._metric.maximize, min_delta=self._metric.min_delta)

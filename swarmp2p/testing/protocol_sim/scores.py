@@ -1,12 +1,13 @@
 """The exchange of validation scores in the simulator, the lies about them, and the check of invariant 12.
 
-It takes place only in a `scored_scenario`. In the others, all honest members agree on each model, and only vote.
+It takes place only in a `scored_scenario`, which has the strict rule. In the others, all honest members agree on each
+model, and only vote.
 """
 
 from dataclasses import replace
 from random import Random
 
-from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison
+from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison, VotingRule
 from swarmp2p.core.contract_model import ContractModel
 from swarmp2p.core.model_votes import SCORE_TIMEOUT, awaited_comparisons, cast_vote, is_current_comparison
 from swarmp2p.core.types import Digest, ValidationReportFlag
@@ -79,7 +80,7 @@ async def vote(peer: SimPeer, flags: ValidationReportFlag) -> ValidationReportFl
     deadline = peer.monotonic_time() + SCORE_TIMEOUT
     while flags and awaited_comparisons(peer.view, peer.store) and peer.monotonic_time() < deadline:
         await SimulatedSleep(0.1)
-    voted = cast_vote(peer.view, peer.store, peer.config, flags)
+    voted = cast_vote(peer.view, peer.store, VotingRule(peer.config.f, is_strict=True), flags)
     peer.world.faults["own score overruled"] += voted != flags
     return voted
 

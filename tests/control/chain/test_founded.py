@@ -168,6 +168,18 @@ async def test_verification_needs_the_matching_deployment_transaction(tmp_path: 
         await SwarmContract(rpc, deployed.address, swarm.keys[0].secret).check_creation(other, deployed.transaction)
 
 
+@pytest.mark.parametrize("is_earlier_release", [False, True])
+async def test_the_deployment_says_which_rule_chooses_the_best_model(tmp_path, monkeypatch, is_earlier_release):
+    with monkeypatch.context() as founder:
+        if is_earlier_release:
+            founder.setattr("swarmp2p.control.chain.contract.COMBINED_SCORES_MARK", b"")
+        async with paid_swarm(tmp_path, 1, f=0, min_updates=1) as swarm:
+            founder.undo()
+            contract = swarm.contract(0)
+            await verify_deployed_swarm_contracts(swarm.rpc, swarm.manifest, contract)
+    assert contract.has_strict_votes is is_earlier_release
+
+
 async def test_custom_policy_is_verified_without_its_deployment_transaction(tmp_path: Path) -> None:
     async with paid_swarm(tmp_path, 1, f=0, min_updates=1) as swarm:
         rpc, secret, rewards = swarm.rpc, swarm.keys[0].secret, swarm.rewards

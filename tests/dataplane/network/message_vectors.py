@@ -68,6 +68,7 @@ MODEL_CID = "bafkreicwu6tt7sdv7lqvsy5kptn2safxil35ed3v56wl45o7tnzrzmb3iq"
 SCORES = {
     "score": ScoreComparison(7, 5, 0.1, 300),
     "score of a worse model": ScoreComparison(2**32 - 1, 0, -1e200, 2**32 - 1),
+    "score with a loss": ScoreComparison(7, 5, 0.1, 300, 0.75),
     "score without a gain": ScoreComparison(1, 0, None, 1),
 }
 CAPACITIES = {

@@ -119,17 +119,48 @@ async def test_a_member_without_the_best_model_fetches_it(tmp_path):
 
 def test_a_model_is_compared_with_the_swarms_best_and_not_with_the_members_own_record():
     score = BestScore(LOSS)
-    assert score.record(b"1", 5.0, swarm_best=b"1") == (True, None)
-    assert score.record(b"2", 3.0, swarm_best=b"1") == (True, 2.0)  # The other members disagree.
-    assert score.record(b"3", 4.0, swarm_best=b"1") == (True, 1.0)
-    assert score.record(b"4", 4.5, swarm_best=b"3") == (False, -0.5)
+    assert score.record(b"1", 5.0, swarm_best=b"1")[:2] == (True, None)
+    assert score.record(b"2", 3.0, swarm_best=b"1")[:2] == (True, 2.0)  # The other members disagree.
+    assert score.record(b"3", 4.0, swarm_best=b"1")[:2] == (True, 1.0)
+    assert score.record(b"4", 4.5, swarm_best=b"3")[:2] == (False, -0.5)
 
 
 def test_without_a_score_of_the_swarms_best_model_the_members_own_record_counts():
     score = BestScore(LOSS)
-    found = [score.record(bytes([index]), loss, swarm_best=b"lost") for index, loss in enumerate((5.0, 3.0, 4.0))]
+    found = [score.record(bytes([index]), loss, swarm_best=b"lost")[:2] for index, loss in enumerate((5.0, 3.0, 4.0))]
     assert found == [(True, None), (True, None), (False, None)]
 
 
 def test_a_huge_loss_is_clamped():
     assert to_millionths(1e308) == MAX_METRIC_IN_MILLIONTHS
+
+
+@pytest.mark.parametrize(
+    ("maximize", "first", "best", "latest", "worse"),
+    [
+        (True, 0.1, 0.8, 0.75, None),
+        (True, 0.1, 0.8, 0.74, "latest"),
+        (True, 0.1, 0.74, 0.8, "best"),
+        (True, 10, 80, 76, None),
+        (True, 10, 80, 75, "latest"),
+        (False, 1, 0.5, 0.6, None),
+        (False, 1, 0.5, 0.61, "latest"),
+        (True, -1, -0.61, -0.5, "best"),
+        (False, 2, 0.001, 0.04, None),
+        (False, 2, 0.001, 0.05, "latest"),
+    ],
+)
+def test_a_model_is_clearly_worse_by_five_points_or_a_fifth_of_its_loss(maximize, first, best, latest, worse):
+    score = BestScore(Metric("score", maximize, None, 0.0))
+    for model, value, swarm_best in ((b"0", first, b"0"), (b"1", best, b"0"), (b"2", latest, b"1")):
+        score.record(model, value, swarm_best)
+    assert getattr(score.compare(b"2", b"1", is_final=True), "worse", None) == worse
+
+
+def test_a_better_model_that_awaits_its_first_vote_is_no_reason_for_a_warning():
+    score = BestScore(Metric("accuracy", True, None, 0.0))
+    score.record(b"1", 0.5, b"1")
+    score.record(b"2", 0.9, b"1")
+    assert score.compare(b"2", b"1", is_final=False) is None
+    score.record(b"3", 0.9, b"1")
+    assert score.compare(b"3", b"1", is_final=False).worse == "best"
