@@ -15,6 +15,7 @@ from interop.support.demo_run import MISSED, DemoRun, run_demo
 from interop.support.kubo_node import needs_kubo
 from interop.support.programs import find_kubo
 from swarmp2p.apps.demo.options import AGGREGATOR_CRASH_POINTS
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 
 pytestmark = pytest.mark.needs("anvil")
 
@@ -49,6 +50,8 @@ def test_peers_and_contract_end_with_the_same_model(demo: DemoRun) -> None:
 
 def test_merged_model_opens_with_plain_safetensors(model: Path) -> None:
     shapes = {name: weights.shape for name, weights in load_file(model).items()}
+    assert shapes.keys() & AUTO_TENSORS
+    shapes = {name: shape for name, shape in shapes.items() if name not in AUTO_TENSORS}
     assert shapes == {"0.weight": (64, 64), "0.bias": (64,), "2.weight": (10, 64), "2.bias": (10,)}
 
 

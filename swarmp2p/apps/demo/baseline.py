@@ -1,6 +1,7 @@
 """The demo's baselines: each peer trained alone, and one learner trained on all data.
 
-They use the swarm's initial weights, batch size and learning rate, and train one epoch for each of its rounds.
+They use the swarm's training images, initial weights, batch size and learning rate, and train one epoch for each of its
+rounds.
 """
 
 import json
@@ -11,7 +12,7 @@ from pkgutil import resolve_name
 
 import numpy as np
 
-from swarmp2p.apps.demo.data import DigitImageDataset, held_out_dataset_path, training_data_path
+from swarmp2p.apps.demo.data import DigitImageDataset, held_out_dataset_path, split_off_validation, training_data_path
 
 CENTRALIZED_TRAINING_RNG_STREAM = 1_000_000
 """The ID of the random stream that orders the centralized learner's batches."""
@@ -23,7 +24,7 @@ def main(folder: Path, peers: int, rounds: int, hidden: int, seed: int, learner:
     Their accuracies are printed as JSON: `{"alone": [...], "central": ...}`.
     """
     os.nice(10)  # Yield the CPU to the swarm, which runs concurrently and is being timed.
-    parts = [DigitImageDataset.load(training_data_path(folder, peer)) for peer in range(peers)]
+    parts = [split_off_validation(DigitImageDataset.load(training_data_path(folder, peer)))[0] for peer in range(peers)]
     pooled = DigitImageDataset(
         np.concatenate([part.images for part in parts]), np.concatenate([part.labels for part in parts])
     )

@@ -13,6 +13,8 @@ from numpy.typing import NDArray
 
 DIGIT_CLASSES_FOR_FOUR_PEERS = ((0, 1, 2), (3, 4), (5, 6, 7), (8, 9))
 HELD_OUT_FRACTION = 0.4
+VALIDATION_STRIDE = 5
+"""A peer validates on every fifth of its images."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ def training_data_path(folder: Path, peer: int) -> Path:
 
 
 def held_out_dataset_path(folder: Path) -> Path:
-    """Return the path of the held-out images, which cover all ten digits and are used only to evaluate models."""
+    """Return the path of the held-out images, which cover all ten digits. They neither train nor select a model."""
     return folder / "held-out.npz"
 
 
@@ -74,6 +76,12 @@ def part_of(data: DigitImageDataset, peer: int, peers: int) -> DigitImageDataset
         sharing = len(range(peer % 10, peers, 10))
         rows = rows[peer // 10 :: sharing]
     return data.select(rows)
+
+
+def split_off_validation(own: DigitImageDataset) -> tuple[DigitImageDataset, DigitImageDataset]:
+    """Divide a peer's images into those on which it trains and those with which it helps to select the best model."""
+    is_validation = np.arange(len(own.labels)) % VALIDATION_STRIDE == 0
+    return own.select(np.flatnonzero(~is_validation)), own.select(np.flatnonzero(is_validation))
 
 
 def split(seed: int) -> tuple[DigitImageDataset, DigitImageDataset]:

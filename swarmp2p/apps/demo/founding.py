@@ -9,15 +9,19 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import IO, Any
 
+import numpy as np
 import trio
 
-from swarmp2p.apps.demo.learner import first_weights
+from swarmp2p import AutoLearner
+from swarmp2p.apps.demo.data import DigitImageDataset
+from swarmp2p.apps.demo.learner import DigitsLearner
 from swarmp2p.apps.demo.options import LARGE_MODEL_HIDDEN_WIDTH, DemoOptions
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.devchain.anvil import run_anvil
 from swarmp2p.control.devchain.embedded.process import chain_process
 from swarmp2p.control.terms import rpc_override
+from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
@@ -72,9 +76,16 @@ async def start_peer(config: str, log: IO[bytes]) -> trio.Process:
 SECURE_AGGREGATION_MERGE_RULE = "weighted_mean;top=1000;wire=masked"
 """The merge rule for secure aggregation, under which members see only the merged result."""
 BATCHES_PER_ROUND = 6
-"""A third of an epoch. In longer rounds, each peer forgets more of the digits that it lacks."""
-MOMENTUM_RULE = "nesterov/1;momentum=0.85"
-"""The peers' updates pull apart, and momentum preserves the direction that they share."""
+"""Less than half an epoch. In longer rounds, each peer forgets more of the digits that it lacks."""
+VALIDATION_LOSS = Metric("loss", False, None, 0.0)
+"""The metric that selects the best model."""
+
+
+def write_initial_model(options: DemoOptions, path: Path) -> None:
+    """Write the network's initial weights, together with the tensors that make `auto` the swarm's training method."""
+    no_images = DigitImageDataset(np.zeros((0, 64), np.float32), np.zeros(0, np.int64))
+    learner = DigitsLearner(no_images, no_images, options.hidden, options.seed, stream=0)
+    write_weights(AutoLearner(learner).get_weights(), path)
 
 
 @asynccontextmanager
@@ -88,7 +99,7 @@ async def create_demo_chain_and_swarm(
     for name, key in zip(names, keys, strict=True):
         save_key(key, folder / name / KEY_FILE)
     model, wide = folder / "genesis.safetensors", options.hidden >= LARGE_MODEL_HIDDEN_WIDTH
-    write_weights(first_weights(options.hidden, options.seed), model)
+    write_initial_model(options, model)
     settings = PeerSettings(
         leader_timeout=6.0 if wide else 1.0,
         fetch_timeout=4.0 if wide else 0.5,
@@ -109,7 +120,7 @@ async def create_demo_chain_and_swarm(
                 (keys[0].address,), options.peers, options.rounds, (url,), name="digits",
                 purpose="Demonstrate swarm learning.", k_max=options.leaders, interval_seconds=10.0, grace=15 if wide else 3,
                 rule=SECURE_AGGREGATION_MERGE_RULE if options.masked else DEFAULT_RULE_ID, settings=settings,
-                sync_interval=BATCHES_PER_ROUND, apply=MOMENTUM_RULE,
+                sync_interval=BATCHES_PER_ROUND, metric=VALIDATION_LOSS,
             )  # fmt: skip
             swarm = await create_local_swarm(folder, draft, model, names)
             await data_written.wait()

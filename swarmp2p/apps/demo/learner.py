@@ -1,7 +1,7 @@
 """The demo's learner: a NumPy neural network with 64 inputs, one hidden layer and 10 outputs, trained with plain SGD.
 
-The class shows the methods that the library requires of an application: `train`, `evaluate`, `get_weights` and
-`set_weights`.
+`DigitsLearner` shows the methods that the library requires of an application: `train`, `evaluate`, `get_weights` and
+`set_weights`. `MemberLearner` adds the training method `auto`, and the validation loss that selects the best model.
 """
 
 from collections.abc import Iterator, Mapping
@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p import AutoLearner
 from swarmp2p.apps.demo.data import DigitImageDataset
 
 BATCH_SIZE = 16
@@ -116,11 +117,22 @@ class DigitsLearner:
         first -= hidden_grad.T @ images
         first_bias -= hidden_grad.sum(axis=0)
 
+    def _compute_logits(self, images: NDArray[np.float32]) -> Any:
+        first, first_bias, second, second_bias = self._weights.values()
+        return np.maximum(images @ first.T + first_bias, 0) @ second.T + second_bias
+
     def evaluate(self) -> float:
         """Return the accuracy on the held-out set."""
-        first, first_bias, second, second_bias = self._weights.values()
-        scores = np.maximum(self._held_out.images @ first.T + first_bias, 0) @ second.T + second_bias
-        return float((scores.argmax(axis=1) == self._held_out.labels).mean())
+        return float((self._compute_logits(self._held_out.images).argmax(axis=1) == self._held_out.labels).mean())
+
+    def compute_loss(self, data: DigitImageDataset) -> float:
+        """Return the mean cross-entropy on `data`."""
+        logits = self._compute_logits(data.images)
+        return float((np.logaddexp.reduce(logits, axis=1) - logits[np.arange(len(logits)), data.labels]).mean())
+
+    def untrained(self) -> list[str]:
+        """Return no names, because gradients train all tensors. `auto` would otherwise give the biases no momentum."""
+        return []
 
     def get_weights(self) -> Mapping[str, Any]:
         """Return the current weights by name, without copying them."""
@@ -133,3 +145,20 @@ class DigitsLearner:
             weights: The arrays by name. The learner takes ownership of them and updates them in place.
         """
         self._weights = {name: weights[name] for name in self._weights}
+
+
+class MemberLearner(AutoLearner):
+    """A peer's learner, which trains with the method `auto` and validates on its own images.
+
+    Args:
+        learner: The learner with the peer's training data.
+        validation: The peer's other images.
+    """
+
+    def __init__(self, learner: DigitsLearner, validation: DigitImageDataset) -> None:
+        super().__init__(learner)
+        self.validation = validation
+
+    def evaluate(self) -> dict[str, float]:
+        """Return the validation loss, which is the swarm's metric, and the held-out accuracy, which is only displayed."""
+        return {"loss": self.compute_loss(self.validation), "accuracy": super().evaluate()}

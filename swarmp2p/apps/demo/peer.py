@@ -14,7 +14,8 @@ from typing import Any
 import trio
 
 from swarmp2p import SwarmError, SwarmPeer, load_weights
-from swarmp2p.apps.demo.data import DigitImageDataset, held_out_dataset_path, training_data_path
+from swarmp2p.apps.demo.data import DigitImageDataset, held_out_dataset_path, split_off_validation, training_data_path
+from swarmp2p.apps.demo.learner import MemberLearner
 from swarmp2p.common.terminal import print_lines
 from swarmp2p.ml.merge.tensors import detect_array_framework
 
@@ -22,14 +23,12 @@ from swarmp2p.ml.merge.tensors import detect_array_framework
 async def run_peer(config: dict[str, Any]) -> None:
     """Run a peer with the given configuration until the swarm stops."""
     folder, index = Path(config["folder"]), config["index"]
-    training_data, held_out = (
-        DigitImageDataset.load(training_data_path(folder, index)),
-        DigitImageDataset.load(held_out_dataset_path(folder)),
-    )
+    training_data, validation_data = split_off_validation(DigitImageDataset.load(training_data_path(folder, index)))
+    held_out = DigitImageDataset.load(held_out_dataset_path(folder))
     learner = resolve_name(config["learner"])(training_data, held_out, config["hidden"], config["seed"], index)
     async with SwarmPeer.open(
         config["manifest"],
-        learner=learner,
+        learner=MemberLearner(learner, validation_data),
         weight=learner.weight,
         on_step=make_self_kill_hook(config["kill"]),
         **config["options"],
@@ -37,8 +36,8 @@ async def run_peer(config: dict[str, Any]) -> None:
         print_event("started", peer_id=peer.multiaddrs[0].rpartition("/p2p/")[2])
         async with trio.open_nursery() as nursery:
             nursery.start_soon(print_peer_events, peer)
-            async for _ in peer.rounds():
-                pass
+            async for merged in peer.rounds():
+                print_event("tested", round=merged.number, accuracy=merged.metrics.get("accuracy"))
             nursery.cancel_scope.cancel()
     kind = detect_array_framework(learner.get_weights())
     learner.set_weights(load_weights(config["options"]["home"], "best", framework=kind))

@@ -102,9 +102,10 @@ class CollectedPeerEvents:
             self.gas.append(event["gas"])
             if self.killed and self.killed["peer"] == peer.id and self.killed["rejoined_round"] is None:
                 self.killed["rejoined_round"] = number
-        elif kind == "applied" and number:
-            peer.applied_round, peer.accuracy = number, event["metric"]
-            self.accuracy[number] = event["metric"]
+        elif kind == "tested":
+            peer.applied_round = number
+            if event["accuracy"] is not None:
+                peer.accuracy = self.accuracy[number] = event["accuracy"]
         elif kind == "killed":
             details = {name: event[name] for name in ("round", "step", "rank")}
             self.killed = {"peer": peer.id, **details, "recovered_seconds": None, "rejoined_round": None}
@@ -202,7 +203,7 @@ def print_report(
     console = Console()
     accuracy = result["accuracy"]
     table = Table(
-        title="accuracy on a held-out set of all ten digits", caption="The swarm keeps its best model on this set."
+        title="accuracy on a held-out set of all ten digits", caption="These images neither train nor select a model."
     )
     for heading in ("model", "trained on", "accuracy"):
         table.add_column(heading)

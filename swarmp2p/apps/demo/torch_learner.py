@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from swarmp2p.apps.demo.data import DigitImageDataset
 from swarmp2p.apps.demo.learner import BATCH_SIZE, DigitsLearner
@@ -29,10 +31,9 @@ class TorchLearner(DigitsLearner):
         loss.backward()  # type: ignore[no-untyped-call]
         self._optimizer.step()
 
-    def evaluate(self) -> float:
+    def _compute_logits(self, images: NDArray[np.float32]) -> Any:
         with torch.no_grad():
-            predictions = self._model(torch.from_numpy(self._held_out.images)).argmax(1)
-        return float((predictions.numpy() == self._held_out.labels).mean())
+            return self._model(torch.from_numpy(images)).numpy()
 
     def get_weights(self) -> Mapping[str, Any]:
         return self._model.state_dict()

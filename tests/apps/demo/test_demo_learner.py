@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from swarmp2p.apps.demo.data import DigitImageDataset, part_of, split
-from swarmp2p.apps.demo.learner import BATCH_SIZE, DigitsLearner, first_weights
+from swarmp2p.apps.demo.data import DigitImageDataset, part_of, split, split_off_validation
+from swarmp2p.apps.demo.learner import BATCH_SIZE, DigitsLearner, MemberLearner, first_weights
 from swarmp2p.apps.demo.torch_learner import TorchLearner
 
 pytestmark = pytest.mark.integration
@@ -70,6 +70,19 @@ def test_set_weights_replaces_the_evaluated_model(kind: type[DigitsLearner]) -> 
     other.train(3)
     one.set_weights(other.get_weights())
     assert one.evaluate() == other.evaluate()
+
+
+def test_held_out_images_have_no_influence_on_the_swarms_metric(kind: type[DigitsLearner]) -> None:
+    training, validation = split_off_validation(part_of(DATA, 0, 4))
+    assert len(training.labels) + len(validation.labels) == len(part_of(DATA, 0, 4).labels)
+    assert not {image.tobytes() for image in training.images} & {image.tobytes() for image in validation.images}
+    results = []
+    for held_out in (HELD_OUT, validation):
+        member = MemberLearner(inner := kind(training, held_out, 8, 1, 0), validation)
+        inner.train(20)
+        results.append(member.evaluate())
+    assert results[0]["accuracy"] < results[1]["accuracy"]
+    assert results[0]["loss"] == results[1]["loss"] < np.log(10) / 2
 
 
 def test_weight_names_and_shapes_match_torch() -> None:

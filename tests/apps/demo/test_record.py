@@ -28,7 +28,8 @@ def lines_of_a_round(number: int, start: float) -> list[tuple[int, dict[str, Any
     say("phase", 0.8, phase="merging", k=1, leaders=["0xaa"])
     say("claim", 1.0)
     say("attest", 1.2)
-    say("applied", 2.1, metric=number / 10)
+    say("applied", 2.1, metric=1 / number)
+    say("tested", 2.1, accuracy=number / 10)
     return told
 
 
