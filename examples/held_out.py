@@ -7,6 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.model_selection import train_test_split
 
+from swarmp2p import ClassificationResults
+
 RowIndices = NDArray[np.int64]
 
 
@@ -26,7 +28,7 @@ def stratified_split(strata: Any, seed: int, *, tuning: bool = False) -> tuple[R
 
 
 def with_validation(make_learner: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    """Make each member report its accuracy on every fifth of its samples, so that the swarm chooses a best model.
+    """Make each member validate on every fifth of its samples, so that the swarm chooses its best model by their loss.
 
     A learner from `make_learner` gets the other samples, and needs a method `predict` that returns class probabilities.
     """
@@ -36,8 +38,8 @@ def with_validation(make_learner: Callable[[Any, Any], Any]) -> Callable[[Any, A
         learner = make_learner(x[~is_validation], y[~is_validation])
 
         def evaluate() -> dict[str, float]:
-            predicted = np.asarray(learner.predict(x[is_validation])).argmax(axis=1)
-            return {"accuracy": float((predicted == np.asarray(y[is_validation])).mean())}
+            results = ClassificationResults(y[is_validation], learner.predict(x[is_validation]))
+            return {"loss": results["loss"], "accuracy": results["accuracy"]}
 
         learner.evaluate = evaluate
         return learner

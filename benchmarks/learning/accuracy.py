@@ -4,10 +4,11 @@ The tasks come from examples/, use the peers' merge code, and are evaluated on h
 mean over the seeds misses its bound. Use --tuning to choose settings: it validates on a part of the training data, so
 that the held-out data stays unseen.
 
-A swarm's figure is that of the best model, which its members would export. In the examples, members report no metric,
-so that is the latest model. Each swarm is therefore trained again with members that validate on a fifth of their rows,
-and their best model is shown beside their latest one. Any warning about an oversized update or a collapsed score is a
-failure, because nothing is wrong in these tasks.
+A swarm's figure is that of the best model, which its members would export. To compare merge rules and codecs, members
+first train on all their rows with FedAvg and report no metric, so that is the latest model. Each swarm is then trained as
+in its example: with that example's method, and with members that choose the best model by their loss on a fifth of their
+rows. That model is shown beside the latest one. Any warning about an oversized update or a collapsed score is a failure,
+because nothing is wrong in these tasks.
 
 Each swarm is also trained with the codec that --beside names, and may then lose at most `MAX_CODEC_LOSS`, or
 `MAX_TOPK_LOSS` with `topk`. To compare only float32 and `topk`, without the baselines, pass --swarm.
@@ -84,7 +85,8 @@ def digits(
     make = with_validation(digit_learner) if validate else digit_learner
     return simulate(
         make, (x[train], y[train]), partition=by_column(owner[train]),
-        rule=rule, apply=apply, rounds=200, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
+        rule=rule, apply=apply, metric="loss",
+        rounds=200, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 
 
@@ -117,6 +119,8 @@ def measure(task: Task, seeds: range, *, wire: str, **settings: Any) -> dict[str
     """Return the means over `seeds`. Of the local-only models, "alone" is the mean score and "best alone" the highest."""
     runs = []
     rule = settings.pop("rule", signature(task.train).parameters["rule"].default)
+    if not settings.setdefault("validate", False) and "method" in signature(task.train).parameters:
+        settings["method"] = "fedavg"
     warnings = BufferingHandler(sys.maxsize)
     for seed in seeds:
         with ExitStack() as stack:
@@ -147,10 +151,11 @@ def measure(task: Task, seeds: range, *, wire: str, **settings: Any) -> dict[str
 
 def watch_members_scores(history: History) -> None:
     """Log the warnings that each real peer would give about its own scores, which vary more than their mean."""
+    name = history.best_by or "accuracy"
     for member in history.parts:
-        monitor = score_warnings.ScoreMonitor(Metric("accuracy", True, None, 0.0), f"the data of member {member}")
+        monitor = score_warnings.ScoreMonitor(Metric(name, name != "loss", None, 0.0), f"the data of member {member}")
         for round_ in history.rounds:
-            monitor.add(round_.number, round_.members[member]["accuracy"], history.best_round, None)
+            monitor.add(round_.number, round_.members[member][name], history.best_round, None)
 
 
 def measure_codec(task: Task, seeds: range, reference: float, **settings: Any) -> dict[str, Any]:

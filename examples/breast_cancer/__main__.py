@@ -44,11 +44,12 @@ class InstituteLearner(SklearnLearner):
 def train(
     seed: int = 0,
     *,
+    method: str = "auto",
     rule: str = "weighted_mean",
     apply: str = "replace",
     tuning: bool = False,
     compare: bool = True,
-    validate: bool = False,
+    validate: bool = True,
 ) -> History:
     """Simulate the swarm and, with `compare`, also train each institute alone and a model on the pooled data."""
     x, y = load_breast_cancer(return_X_y=True)
@@ -60,7 +61,8 @@ def train(
     make = with_validation(InstituteLearner) if validate else InstituteLearner
     return simulate(
         make, (x[train], y[train]), members=INSTITUTES, partition=partition_by_institute,
-        rule=rule, apply=apply, rounds=30, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
+        method=method, rule=rule, apply=apply, metric="loss",
+        rounds=30, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 
 

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from examples.by_site.hospital import learner
+from examples.by_site.hospital import METRIC, learner
 from swarmp2p import simulate
 from swarmp2p.common.home import key_of
 from swarmp2p.common.member_names import names_file, with_names
@@ -76,7 +76,7 @@ def run_study(folder: Path | None = None, purpose: str = PURPOSE) -> Iterator[Lo
     terms = {
         "rounds": ROUNDS,
         "sync_interval": SYNC_INTERVAL,
-        "metric": "AUC",
+        "metric": METRIC,
         "name": "Heart disease",
         "purpose": purpose,
     }
@@ -88,7 +88,9 @@ def run_study(folder: Path | None = None, purpose: str = PURPOSE) -> Iterator[Lo
         with_names(names_file(swarm.manifest), names)
         observer = stack.enter_context(running_peer(swarm, OBSERVER, "observe"))
         for name in HOSPITALS:
-            baseline = simulate(partial(learner, name), members=1, rounds=ROUNDS, sync_interval=SYNC_INTERVAL)
+            baseline = simulate(
+                partial(learner, name), members=1, rounds=ROUNDS, sync_interval=SYNC_INTERVAL, metric=METRIC
+            )
             baseline.save(swarm.home(name) / "alone.safetensors")
         wait_for_output(observer, "Observing the swarm")
         run_command(

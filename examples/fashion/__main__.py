@@ -42,17 +42,20 @@ def make_learner(x: torch.Tensor, y: torch.Tensor, batch_size: int = 30) -> Clas
 def train(
     seed: int = 0,
     *,
+    method: str = "fedavg",
     rule: str = "weighted_mean",
     apply: str = "nesterov;momentum=0.9",
     rounds: int = 120,
     tuning: bool = False,
     compare: bool = True,
-    validate: bool = False,
+    validate: bool = True,
 ) -> History:
     """Simulate the swarm and, with `compare`, also train each shop alone and a model on the pooled data.
 
     In 120 rounds of 5 batches, ten members see as many images as in 30 epochs. With `tuning`, models are evaluated on
     unused images of the training set instead of the test set.
+
+    This example sets its own momentum, because the method `auto` is about four points less accurate on this task.
     """
     images, labels = load("train")
     test_images, test_labels = (images, labels) if tuning else load("t10k")
@@ -65,7 +68,8 @@ def train(
     make = with_validation(make_learner) if validate else make_learner
     return simulate(
         make, (images[:TRAIN_SIZE], labels[:TRAIN_SIZE]), members=10, partition=by_label(alpha=0.1),
-        rule=rule, apply=apply, rounds=rounds, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
+        method=method, rule=rule, apply=apply, metric="loss",
+        rounds=rounds, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 
 

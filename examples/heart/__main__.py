@@ -42,11 +42,12 @@ def make_learner(x: torch.Tensor, y: torch.Tensor) -> ClassifierLearner:
 def train(
     seed: int = 0,
     *,
+    method: str = "auto",
     rule: str = "weighted_mean",
     apply: str = "replace",
     tuning: bool = False,
     compare: bool = True,
-    validate: bool = False,
+    validate: bool = True,
     scaled_apart: bool = False,
 ) -> History:
     """Simulate the swarm and, with `compare`, also train each hospital alone and a model on the pooled data.
@@ -66,7 +67,8 @@ def train(
     make = with_validation(make_learner) if validate else make_learner
     return simulate(
         make, (patients[train], labels[train]), partition=by_column(hospital[train]),
-        rule=rule, apply=apply, rounds=20, sync_interval=20, evaluate=evaluate, compare=compare, seed=seed,
+        method=method, rule=rule, apply=apply, metric="loss",
+        rounds=20, sync_interval=20, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 
 

@@ -37,6 +37,7 @@ class HospitalLearner(ClassifierLearner):
         x, y = torch.from_numpy(FEATURES[rows]), torch.from_numpy(LABELS[rows])
         model = Sequential(swarm_scaler(x, fill_missing=True), Linear(x.shape[1], 2))
         super().__init__(model, x, y, rate=0.05, batch_size=8)
+        self.use_method("auto")
 
     def evaluate(self) -> float:
         """Return the AUC on held-out patients. A real hospital would hold out some of its own."""

@@ -38,12 +38,13 @@ def make_learner(x: torch.Tensor, y: torch.Tensor) -> ClassifierLearner:
 def train(
     seed: int = 0,
     *,
+    method: str = "auto",
     rule: str = "weighted_mean",
     apply: str = "replace",
     rounds: int = 100,
     tuning: bool = False,
     compare: bool = True,
-    validate: bool = False,
+    validate: bool = True,
 ) -> History:
     """Simulate the swarm and, with `compare`, also train each source alone and a model on the pooled data."""
     x, y, source = load()
@@ -56,7 +57,8 @@ def train(
     make = with_validation(make_learner) if validate else make_learner
     return simulate(
         make, (patients[train], ill[train]), partition=by_column(source[train]),
-        rule=rule, apply=apply, rounds=rounds, sync_interval=20, evaluate=evaluate, compare=compare, seed=seed,
+        method=method, rule=rule, apply=apply, metric="loss",
+        rounds=rounds, sync_interval=20, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 
 

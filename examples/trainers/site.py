@@ -32,6 +32,8 @@ class Recipe:
     """A function that creates the model."""
     share: Literal["trainable"] | None = None
     """The tensors to share with the swarm, or `None` for all."""
+    method: str = "fedavg"
+    """The swarm's training method."""
     tokenizer: Any = None
     collator: Any = None
     """The function that collates samples into a batch, or `None` for the `Trainer`'s default."""
@@ -89,8 +91,9 @@ def train(
         trainer.train()
     else:
         member = SwarmTrainerCallback(
-            swarm.manifest, trainer, share=recipe.share, on_round=lambda _: None, **swarm.options(folder.name)
-        )
+            swarm.manifest, trainer, share=recipe.share, method=recipe.method, on_round=lambda _: None,
+            **swarm.options(folder.name),
+        )  # fmt: skip
         trainer.add_callback(member)
         trainer.train(resume_from_checkpoint=member.last_checkpoint())
     trainer.save_state()

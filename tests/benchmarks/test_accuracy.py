@@ -96,7 +96,7 @@ def test_task_bound_is_optional() -> None:
 
 def test_methods_are_compared_on_the_same_task() -> None:
     found = methods.measure(methods.TASKS["heart"], methods.Variant("fedavg"), seed=0)
-    assert found["all"] == pytest.approx(heart.train(0, compare=False).metric)
+    assert found["all"] == pytest.approx(heart.train(0, method="fedavg", validate=False, compare=False).metric)
 
 
 def test_held_out_samples_are_weighted_by_the_members_label_distribution() -> None:
