@@ -87,6 +87,8 @@ class Learner(Protocol):
     Training that changes no weight also causes a warning, except for those learners. One that deliberately trains on
     nothing declares `only_evaluates = True`, and should have a weight of 1.
 
+    For sites whose data differ, wrap a learner whose weights are trained by gradients in `AutoLearner`.
+
     A learner with state besides its weights, such as momentum, should have a method `reset_training_state()`. It is called
     before a model is loaded that does not continue the training, as after a rollback or in an unrelated experiment.
 
