@@ -37,6 +37,9 @@ class _KerasAccess:
         optimizer = getattr(self._model, "optimizer", None)
         return getattr(optimizer, "inner_optimizer", optimizer)  # Mixed precision wraps it.
 
+    def has_momentum(self) -> bool:
+        return bool(getattr(self._find_optimizer(), "momentum", True))
+
     def list_adaptive_optimizers(self) -> dict[str, list[str]]:
         optimizer = self._find_optimizer()
         if optimizer is None or isinstance(optimizer, keras.optimizers.SGD) or not self.read(optimizer.iterations):

@@ -31,6 +31,9 @@ class _AdamAccess:
         index = self._names.index(name)
         return AdamState(optimizer.ms[index], optimizer.vs[index], 1 - optimizer.beta_2**optimizer.t)
 
+    def has_momentum(self) -> bool:
+        return True
+
     def list_adaptive_optimizers(self) -> dict[str, list[str]]:
         return {"Adam": self._names} if hasattr(self._estimator, "_optimizer") else {}
 

@@ -102,6 +102,10 @@ class TorchAutoMethod(FedAvg):
                         return AdamState(*moments, 1 - float(group["betas"][1]) ** float(state["step"]))
         return None
 
+    def has_momentum(self) -> bool:
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        return not groups or any(group.get("momentum") != 0 for group in groups)
+
     def list_adaptive_optimizers(self) -> dict[str, list[str]]:
         trained: dict[str, list[str]] = {}
         for optimizer in self._optimizers:

@@ -3,14 +3,18 @@
 import logging
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, describe_reversed_direction, known_direction
 from swarmp2p.core.best_model import MAX_LOSS_RATIO, score_gain
+from swarmp2p.peer.model_comparison import ModelComparison
 
 _log = logging.getLogger(__name__)
 
+TEMPLATE_METRIC_NAME = "loss"
+"""The metric in a new project's draft. A user's own script may still return an accuracy."""
 LARGE_DROP = 0.25
 """The drop from which a positive score is far worse than another. For a score above 1, it is a fraction of that score."""
 LARGE_LOSS_INCREASE = 0.5
@@ -41,8 +45,12 @@ class ScoreMonitor:
         self._first: float | None = None
         self._first_round = 0
         self._largest_magnitude = 0.0
-        self._may_be_reversed = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
+        self._may_be_reversed = (
+            metric.name in (DEFAULT_METRIC_NAME, TEMPLATE_METRIC_NAME) or known_direction(metric.name) is None
+        )
         """Whether the direction is a default, and the swarm's best model is one of the first two seen."""
+        self._doubted_best_round: int | None = None
+        """The round of the best model when this monitor warned that the direction may be reversed."""
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
             _log.warning("%s", warning)
 
@@ -76,6 +84,11 @@ class ScoreMonitor:
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
         self._check_direction(round_, score, best_round)
+
+    def add_doubt(self, comparison: ModelComparison | None, best_round: int) -> ModelComparison | None:
+        """Keep a comparison from recommending a best model that may owe its place to a reversed direction."""
+        is_doubted = comparison is not None and comparison.worse == "latest" and best_round == self._doubted_best_round
+        return replace(comparison, doubts_direction=True) if comparison and is_doubted else comparison
 
     def _gain(self, score: float, reference: float) -> float:
         return score_gain(score, reference, maximize=self._metric.maximize)
@@ -112,6 +125,7 @@ class ScoreMonitor:
             self._first = score
             self._first_round = round_
         self._may_be_reversed &= self._first_round <= best_round <= self._first_round + 1  # A loss may rise once.
+        self._may_be_reversed &= self._metric.name != TEMPLATE_METRIC_NAME or 0 <= score <= 1
         if not self._may_be_reversed or len(self._scores) < REMEMBERED_SCORES or self._gain(score, self._first) >= 0:
             return
         steps = [self._gain(new, old) for old, new in pairwise(self._scores)]
@@ -119,6 +133,7 @@ class ScoreMonitor:
         has_fallen_far = -self._gain(score, self._first) >= LARGE_DROP * abs(self._first)
         if declines == len(steps) or (declines == len(steps) - 1 and has_fallen_far):
             self._may_be_reversed = False
+            self._doubted_best_round = best_round
             _log.warning(
                 "The metric on %s keeps getting worse, from %.3g to %.3g, so an early model may remain the best. The "
                 "swarm calls it %r, and takes %s values as better. If that is wrong, start a new swarm with the "

@@ -171,7 +171,10 @@ class BestModelSelector:
     def compare_models(self, last_round: int) -> dict[str, ModelComparison]:
         """Return by name the members for which the best or the latest model is clearly worse than the other."""
         models = _model_id(last_round), _model_id(self.best_round)
-        found = (voter.best_score.compare(*models, is_final=True) for voter in self._voters)
+        found = (
+            self._monitor.add_doubt(voter.best_score.compare(*models, is_final=True), self.best_round)
+            for voter in self._voters
+        )
         return {name: comparison for name, comparison in zip(self.names, found, strict=False) if comparison}
 
     def _check_trend(

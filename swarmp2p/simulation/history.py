@@ -172,7 +172,7 @@ class History:
 
     def model_warning(self, which: ModelKind = "best") -> str:
         """Say at which members the "best" or the "latest" model is clearly worse than the other. The text may be empty."""
-        names = [name for name, each in self.model_comparisons.items() if each.worse == parse_model_kind(which)]
+        names = [name for name, each in self.model_comparisons.items() if each.warns_of(parse_model_kind(which))]
         if not names:
             return ""
         others = f" (and likewise at {', '.join(names[1:])})" if names[1:] else ""

@@ -334,6 +334,7 @@ class RenamedAdam(torch.optim.Optimizer):
         (torch.optim.Adafactor, "Adafactor"),
         (torch.optim.NAdam, None),
         (partial(torch.optim.SGD, momentum=0.9), None),
+        (torch.optim.SGD, None),
     ],
 )
 def test_an_adaptive_optimizer_whose_moments_are_not_shared_is_named_once(caplog, make_optimizer, named):
@@ -351,6 +352,7 @@ def test_an_adaptive_optimizer_whose_moments_are_not_shared_is_named_once(caplog
         learner.train(1)
     assert len(caplog.messages) == bool(named)
     assert not named or f"optimizer {named}," in caplog.text
+    assert learner.get_weights()[BUDGET_TENSOR][2] == (make_optimizer in (torch.optim.SGD, torch.optim.RMSprop))
 
 
 def test_the_moments_of_a_large_tensor_are_replaced_without_a_copy_of_it():

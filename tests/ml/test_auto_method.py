@@ -84,21 +84,22 @@ def test_a_member_starts_against_its_drift_unless_it_has_overshot(tmp_path, trai
 
 
 @pytest.mark.parametrize(("interval", "gain"), [(1, 2), (5, 2), (8, 3.6), (20, 10), (200, 10)])
-def test_a_short_interval_limits_the_gain_only_in_version_2(tmp_path, interval, gain):
+def test_a_short_interval_limits_the_gain_in_version_2_unless_the_optimizers_have_no_momentum(tmp_path, interval, gain):
     settings = {"interval": interval, "rows": lambda _: 10**6}
-    assert run_rounds(tmp_path, step_forward, 7, budget=[0, 0], **settings)[1][-1] == pytest.approx(1 - 1 / gain)
-    assert run_rounds(tmp_path, step_forward, 7, **settings)[1][-1] == pytest.approx(0.9)
+    assert run_rounds(tmp_path, step_forward, 7, budget=[0, 0, 0], **settings)[1][-1] == pytest.approx(1 - 1 / gain)
+    for unlimited in (None, [0, 0, 1]):
+        assert run_rounds(tmp_path, step_forward, 7, budget=unlimited, **settings)[1][-1] == pytest.approx(0.9)
 
 
 @pytest.mark.parametrize(("rows", "batches"), [(3, 2250), (300, 2250), (400, 3000)])
 def test_the_momentum_ends_after_as_many_batches_as_the_rows_allow(tmp_path, rows, batches):
-    _, momenta = run_rounds(tmp_path, step_forward, 22, budget=[0, 0], rows=lambda _: rows)
+    _, momenta = run_rounds(tmp_path, step_forward, 22, budget=[0, 0, 0], rows=lambda _: rows)
     assert sum(20 * momenta / (1 - momenta)) == pytest.approx(batches, rel=0.05)
     assert momenta[-1] == 0
 
 
 def test_the_budget_grows_with_new_rows_and_does_not_shrink_with_absent_ones(tmp_path):
-    _, momenta = run_rounds(tmp_path, step_forward, 22, budget=[0, 0], rows=lambda number: 900 * (number == 18))
+    _, momenta = run_rounds(tmp_path, step_forward, 22, budget=[0, 0, 0], rows=lambda number: 900 * (number == 18))
     assert momenta[17] == 0
     assert all(momenta[18:] > 0)
 
@@ -107,14 +108,14 @@ def test_the_budget_grows_with_new_rows_and_does_not_shrink_with_absent_ones(tmp
     ("relative_change", "cosine", "cost"), [(0.001, 0, 14), (0.001, -1, 14), (0.001, 1, 3), (0.125, 0, 100)]
 )
 def test_a_round_costs_more_if_it_turns_or_moves_the_model_far(relative_change, cosine, cost):
-    assert MomentumBudget(1000, 0).spend(0.5, 20, relative_change, cosine) == (0.5, (1000, cost))
+    assert MomentumBudget(1000, 0).spend(0.5, 20, relative_change, cosine) == (0.5, (1000, cost, 0))
 
 
 def test_the_last_rows_pay_for_a_smaller_momentum():
-    assert MomentumBudget(1000, 950).spend(0.5, 20, 0.125, 0) == (0.25, (1000, 1000))
+    assert MomentumBudget(1000, 950).spend(0.5, 20, 0.125, 0) == (0.25, (1000, 1000, 0))
 
 
-@pytest.mark.parametrize(("claimed", "valid"), [((-5, -5), (300, 0)), ((2**63 - 1,) * 2, (MAX_ROWS, MAX_ROWS))])
+@pytest.mark.parametrize(("claimed", "valid"), [((-5,) * 3, (300, 0, 0)), ((2**63 - 1,) * 3, (MAX_ROWS, MAX_ROWS, 1))])
 def test_a_false_budget_in_the_model_is_bounded(claimed, valid):
     assert MomentumBudget(*claimed).with_rows(0) == valid
 

@@ -81,3 +81,11 @@ def test_a_maximized_loss_is_reported_at_once(caplog):
     ScoreMonitor(Metric("cross_entropy", True, None, 0.0))
     (warning,) = caplog.messages
     assert "maximize=False" in warning
+
+
+@pytest.mark.parametrize(
+    ("scores", "warnings"), [([0.6, 0.7, 0.8, 0.85, 0.9, 0.91], 1), ([1.6, 1.7, 1.8, 1.85, 1.9], 0)]
+)
+def test_an_accuracy_that_a_new_projects_draft_calls_a_loss_is_reported_once(scores, warnings, caplog):
+    watch(LOSS, scores)
+    assert caplog.text.count("maximize=True") == warnings

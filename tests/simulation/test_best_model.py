@@ -120,3 +120,10 @@ def test_a_doubtful_metric_causes_one_warning(score, options, named, caplog):
 def test_an_invalid_argument_is_named(options):
     with pytest.raises(ConfigError, match=f"`{next(iter(options))}`"):
         run(lambda n: n, **options)
+
+
+def test_a_loss_without_a_name_never_leads_to_the_advice_to_use_the_first_model():
+    history = run(lambda n: 1 / n)
+    assert history.best_round == 1
+    assert "direction is wrong" in history.model_warning("best")
+    assert history.model_warning("latest") == history.model_warning("best")

@@ -130,10 +130,6 @@ class DigitsLearner:
         logits = self._compute_logits(data.images)
         return float((np.logaddexp.reduce(logits, axis=1) - logits[np.arange(len(logits)), data.labels]).mean())
 
-    def untrained(self) -> list[str]:
-        """Return no names, because gradients train all tensors. `auto` would otherwise give the biases no momentum."""
-        return []
-
     def get_weights(self) -> Mapping[str, Any]:
         """Return the current weights by name, without copying them."""
         return self._weights

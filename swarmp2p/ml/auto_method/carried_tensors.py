@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, mark_tensors_non_trainable, parse_json_string_list
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, BUDGET_TENSOR, MOMENTUM_TENSOR
@@ -31,7 +32,7 @@ class CarriedTensors:
     def __init__(self, extra: Mapping[str, TensorElementArray] | None = None) -> None:
         self._initial: dict[str, TensorElementArray] = {
             MOMENTUM_TENSOR: np.zeros(1, np.float32),
-            BUDGET_TENSOR: np.zeros(2, np.int64),
+            BUDGET_TENSOR: np.array(MomentumBudget(0, 0), np.int64),
             **(extra or {}),
         }
         self._has_warned = False

@@ -11,9 +11,10 @@ import numpy as np
 
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors, BatchNormValues, SiteNormalization
 from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
+from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
 from swarmp2p.ml.auto_method.second_moments import MAX_STEP, Block, BlockReader, MomentSummary, SharedRoots
 from swarmp2p.ml.merge.floats import TensorElementArray
-from swarmp2p.ml.merge.method_tensors import MERGES_TENSOR, SECOND_MOMENTS_TENSOR
+from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MERGES_TENSOR, SECOND_MOMENTS_TENSOR
 
 _log = logging.getLogger(__name__)
 
@@ -34,6 +35,9 @@ class NetworkAccess(Protocol):
 
     def adam_state(self, name: str) -> AdamState | None:
         """Return a parameter's state, or None unless an optimizer of the Adam family has trained it."""
+
+    def has_momentum(self) -> bool:
+        """Return whether an optimizer has a momentum of its own, or might have."""
 
     def list_adaptive_optimizers(self) -> Mapping[str, Sequence[str]]:
         """Return the parameters that each adaptive optimizer has trained, by the name of its class."""
@@ -127,6 +131,8 @@ class AutoTraining(CarriedTensors):
             return tensors
         self._warn_of_unshared_moments()
         tensors[MERGES_TENSOR] += 1
+        budget = MomentumBudget(*tensors[BUDGET_TENSOR].tolist())
+        tensors[BUDGET_TENSOR][:] = budget._replace(is_only_momentum=not self._network.has_momentum())
         summary = tensors[SECOND_MOMENTS_TENSOR]
         for name, part in self._summary.slices.items():
             if state := self._network.adam_state(name):

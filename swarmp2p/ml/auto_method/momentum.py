@@ -98,7 +98,7 @@ class AdaptiveMomentumRule(MergedModelAdoptionRule):
         momentum = next_momentum(momentum, merge)
         state = {}
         if BUDGET_TENSOR in tensors:
-            stored = model.read(TensorElementRange(tensors[BUDGET_TENSOR], 0, 2)).tolist()
+            stored = model.read(TensorElementRange(tensors[BUDGET_TENSOR], 0, len(MomentumBudget._fields))).tolist()
             budget = MomentumBudget(*stored).with_rows(rows)
             if momentum > 0:
                 momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model, merge.cosine)

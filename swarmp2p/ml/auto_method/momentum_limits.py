@@ -1,7 +1,8 @@
 """The limits that version 2 of the recipe puts on the momentum.
 
 **Short rounds.** An optimizer's own momentum lasts about ten batches. If it outlasts a round, training keeps pushing in an
-outdated direction, and the two momenta compound until the model oscillates. So the gain is limited by the interval.
+outdated direction, and the two momenta compound until the model oscillates. So the gain is limited by the interval, unless
+the members report that their optimizers have no momentum.
 
 **Small data.** Memorizing the training rows is as steady a direction as learning from them, so the models' geometry cannot
 tell the two apart. But the fewer rows a swarm has, the sooner it starts to memorize. The momentum therefore has a *budget*,
@@ -35,15 +36,16 @@ MAX_ROWS = 2**20
 
 
 class MomentumBudget(NamedTuple):
-    """The most rows that the swarm has had, and how many of them its momentum has used up."""
+    """The most rows that the swarm has had, how many of them its momentum has used up, and whether it is the only one."""
 
     rows: int
     used: int
+    is_only_momentum: int = 0
 
     def with_rows(self, rows: int) -> "MomentumBudget":
         """Return a valid budget for a swarm that now has `rows`. The present values may come from a dishonest member."""
         rows = min(max(self.rows, rows, MIN_ROWS), MAX_ROWS)
-        return MomentumBudget(rows, min(max(self.used, 0), rows))
+        return MomentumBudget(rows, min(max(self.used, 0), rows), int(self.is_only_momentum > 0))
 
     def spend(
         self, momentum: float, interval: int, relative_change: float, cosine: float | None
@@ -60,7 +62,8 @@ class MomentumBudget(NamedTuple):
         cost_per_gain = price * ROWS_PER_BATCH * interval
         cost_per_momentum = price * ROWS_PER_MODEL_NORM * relative_change
         left = self.rows - self.used
-        max_gain = min(float(np.interp(interval, INTERVALS, MAX_GAINS)), 1 + left / cost_per_gain)
+        interval_gain = MAX_GAINS[-1] if self.is_only_momentum else float(np.interp(interval, INTERVALS, MAX_GAINS))
+        max_gain = min(interval_gain, 1 + left / cost_per_gain)
         momentum = min(momentum, 1 - 1 / max_gain, left / cost_per_momentum)
         cost = max(cost_per_gain * momentum / (1 - momentum), cost_per_momentum * momentum)
         return momentum, self._replace(used=self.used + min(left, math.ceil(cost)))

@@ -433,7 +433,8 @@ class ModelLoader:
             finding = line.best_score.record(head, metric, view.best)
             improved = finding.is_better
             self._scores.share(finding.gain, finding.loss, is_record=finding.is_record)
-            await self._save_comparison(line.best_score.compare(head, view.best, is_final=self._may_be_last(head)))
+            comparison = line.best_score.compare(head, view.best, is_final=self._may_be_last(head))
+            await self._save_comparison(line.monitor.add_doubt(comparison, view.best_round))
         reached = ctx.manifest.metric.has_reached_target(metric)
         flags = ValidationReportFlag.HAS_REPORT
         flags |= ValidationReportFlag.IMPROVED if improved else ValidationReportFlag(0)
