@@ -12,7 +12,7 @@ from swarmp2p.ml.merge.floats import TensorElementArray
 def create_auto_method(estimator: Any, arrays: Mapping[str, TensorElementArray]) -> CarriedTensors:
     """Return the method for a fitted estimator, whose coefficients and intercepts are `arrays`, in that order."""
     if getattr(estimator, "solver", None) != "adam":
-        return CarriedTensors()
+        return CarriedTensors(has_momentum=bool(getattr(estimator, "momentum", 0)))
     return AutoTraining(_AdamAccess(estimator, [*arrays]), {name: array.shape for name, array in arrays.items()}, {})
 
 

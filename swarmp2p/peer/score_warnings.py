@@ -13,8 +13,6 @@ from swarmp2p.peer.model_comparison import ModelComparison
 
 _log = logging.getLogger(__name__)
 
-TEMPLATE_METRIC_NAME = "loss"
-"""The metric in a new project's draft. A user's own script may still return an accuracy."""
 LARGE_DROP = 0.25
 """The drop from which a positive score is far worse than another. For a score above 1, it is a fraction of that score."""
 LARGE_LOSS_INCREASE = 0.5
@@ -36,18 +34,21 @@ class ScoreMonitor:
     """A record of one member's recent scores, which warns if they collapse or only decline.
 
     It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning.
+    `is_project` says that the name may be the "loss" of a new project's draft, although the script returns an accuracy.
     """
 
-    def __init__(self, metric: Metric, subject: str = "this member's validation data") -> None:
+    def __init__(
+        self, metric: Metric, subject: str = "this member's validation data", *, is_project: bool = False
+    ) -> None:
         self._metric = metric
         self._subject = subject
         self._scores = deque[float](maxlen=REMEMBERED_SCORES)
         self._first: float | None = None
         self._first_round = 0
         self._largest_magnitude = 0.0
-        self._may_be_reversed = (
-            metric.name in (DEFAULT_METRIC_NAME, TEMPLATE_METRIC_NAME) or known_direction(metric.name) is None
-        )
+        self._is_drafted_loss = is_project and metric.name == "loss"
+        is_guess = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
+        self._may_be_reversed = is_guess or self._is_drafted_loss
         """Whether the direction is a default, and the swarm's best model is one of the first two seen."""
         self._doubted_best_round: int | None = None
         """The round of the best model when this monitor warned that the direction may be reversed."""
@@ -125,7 +126,7 @@ class ScoreMonitor:
             self._first = score
             self._first_round = round_
         self._may_be_reversed &= self._first_round <= best_round <= self._first_round + 1  # A loss may rise once.
-        self._may_be_reversed &= self._metric.name != TEMPLATE_METRIC_NAME or 0 <= score <= 1
+        self._may_be_reversed &= not self._is_drafted_loss or 0 <= score <= 1
         if not self._may_be_reversed or len(self._scores) < REMEMBERED_SCORES or self._gain(score, self._first) >= 0:
             return
         steps = [self._gain(new, old) for old, new in pairwise(self._scores)]

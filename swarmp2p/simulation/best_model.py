@@ -74,7 +74,9 @@ class BestModelSelector:
         self._metric = replace(self.terms.metric, name=name, maximize=maximize)
         self.metric_name = name
         self._voters = [_Voter(BestScore(self._metric)) for _ in range(self.members)]
-        self._monitor = ScoreMonitor(self._metric, "the members' validation data")
+        self._monitor = ScoreMonitor(
+            self._metric, "the members' validation data", is_project=self.terms.program_folder is not None
+        )
 
     def judge(self, round_: int, evaluations: Sequence[MemberModelEvaluation]) -> None:
         """Let the members vote on a round's merged model, and update `best_round` and `stop_reason`."""

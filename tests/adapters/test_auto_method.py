@@ -22,7 +22,7 @@ from swarmp2p import BlockingSwarmPeer, ConfigError, PrivacyBudget, TorchLearner
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
 from swarmp2p.core.errors import SchemaMismatch
-from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
+from swarmp2p.ml.auto_method.local_training import AutoTraining
 from swarmp2p.ml.merge.method_tensors import (
     AUTO_TENSORS,
     BUDGET_TENSOR,
@@ -299,14 +299,13 @@ def test_a_founder_that_writes_its_initial_model_at_every_start_resumes_a_swarm_
         with BlockingSwarmPeer.create(home=tmp_path / "home", learner=learner, listen=listen, **options) as peer:
             return peer.run()
 
-    def initialize_version_1(carried, extra):
-        initialize(carried, extra)
-        del carried._initial[BUDGET_TENSOR]
+    def omit_budget(training):
+        return {name: values for name, values in update_tensors(training).items() if name != BUDGET_TENSOR}
 
     listen = f"127.0.0.1:{free_ports(1)[0]}"
-    initialize = CarriedTensors.__init__
+    update_tensors = AutoTraining.update_tensors
     with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(CarriedTensors, "__init__", initialize_version_1)
+        earlier_release.setattr(AutoTraining, "update_tensors", omit_budget)
         earlier_release.setattr("swarmp2p.adapters.torch_auto_method.AUTO_TENSORS", AUTO_TENSORS - {BUDGET_TENSOR})
         result = run_founder()
     assert run_founder() == result

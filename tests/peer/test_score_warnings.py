@@ -10,8 +10,8 @@ LOSS = Metric("loss", False, None, 0.0)
 R2 = Metric("r2", True, None, 0.0)
 
 
-def watch(metric, scores, best=None, suspects=(), best_round=1):
-    monitor = ScoreMonitor(metric)
+def watch(metric, scores, best=None, suspects=(), best_round=1, is_project=False):
+    monitor = ScoreMonitor(metric, is_project=is_project)
     for round_, score in enumerate(scores, 1):
         monitor.add(round_, score, min(round_, best_round), best, suspects)
 
@@ -87,5 +87,5 @@ def test_a_maximized_loss_is_reported_at_once(caplog):
     ("scores", "warnings"), [([0.6, 0.7, 0.8, 0.85, 0.9, 0.91], 1), ([1.6, 1.7, 1.8, 1.85, 1.9], 0)]
 )
 def test_an_accuracy_that_a_new_projects_draft_calls_a_loss_is_reported_once(scores, warnings, caplog):
-    watch(LOSS, scores)
+    watch(LOSS, scores, is_project=True)
     assert caplog.text.count("maximize=True") == warnings

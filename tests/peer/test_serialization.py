@@ -56,6 +56,7 @@ def test_to_dict_gives_cids_and_paths_as_strings(records):
     assert result.to_dict() == {
         "contributions": [asdict(each) for each in result.contributions],
         "is_best_judged": result.is_best_judged,
+        "model_warning": "",
         "reason": "max_rounds",
         "head": head,
         "best": head,

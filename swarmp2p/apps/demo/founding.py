@@ -75,8 +75,8 @@ async def start_peer(config: str, log: IO[bytes]) -> trio.Process:
 
 SECURE_AGGREGATION_MERGE_RULE = "weighted_mean;top=1000;wire=masked"
 """The merge rule for secure aggregation, under which members see only the merged result."""
-BATCHES_PER_ROUND = 6
-"""Less than half an epoch. In longer rounds, each peer forgets more of the digits that it lacks."""
+BATCHES_PER_ROUND = 8
+"""About half an epoch. In longer rounds, each peer forgets more of the digits that it lacks."""
 VALIDATION_LOSS = Metric("loss", False, None, 0.0)
 """The metric that selects the best model."""
 

@@ -24,12 +24,17 @@ _FLAX_STATISTIC = re.compile(r"batch_stats|\.(mean|var)(\.value)?$")
 
 
 class CarriedTensors:
-    """The method's tensors in the model that a learner has loaded last. `extra` gives the initial values of further ones.
+    """The method's tensors in the model that a learner has loaded last.
 
     A learner offers the tensors of the newest recipe as optional ones, and its swarm takes those that its model has.
+
+    Args:
+        extra: The initial values of further tensors.
+        has_momentum: Whether the learner's optimizer has a momentum of its own, or might have.
     """
 
-    def __init__(self, extra: Mapping[str, TensorElementArray] | None = None) -> None:
+    def __init__(self, extra: Mapping[str, TensorElementArray] | None = None, *, has_momentum: bool = True) -> None:
+        self.has_momentum = has_momentum
         self._initial: dict[str, TensorElementArray] = {
             MOMENTUM_TENSOR: np.zeros(1, np.float32),
             BUDGET_TENSOR: np.array(MomentumBudget(0, 0), np.int64),
@@ -66,7 +71,10 @@ class CarriedTensors:
 
     def update_tensors(self) -> dict[str, TensorElementArray]:
         """Return the method's tensors for this member's update."""
-        return {name: self._received.get(name, initial).copy() for name, initial in self._initial.items()}
+        tensors = {name: self._received.get(name, initial).copy() for name, initial in self._initial.items()}
+        budget = MomentumBudget(*tensors[BUDGET_TENSOR].tolist())
+        tensors[BUDGET_TENSOR][:] = budget._replace(is_only_momentum=not self.has_momentum)
+        return tensors
 
     def add_to(self, weights: Mapping[str, Any], untrained: Collection[str] | None = None) -> WeightsWithMetadata:
         """Return a learner's `weights` with the method's tensors, and with a list of the tensors that get no momentum.

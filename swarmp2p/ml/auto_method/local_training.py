@@ -11,10 +11,9 @@ import numpy as np
 
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors, BatchNormValues, SiteNormalization
 from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
-from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
 from swarmp2p.ml.auto_method.second_moments import MAX_STEP, Block, BlockReader, MomentSummary, SharedRoots
 from swarmp2p.ml.merge.floats import TensorElementArray
-from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MERGES_TENSOR, SECOND_MOMENTS_TENSOR
+from swarmp2p.ml.merge.method_tensors import MERGES_TENSOR, SECOND_MOMENTS_TENSOR
 
 _log = logging.getLogger(__name__)
 
@@ -107,6 +106,7 @@ class AutoTraining(CarriedTensors):
         for name, part in self._summary.slices.items():
             self._adopt_second_moments(name, received[SECOND_MOMENTS_TENSOR][part])
         self._trained = {}
+        self.has_momentum = self._network.has_momentum()
         self._round = merges + 1
         self._is_training = True
 
@@ -131,8 +131,6 @@ class AutoTraining(CarriedTensors):
             return tensors
         self._warn_of_unshared_moments()
         tensors[MERGES_TENSOR] += 1
-        budget = MomentumBudget(*tensors[BUDGET_TENSOR].tolist())
-        tensors[BUDGET_TENSOR][:] = budget._replace(is_only_momentum=not self._network.has_momentum())
         summary = tensors[SECOND_MOMENTS_TENSOR]
         for name, part in self._summary.slices.items():
             if state := self._network.adam_state(name):
