@@ -44,6 +44,8 @@ class BestModelSelector:
     warns: bool = True
     names: Sequence[str] = ()
     """The members' names, for warnings."""
+    is_project: bool = False
+    """Whether the members run a project's training script."""
     best_round: int = field(default=0, init=False)
     """The round of the best model. Until enough members have reported on a model, this is the latest round."""
     stop_reason: str | None = field(default=None, init=False)
@@ -74,9 +76,7 @@ class BestModelSelector:
         self._metric = replace(self.terms.metric, name=name, maximize=maximize)
         self.metric_name = name
         self._voters = [_Voter(BestScore(self._metric)) for _ in range(self.members)]
-        self._monitor = ScoreMonitor(
-            self._metric, "the members' validation data", is_project=self.terms.program_folder is not None
-        )
+        self._monitor = ScoreMonitor(self._metric, "the members' validation data", is_project=self.is_project)
 
     def judge(self, round_: int, evaluations: Sequence[MemberModelEvaluation]) -> None:
         """Let the members vote on a round's merged model, and update `best_round` and `stop_reason`."""

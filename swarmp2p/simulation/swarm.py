@@ -750,7 +750,6 @@ def simulate(
         rounds = manifest.max_rounds
         sync_interval = manifest.sync_interval
         overlap = bool(manifest.settings.overlap)
-        selector = BestModelSelector(manifest, settings.draft, names=[*rows])
         batches = rounds * sync_interval * parse_integer_option("inner_rounds", inner_rounds)
         factory = MemberFactory(
             make_learner,
@@ -772,6 +771,8 @@ def simulate(
         swarm, kind = _create_swarm(
             factory, manifest, initial_model, evaluator, stack, is_nested=swarm_size is not None
         )
+        is_project = swarm.out_of_process and not factory.is_remote
+        selector = BestModelSelector(manifest, settings.draft, names=[*rows], is_project=is_project)
         swarm, inner = _split_into_nested_swarms(
             swarm, folder, len(rows), overlap, swarm_size, inner_rounds, inner_rule
         )
