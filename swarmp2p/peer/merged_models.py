@@ -54,6 +54,7 @@ class MergedModels:
         self._saved: dict[ModelKind, ModelVersion] = {}
         self._save_lock = trio.Lock()
         self._retry_at = -math.inf
+        self._last_warning = ""
 
     def current(self, kind: ModelKind) -> ModelVersion:
         view = self._ctx.view
@@ -97,7 +98,8 @@ class MergedModels:
         content = self._ctx.content
         copy_unchanged = partial(content.export, model.digest, destination)
         write_exported_model(content.path(model.digest), destination, self._rule, copy_unchanged)
-        if warning := self.explain_worse_model(model.digest):
+        if (warning := self.explain_worse_model(model.digest)) and warning != self._last_warning:
+            self._last_warning = warning
             _log.warning("%s", warning)
         return BestModel(self.cid(model), self._ctx.origin.earlier_rounds + model.round, destination)
 

@@ -328,7 +328,7 @@ def test_members_with_different_epochs_end_with_one_model(
         bob.join()
         caplog.clear()
         run_learner(swarm, "again", 99, ended)
-        (said,) = caplog.messages
+        (said,) = (message for message in caplog.messages if "clearly worse" not in message)
         assert said.startswith("The swarm has already stopped after 4 completed rounds")
     (alice, loop, epochs), (bobs, _, _), (again, _, _) = (ended[name] for name in ("alice", "bob", "again"))
     assert epochs == 3

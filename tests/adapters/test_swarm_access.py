@@ -174,4 +174,5 @@ def test_invalid_arguments_create_nothing(tmp_path, options, named):
 
 
 def test_type_checkers_know_every_keyword():
-    assert set(accepted_callback_keyword_names(TrainingLoop)) <= CallbackKeywords.__annotations__.keys()
+    """Each callback declares `method` itself."""
+    assert set(accepted_callback_keyword_names(TrainingLoop)) - {"method"} <= CallbackKeywords.__annotations__.keys()
