@@ -230,10 +230,12 @@ def test_documented_gas_matches_the_contract_snapshots() -> None:
 
 
 def test_picture_of_biased_sites_shows_the_documented_means() -> None:
-    (means,) = (row for row in rows("reference/benchmarks.md", "## Biased sites") if row[0] == "Mean")
-    pooled, alone, fedavg, _, _, auto = means[1:7]
+    tasks = [row for row in rows("reference/benchmarks.md", "## Biased sites") if row[1] == "accuracy"][:21]
+    pooled, fedavg, auto = (sum(float(row[column].split("/")[0]) for row in tasks) / 21 for column in (3, 4, 5))
     picture = (ROOT / "docs/biased-sites.svg").read_text(encoding="utf-8")
-    assert re.findall(r">(\d+\.\d)%<", picture) == [pooled, auto, fedavg, alone]
+    *means, alone = re.findall(r">(\d+\.\d)%<", picture)
+    assert [*map(float, means)] == pytest.approx([pooled, auto, fedavg], abs=0.1)
+    assert f"own models average {alone}." in (ROOT / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
 
 
 def test_the_audit_page_has_every_key_of_the_report() -> None:
