@@ -14,7 +14,7 @@ from interop.released import app
 from interop.released.make_hosted import APP_MEMBERS, FLEET, start_device
 from interop.released.make_studies import extract_archive
 from interop.support import entry_points, mean_learner
-from interop.support.cli_runner import Site
+from interop.support.cli_runner import Site, wait_until
 from interop.support.namespaces import ROOT, Namespace, require_tools
 from interop.support.study_sites import Consortium
 from swarmp2p import ContentUnavailable, load_weights
@@ -66,6 +66,7 @@ class Member:
 
     def wait_until_started(self):
         self.process.until("started|Observing")
+        wait_until((self.path / "status.json").exists, lambda: self.process.said)
 
     def duties(self):
         found = {

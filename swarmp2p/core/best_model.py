@@ -70,7 +70,7 @@ def needs_more_gains(gains: Sequence[float], *, colluders: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class VotingRule:
-    """What a member shares of its comparison, and how it votes.
+    """The rule for what a member shares of its comparison, and for its vote.
 
     By default, all members follow the weighted sum of their gains, so the model with the best mean score wins. That trusts
     their scores, just as averaging trusts their updates.

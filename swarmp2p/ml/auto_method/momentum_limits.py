@@ -13,7 +13,7 @@ the models of biased sites take a straighter path than one that fits noise.
 
 For example, a gain of 10 on rounds of 20 batches stands in for 180 batches. They cost 120 rows, or 72 at a cosine of 0.5
 between the rounds. A swarm with 720 rows has ten such rounds, and one with 72,000 rows has a thousand. After that, members
-go on without momentum.
+continue without momentum.
 """
 
 import math

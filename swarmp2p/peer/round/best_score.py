@@ -20,7 +20,7 @@ NEGLIGIBLE_LOSS = 0.02
 
 
 class Finding(NamedTuple):
-    """How a merged model compares on this member's data."""
+    """The result of scoring a merged model on this member's data."""
 
     is_better: bool
     gain: float | None
@@ -114,7 +114,7 @@ class BestScore:
     def compare(self, latest: Digest, swarm_best: Digest, *, is_final: bool) -> ModelComparison | None:
         """Return the scores of the latest and the best model, if both are known and one is clearly worse.
 
-        While training goes on, a better model is normal, and is about to become the best. So unless `is_final`, it counts
+        During training, a better model is normal, and is about to become the best. So unless `is_final`, it counts
         only if the members have passed over an earlier one.
         """
         if latest not in self._scores or swarm_best not in self._scores:
