@@ -241,7 +241,6 @@ def choose_pooled(history: History, learners: Sequence[Network], metric: str) ->
 
 def measure(run: Run) -> Gaps:
     """Train a swarm, and compare every way to choose its best model with pooled validation."""
-    logging.getLogger("swarmp2p").setLevel(logging.ERROR)
     task, alpha = SCENARIOS[run.scenario]
     history, learners = train(TASKS[task], run.members, alpha, run.seed, run.method)
     if choose_in_swarm(history, learners, "accuracy", {}) != history.best_round:
@@ -306,7 +305,12 @@ def main() -> int:
     if min(options.members) < 2 or options.seeds < 1:
         parser.error("A run needs at least two --members, and --seeds must be at least 1.")
     runs = list(starmap(Run, product(scenarios, options.members, options.methods, range(options.seeds))))
-    with ProcessPoolExecutor(options.processes, get_context("fork")) as pool:
+    with ProcessPoolExecutor(
+        options.processes,
+        get_context("fork"),
+        initializer=logging.getLogger("swarmp2p").setLevel,
+        initargs=(logging.ERROR,),
+    ) as pool:
         results = dict(zip(runs, pool.map(measure, runs), strict=True))
     print(f"Runs more than {MAX_POINTS_BEHIND} points behind pooled validation, and the largest loss in points:\n")
     print(format_table(results), end="\n\n")

@@ -102,7 +102,7 @@ def test_false_mixed_and_missing_scores_break_no_invariant() -> None:
     "violation", [pytest.param("worse for every honest member", marks=pytest.mark.long), "counts as stale"]
 )
 def test_an_unbounded_sum_of_scores_is_detected(violation: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmp2p.core.model_votes.vote_for_model", lambda own, others, **_: own + sum(others) > 0)
+    monkeypatch.setattr("swarmp2p.core.best_model.vote_for_model", lambda own, others, **_: own + sum(others) > 0)
     outcomes = (run_simulation_for_seed(seed, make_scenario=scored_scenario) for seed in range(SEEDS_PER_MUTANT))
     assert any(violation in found for outcome in outcomes for found in outcome.violations)
 

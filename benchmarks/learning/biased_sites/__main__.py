@@ -26,7 +26,6 @@ BANKING77_SOURCE = "banking_data/ in the GitHub repository PolyAI-LDN/task-speci
 
 
 def perform(run: Run, banking77: Path) -> Outcome:
-    logging.getLogger("swarmp2p").setLevel(logging.ERROR)
     return Experiment(run, banking77).train()
 
 
@@ -34,7 +33,9 @@ def perform_all(runs: Sequence[Run], banking77: Path, processes: int, kept: Path
     """Perform the runs that the file `kept` does not have yet, and append them to it."""
     known = dict(map(json.loads, kept.read_text().splitlines())) if kept and kept.exists() else {}
     missing = [run for run in runs if str(run) not in known]
-    with ProcessPoolExecutor(processes, get_context("fork")) as pool:
+    with ProcessPoolExecutor(
+        processes, get_context("fork"), initializer=logging.getLogger("swarmp2p").setLevel, initargs=(logging.ERROR,)
+    ) as pool:
         for run, outcome in zip(missing, pool.map(partial(perform, banking77=banking77), missing), strict=True):
             known[str(run)] = asdict(outcome)
             print(
