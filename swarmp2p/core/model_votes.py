@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from swarmp2p.core.best_model import ScoreComparison, VotingRule, needs_more_gains, select_score_senders
-from swarmp2p.core.chain_view import View
+from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.round_rules import is_majority
@@ -50,7 +50,10 @@ def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
     could cost this member its place in the round.
     """
     is_stopped = view.phase is Phase.STOPPED
-    if store.me not in usable_comparisons(view, store) or view.judged_round == view.head_round:
+    if (
+        _find_usable(view, store, view.member(store.me), view.head_round) is None
+        or view.judged_round == view.head_round
+    ):
         return []
     if view.seal_at and not is_stopped:
         return []
@@ -93,13 +96,19 @@ def usable_comparisons(view: View, store: LocalState, round_: int | None = None)
 
     Each has a gain, and at most the weight that its author was invited with.
     """
-    models = (view.head_round if round_ is None else round_), view.best_round
+    if round_ is None:
+        round_ = view.head_round
     return {
         member.address: replace(comparison, weight=min(comparison.weight, member.max_weight))
         for member in view.members
-        if member.status.enrolled
-        and not member.is_observer
-        and (comparison := store.comparisons.get(member.address)) is not None
-        and comparison.gain is not None
-        and (comparison.round, comparison.best_round) == models
+        if (comparison := _find_usable(view, store, member, round_)) is not None
     }
+
+
+def _find_usable(view: View, store: LocalState, member: Member | None, round_: int) -> ScoreComparison | None:
+    if member is None or not member.status.enrolled or member.is_observer:
+        return None
+    comparison = store.comparisons.get(member.address)
+    if comparison is None or comparison.gain is None:
+        return None
+    return comparison if (comparison.round, comparison.best_round) == (round_, view.best_round) else None

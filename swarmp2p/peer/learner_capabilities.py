@@ -231,7 +231,7 @@ class LearnerCapabilities:
 
     @property
     def trains_plain_network(self) -> bool:
-        """Whether the learner is known to train by gradients and with FedAvg, so that `method="auto"` can be suggested."""
+        """Whether `method="auto"` can be suggested: the learner uses gradient descent, and its method is FedAvg."""
         return getattr(self._learner, "trains_plain_network", None) is True
 
     @property
