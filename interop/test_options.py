@@ -17,7 +17,7 @@ from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI, fund
 from swarmp2p.control.chain.json_rpc import to_hex
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.peer.relay_node import open_relay
+from swarmp2p.peer.relay.relay_node import open_relay
 from swarmp2p.testing.local_swarm import local_swarm
 
 KUBO_TEST = "interop/dataplane/test_kubo.py::test_published_content_is_pinned_and_readable_with_ipfs"

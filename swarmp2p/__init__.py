@@ -61,10 +61,10 @@ if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer, Contribution, Event, Learner, Result, Round, Status, SwarmPeer
     from swarmp2p.peer.auto_learner import AutoLearner
     from swarmp2p.peer.events import MergedModel
+    from swarmp2p.peer.files.saved_models import load_weights
     from swarmp2p.peer.hosting.keywords import Terms
     from swarmp2p.peer.hosting.membership_report import MemberInfo, Order
     from swarmp2p.peer.nested import BlockingNestedPeer, NestedPeer, Outer
-    from swarmp2p.peer.saved_models import load_weights
     from swarmp2p.project.trained_model import load_model
     from swarmp2p.sandbox.script_api import register_checkpoint, run_learner
     from swarmp2p.sandbox.script_data import partition_indices, read_table, run_config
@@ -154,7 +154,7 @@ _MODULE_BY_EXPORTED_NAME = (
         "TorchLearner": "swarmp2p.adapters.torch_learner",
         "register_checkpoint": "swarmp2p.sandbox.script_api",
         "load_model": "swarmp2p.project.trained_model",
-        "load_weights": "swarmp2p.peer.saved_models",
+        "load_weights": "swarmp2p.peer.files.saved_models",
         "run_statistics": "swarmp2p.statistics.analyses.program",
         "simulate": "swarmp2p.simulation",
         "swarm_scaler": "swarmp2p.adapters.swarm_scaler",

@@ -5,7 +5,7 @@ import pytest
 from swarmp2p import timeouts
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.cpu_load import MAX_LOAD_FACTOR, LoadMeter
-from swarmp2p.peer.load_timers import lengthen_round_timers
+from swarmp2p.peer.round.load_timers import lengthen_round_timers
 
 
 def factor_after(*phases):

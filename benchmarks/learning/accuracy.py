@@ -42,7 +42,7 @@ from swarmp2p import simulate
 from swarmp2p.apps.demo.data import DIGIT_CLASSES_FOR_FOUR_PEERS
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.ml import oversized_updates
-from swarmp2p.peer import score_warnings
+from swarmp2p.peer.status import score_warnings
 from swarmp2p.simulation import History, by_column
 
 MAX_CODEC_LOSS = 0.005

@@ -23,7 +23,11 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import Fetcher, FetchLimits, LiveRegistry
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
-from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManager, open_tls_connection_manager
+from swarmp2p.peer.connections.transfers import (
+    FileTransferHostAdapter,
+    TlsConnectionManager,
+    open_tls_connection_manager,
+)
 
 LOCALHOST = "127.0.0.1"
 CLOSED_ADDRESS = "127.0.0.1:9"

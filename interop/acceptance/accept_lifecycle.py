@@ -23,7 +23,7 @@ from swarmp2p.common.files import write_atomically
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.devchain.embedded.process import is_chain_running
 from swarmp2p.control.terms.manifest_file import load_manifest
-from swarmp2p.peer.saved_models import list_saved_models
+from swarmp2p.peer.files.saved_models import list_saved_models
 from tests.peer.hosting.test_recovery import forge_history, has_recorded_latest
 from tools.revisions import ROOT, checkout
 

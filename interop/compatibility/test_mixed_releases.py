@@ -28,7 +28,7 @@ from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.terms.manifest_file import load_manifest
-from swarmp2p.peer.status_file import read_status
+from swarmp2p.peer.status.status_file import read_status
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.long_runs import long_cases
 from tools.build_cache import build_once

@@ -32,11 +32,11 @@ from interop.support.validator_sites import ALL_VALIDATE, NAMES
 from swarmp2p import load_weights
 from swarmp2p.common.home import key_of
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.peer.files.roster_file import RosterFile
+from swarmp2p.peer.files.saved_models import ModelKind, read_latest_merge
 from swarmp2p.peer.hosting.experiments import read_followed_experiments
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.outdated_founder import is_recovery_ordered, read_missing_merge
-from swarmp2p.peer.roster_file import RosterFile
-from swarmp2p.peer.saved_models import ModelKind, read_latest_merge
 from tests.long_runs import long_cases
 from tools.revisions import ROOT, checkout
 

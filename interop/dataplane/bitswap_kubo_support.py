@@ -7,7 +7,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
-from swarmp2p.peer.ipfs import FetchFromIpfs, run_bitswap_service
+from swarmp2p.peer.connections.ipfs import FetchFromIpfs, run_bitswap_service
 
 SIZE = 100_000_000
 

@@ -19,7 +19,7 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.kubo import KuboStore
 from swarmp2p.dataplane.content.unixfs import parse_cid
 from swarmp2p.dataplane.network.interface import topic_name
-from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.round.attestations import RoundMessenger
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, local_swarm
 

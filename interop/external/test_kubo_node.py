@@ -12,7 +12,7 @@ from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.kubo import KuboStore, read_ipfs_auth
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.host import open_host
-from swarmp2p.peer.ipfs import run_bitswap_service
+from swarmp2p.peer.connections.ipfs import run_bitswap_service
 
 pytestmark = pytest.mark.external("--kubo-api")
 

@@ -18,7 +18,7 @@ from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import Fetcher, LiveRegistry
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.rpc_proxy import MEMBERS_ONLY_ERROR_TEXT
-from swarmp2p.peer.transfers import FileTransferHostAdapter, open_tls_connection_manager
+from swarmp2p.peer.connections.transfers import FileTransferHostAdapter, open_tls_connection_manager
 
 pytestmark = pytest.mark.external("--relay")
 

@@ -11,7 +11,7 @@ from interop.support.programs import NODE, ROOT
 from swarmp2p.core import actions as act
 from swarmp2p.core import next_peer_actions
 from swarmp2p.core.messages import Claim
-from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
 
 JAVASCRIPT_FAULTS = {
     "trusts any server": ("founder.js", "owner !== this.#ticket.founder", "false"),

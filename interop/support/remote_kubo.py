@@ -13,7 +13,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.dataplane.network.host import open_host
-from swarmp2p.peer.ipfs import run_bitswap_service
+from swarmp2p.peer.connections.ipfs import run_bitswap_service
 
 
 async def main(address: str, folder: Path) -> None:

@@ -42,7 +42,7 @@ from swarmp2p.ml.merge.weights_description import (
     get_metadata,
 )
 from swarmp2p.ml.tabular.scaling import FloatArray
-from swarmp2p.peer.saved_models import load_weights
+from swarmp2p.peer.files.saved_models import load_weights
 
 _log = logging.getLogger(__name__)
 

@@ -48,9 +48,9 @@ from swarmp2p.ml.tabular.extreme_values import (
 )
 from swarmp2p.ml.tabular.patient_split import number_patients
 from swarmp2p.ml.tabular.scaling import FloatArray, ScaledColumn, live_scalers
-from swarmp2p.peer.learner_capabilities import TrainingPlan
 from swarmp2p.peer.options import parse_integer_option
-from swarmp2p.peer.update_exposure import find_exposure
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.sandbox.script_api import get_script_context
 from swarmp2p.sandbox.site_minimum import find_site_minimum
 

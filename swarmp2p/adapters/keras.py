@@ -55,7 +55,7 @@ from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
-from swarmp2p.peer.path_arguments import anchor_path_arguments
+from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
 _active_fit_thread_local = threading.local()

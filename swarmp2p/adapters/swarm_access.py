@@ -14,7 +14,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.keywords import DraftWithDefaults
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, require_known_keywords
-from swarmp2p.peer.path_arguments import anchor_path_arguments
+from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_for_script
 
 if TYPE_CHECKING:

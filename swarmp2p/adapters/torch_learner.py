@@ -19,7 +19,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, parse_training_method
 from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none
 from swarmp2p.peer.learner import PartialTrainingResult, extract_per_case_results
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks

@@ -29,7 +29,7 @@ from swarmp2p.adapters.training_loop import (
 from swarmp2p.common.files import anchor_path
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.training_methods import require_general_method
-from swarmp2p.peer.path_arguments import anchor_path_arguments
+from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
 _active_callback_thread_local = threading.local()

@@ -33,8 +33,8 @@ from swarmp2p.peer.auto_learner import AutoModel
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.options import parse_integer_option
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.sandbox.prediction import PredictFunction
 from swarmp2p.sandbox.script_api import ScriptSidePeerProxy, TrainingScriptContext, get_script_context
 

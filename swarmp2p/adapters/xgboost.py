@@ -26,7 +26,7 @@ from swarmp2p.adapters.tensor_selection import require_callable, require_matchin
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 
 MAX_MEMBER_UPDATES_PER_ROUND = 16
 SCALE_FACTOR_FOR_EXACT_INTEGER_MEAN = math.lcm(*range(1, MAX_MEMBER_UPDATES_PER_ROUND + 1))

@@ -113,10 +113,10 @@ def _run_checks(
 
 def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], None]) -> bool:
     """Run the checks of a founded swarm, and return whether it has ended and its blockchain is no longer running."""
+    from swarmp2p.peer.files.saved_models import read_latest_merge
     from swarmp2p.peer.hosting.founder_contact import FounderOutdated
     from swarmp2p.peer.hosting.outdated_founder import outdated_error, read_missing_merge
     from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
-    from swarmp2p.peer.saved_models import read_latest_merge
     from swarmp2p.project.diagnostics.check_result import CheckResult
     from swarmp2p.project.diagnostics.health_checks import check_ended_swarm, run_health_checks
     from swarmp2p.project.diagnostics.secrets_check import check_device_secrets

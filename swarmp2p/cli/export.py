@@ -22,7 +22,7 @@ from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
-    from swarmp2p.peer.saved_models import ModelKind
+    from swarmp2p.peer.files.saved_models import ModelKind
     from swarmp2p.reporting.model_export import ExportedModel
 
 _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
@@ -62,8 +62,8 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.core.contributions import describe_shortfall
     from swarmp2p.ml.merge.tensors import validate_model_output_path
-    from swarmp2p.peer.role_file import KnownRoles
-    from swarmp2p.peer.roster_file import read_roster_names
+    from swarmp2p.peer.files.role_file import KnownRoles
+    from swarmp2p.peer.files.roster_file import read_roster_names
     from swarmp2p.reporting.fitted_model import read_model_warnings
     from swarmp2p.reporting.model_export import export_model
 

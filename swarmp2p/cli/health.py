@@ -40,7 +40,7 @@ def _check_process(manifest: Path, home: Path) -> int:
         echo("The service is running.")
         return 0
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.peer.status_file import wait_for_fresh_status
+    from swarmp2p.peer.status.status_file import wait_for_fresh_status
 
     status = wait_for_fresh_status(home, load_manifest(options.require_manifest(manifest)).contract)
     started = running_since(home)

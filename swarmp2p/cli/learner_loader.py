@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer.learner import validate_learner, wrap_learner_error
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 ResultT = TypeVar("ResultT")
 

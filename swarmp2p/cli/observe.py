@@ -87,7 +87,7 @@ def deliver_prediction_response(manifest: Path, home: Path, answer_cid: str, rea
 
     If a peer is already running in the directory `home`, it delivers the file instead.
     """
-    from swarmp2p.peer.chain_watcher import ChainWatcher
+    from swarmp2p.peer.chain.chain_watcher import ChainWatcher
     from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
     from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
     from swarmp2p.peer.options import PeerOptions

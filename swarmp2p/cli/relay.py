@@ -23,8 +23,8 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import Address
 
 if TYPE_CHECKING:
-    from swarmp2p.peer.relay_node import RelayStats
-    from swarmp2p.peer.standalone_relay import RunningRelay
+    from swarmp2p.peer.relay.relay_node import RelayStats
+    from swarmp2p.peer.relay.standalone_relay import RunningRelay
 
 RELAY_TRAFFIC_REPORT_INTERVAL = 60.0
 """Seconds between the relay's traffic reports. A report is printed only if the figures have changed."""
@@ -117,7 +117,7 @@ def relay_command(
         if serves_one_swarm:
             trio.run(_serve_one_swarm, options.require_manifest(manifest), home, listen, announce, rate, as_json)
         else:
-            from swarmp2p.peer.standalone_relay import open_standalone_relay
+            from swarmp2p.peer.relay.standalone_relay import open_standalone_relay
 
             threading.stack_size(_THREAD_STACK_BYTES)
             opening = open_standalone_relay(
@@ -180,7 +180,7 @@ async def _serve_standalone(
 async def _serve_one_swarm(
     manifest: Path, home: Path, listen: tuple[str, ...], announce: tuple[str, ...], rate: float, as_json: bool
 ) -> None:
-    from swarmp2p.peer.relay_node import open_relay
+    from swarmp2p.peer.relay.relay_node import open_relay
 
     async with open_relay(manifest, home, listen=listen, announce=announce, mbit=rate) as relay:
         address = relay.multiaddrs[0]

@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Any, Self, TextIO, cast
 
 import trio
 
+from swarmp2p.common.durations import format_duration
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.terminal import escape_control_characters, print_lines
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.peer import Status
-from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS, format_duration
+from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
 from swarmp2p.sandbox.untrusted_output import prefix_script_metric_names
 
 if TYPE_CHECKING:
@@ -341,7 +342,7 @@ class _AboveStatusLineStream:
 
 STATUS_REFRESH_INTERVAL = 0.5
 """Seconds between updates of the status line from the peer's status."""
-WAITING_FOR_MEMBERS_LOGGER_NAME = "swarmp2p.peer.status_text"
+WAITING_FOR_MEMBERS_LOGGER_NAME = "swarmp2p.peer.status.status_text"
 """The name of the logger that reports which members a round waits for. The status line already shows this."""
 SWARM_STOP_REASON_MESSAGES = {
     "target": "the swarm has stopped: it reached its target metric",

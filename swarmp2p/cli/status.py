@@ -76,11 +76,11 @@ def status_command(manifest: Path, home: Path, as_json: bool, **wait_options: An
     from swarmp2p.control.validator.health import read_chain_health
     from swarmp2p.core.contributions import describe_shortfall
     from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
-    from swarmp2p.peer.member_versions import describe_version_differences
-    from swarmp2p.peer.role_file import KnownRoles
-    from swarmp2p.peer.roster_file import read_roster_names
-    from swarmp2p.peer.status_file import read_connection_paths, wait_for_fresh_status
-    from swarmp2p.peer.status_text import describe_pace_setter, describe_round_seconds
+    from swarmp2p.peer.files.role_file import KnownRoles
+    from swarmp2p.peer.files.roster_file import read_roster_names
+    from swarmp2p.peer.status.member_versions import describe_version_differences
+    from swarmp2p.peer.status.status_file import read_connection_paths, wait_for_fresh_status
+    from swarmp2p.peer.status.status_text import describe_pace_setter, describe_round_seconds
     from swarmp2p.reporting.missing_members import MissingMembers, find_required_sites
 
     condition = _WaitCondition(**wait_options)

@@ -30,8 +30,8 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.version import VERSION
 from swarmp2p.peer.learner import COMMON_ML_PACKAGE_NAMES
-from swarmp2p.peer.status_file import STATUS_FILE
-from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS
+from swarmp2p.peer.status.status_file import STATUS_FILE
+from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.event_log import describe_recent_events, format_utc
 from swarmp2p.project.diagnostics.known_messages import classify_error, find_known_phrases

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from swarmp2p.core.config import Config
 
 DEFAULT_VOTE_VALIDITY_DAYS, MAX_VOTE_VALIDITY_DAYS = 7.0, 60.0
-"""The default and the longest validity of a vote in days. Peers reject longer ones (see `peer.proposals`)."""
+"""The default and the longest validity of a vote in days. Peers reject longer ones (see `peer.votes.proposals`)."""
 PROPOSAL_POLL_INTERVAL = 0.2
 """Seconds between checks of the directory in which a running peer stores pending proposals."""
 

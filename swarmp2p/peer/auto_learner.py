@@ -12,7 +12,7 @@ from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_
 from swarmp2p.ml.merge.training_methods import TrainingMethod, require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.learner import Learner, PartialTrainingResult, validate_learner
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 ResultT = TypeVar("ResultT")
 

@@ -25,13 +25,13 @@ from swarmp2p.core.errors import NotAMember, SwarmError, SwarmWaiting
 from swarmp2p.core.types import Address, VoteKind
 from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status
-from swarmp2p.peer.executor_cancellation import raise_if_awaiting_task_cancelled
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
 from swarmp2p.peer.hosting.membership_report import MemberInfo, Order
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.options import DEFAULT_PEER_DATA_DIR, LearnerAndOpenKeywords, OpenKeywords
-from swarmp2p.peer.path_arguments import anchor_path_arguments, anchor_ticket
-from swarmp2p.peer.peer_thread import CallAbandonedError, PeerThread, future_result
+from swarmp2p.peer.runtime.executor_cancellation import raise_if_awaiting_task_cancelled
+from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments, anchor_ticket
+from swarmp2p.peer.runtime.peer_thread import CallAbandonedError, PeerThread, future_result
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 ResultT = TypeVar("ResultT")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.durations import format_duration
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.control.chain.interface import Control
@@ -45,18 +46,17 @@ from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, parse_model_a
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
-from swarmp2p.peer.events import Event, EventBroadcaster, StepHook
+from swarmp2p.peer.events import ROUND_STEP_DESCRIPTIONS, Event, EventBroadcaster, StepHook
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.learner import LearnerThread
-from swarmp2p.peer.model_files import ModelCatalog
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, EvaluationDisclosureSettings
-from swarmp2p.peer.record_progress import RecordProgress
-from swarmp2p.peer.roster_file import RosterFile
-from swarmp2p.peer.status_text import ROUND_STEP_DESCRIPTIONS, format_duration
-from swarmp2p.peer.transfer_scheduling import TransferScheduler, ring_distance, select_chunks_to_fetch_from_author
+from swarmp2p.peer.state.model_files import ModelCatalog
+from swarmp2p.peer.state.record_progress import RecordProgress
+from swarmp2p.peer.state.transfer_scheduling import TransferScheduler, ring_distance, select_chunks_to_fetch_from_author
 
 if TYPE_CHECKING:  # These modules import libp2p, which simulations do not need.
-    from swarmp2p.peer.ipfs import FetchFromIpfs
-    from swarmp2p.peer.transfers import TlsConnectionManager
+    from swarmp2p.peer.connections.ipfs import FetchFromIpfs
+    from swarmp2p.peer.connections.transfers import TlsConnectionManager
 
 _log = logging.getLogger(__name__)
 
@@ -569,7 +569,7 @@ class Context:
         first_chunk: int = 0,
     ) -> AbstractAsyncContextManager[None]:
         """Return a context manager that waits for and holds a download slot for fetching file chunks from a member. See
-        `peer.transfers`.
+        `peer.connections.transfers`.
 
         Args:
             index: The index of the sending member, or None if it is unknown.

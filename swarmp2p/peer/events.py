@@ -249,6 +249,21 @@ this member is in its roster. A speculative peer applies a merge before it is fi
 while it trains from that merge.
 """
 
+ROUND_STEP_DESCRIPTIONS: Mapping[str, str] = {
+    "train": "training",
+    "mask": "masking the update for secure aggregation",
+    "publish": "writing the update",
+    "submit": "submitting the update",
+    "fetch": "fetching updates to merge",
+    "claim": "announcing an aggregated model slice",
+    "attest": "signing the merged model",
+    "object": "reporting an unavailable or invalid update",
+    "finalize": "submitting the merged model",
+    "apply": "loading the merged model",
+    "execute": "executing an approved proposal",
+}
+"""The description of each step of a round, by the name that a `StepHook` receives."""
+
 
 class EventBroadcaster:
     """A fan-out of events to any number of subscribers.

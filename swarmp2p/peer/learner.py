@@ -23,11 +23,11 @@ from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.privacy.budget import PrivacyBudget, resolve_privacy_budget
-from swarmp2p.peer.abandoned_calls import run_abandonable
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
-from swarmp2p.peer.learner_capabilities import StreamingLearner as StreamingLearner
-from swarmp2p.peer.torch_thread_state import TorchThreadState, opening_thread_state
-from swarmp2p.peer.training_state import TrainingState
+from swarmp2p.peer.runtime.abandoned_calls import run_abandonable
+from swarmp2p.peer.runtime.torch_thread_state import TorchThreadState, opening_thread_state
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import StreamingLearner as StreamingLearner
+from swarmp2p.peer.training.training_state import TrainingState
 
 if TYPE_CHECKING:
     from swarmp2p.ml.case_scores import SampleScores

@@ -19,38 +19,38 @@ from swarmp2p.core.errors import LearnerFailed, NotAMember, SchemaMismatch, Swar
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.next_peer_actions import MIN_TIMER_INTERVAL
 from swarmp2p.core.types import Digest
-from swarmp2p.peer.capacity_exchange import CapacityExchange
-from swarmp2p.peer.chain_watcher import ChainWatcher, keep_verifying_invitations, update_network_allowlist
-from swarmp2p.peer.completion import TrainingCompletionTracker
+from swarmp2p.peer.chain.chain_watcher import ChainWatcher, keep_verifying_invitations, update_network_allowlist
+from swarmp2p.peer.chain.idling import idle_between_rounds
 from swarmp2p.peer.context import CLOCK_JUMP_THRESHOLD_SECONDS, Context
-from swarmp2p.peer.contribution_tracker import ContributionTracker
-from swarmp2p.peer.history_recorder import HistoryRecorder
-from swarmp2p.peer.idling import idle_between_rounds
-from swarmp2p.peer.load_timers import lengthen_round_timers
-from swarmp2p.peer.message_delivery import MessageDelivery
-from swarmp2p.peer.model_announcements import ModelAnnouncer
-from swarmp2p.peer.model_files import MergedChunkSourceTracker
-from swarmp2p.peer.pace import PaceMonitor
-from swarmp2p.peer.prefetch import ModelSliceStreamer, ModelUpdatePrefetcher
-from swarmp2p.peer.proposals import ProposalService
-from swarmp2p.peer.role_exchange import RoleExchange
+from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
+from swarmp2p.peer.notices.role_exchange import RoleExchange
+from swarmp2p.peer.notices.score_exchange import ScoreExchange
+from swarmp2p.peer.notices.stragglers import StragglerTracker
+from swarmp2p.peer.record.contribution_tracker import ContributionTracker
+from swarmp2p.peer.record.history_recorder import HistoryRecorder
 from swarmp2p.peer.round.apply import DuringMergeTrainer, GlobalModelLoadedCallback, ModelLoader
 from swarmp2p.peer.round.assemble import ModelAssembler
 from swarmp2p.peer.round.attestations import RoundMessenger
 from swarmp2p.peer.round.bandwidth_receipts import TransferReceiptExchange
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
 from swarmp2p.peer.round.line import ModelLine
+from swarmp2p.peer.round.load_timers import lengthen_round_timers
 from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from swarmp2p.peer.round.retention import ContentGarbageCollector
 from swarmp2p.peer.round.train import LocalUpdateTrainer
 from swarmp2p.peer.round.transactions import TransactionSender
-from swarmp2p.peer.round_log import log_round_outcomes
-from swarmp2p.peer.score_exchange import ScoreExchange
-from swarmp2p.peer.stragglers import StragglerTracker
+from swarmp2p.peer.state.model_files import MergedChunkSourceTracker
+from swarmp2p.peer.status.pace import PaceMonitor
+from swarmp2p.peer.status.round_log import log_round_outcomes
+from swarmp2p.peer.status.work_timer import WorkTimer
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
-from swarmp2p.peer.update_forwarding import forward_updates
-from swarmp2p.peer.work_timer import WorkTimer
+from swarmp2p.peer.transfer.prefetch import ModelSliceStreamer, ModelUpdatePrefetcher
+from swarmp2p.peer.transfer.update_forwarding import forward_updates
+from swarmp2p.peer.votes.completion import TrainingCompletionTracker
+from swarmp2p.peer.votes.proposals import ProposalService
 
 
 class TrioActionTaskManager(ActionTaskReconciler):
@@ -198,7 +198,7 @@ class PeerMainLoop:
             nursery.start_soon(self._roles.run)
             nursery.start_soon(keep_verifying_invitations, self._ctx)
             nursery.start_soon(self._watch_clock_jumps)
-            nursery.start_soon(log_round_outcomes, self._ctx, self._current_error, self._work_timer)
+            nursery.start_soon(log_round_outcomes, self._ctx, self.current_error, self._work_timer)
             nursery.start_soon(self._delivery.run)
             nursery.start_soon(self._messages.run)
             nursery.start_soon(self.proposals.run)
@@ -222,7 +222,10 @@ class PeerMainLoop:
                 self._overlap_trainer.close()
                 self._masking.discard_draft()
 
-    def _current_error(self) -> SwarmError | None:
+    def running_actions(self) -> list[Action]:
+        return [] if self.reconciler is None else list(self.reconciler.running)
+
+    def current_error(self) -> SwarmError | None:
         return None if self.reconciler is None else self.reconciler.last_error
 
     async def _watch_clock_jumps(self) -> None:

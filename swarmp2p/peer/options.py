@@ -25,7 +25,7 @@ from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.peer.events import StepHook
 from swarmp2p.peer.learner import Learner, validate_learner, wrap_learner_error
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)
 

@@ -72,26 +72,35 @@ from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, p
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.self_test import verify_merge_kernels
 from swarmp2p.ml.privacy.budget import resolve_privacy_budget
-from swarmp2p.peer.chain_watcher import (
+from swarmp2p.peer.chain.chain_watcher import (
     dial_registered_multiaddrs,
     read_multiaddrs,
     retry_until_chain_reachable,
     update_network_allowlist,
 )
+from swarmp2p.peer.connections.ipfs import (
+    are_models_public,
+    keep_publishing_files_to_ipfs,
+    kubo_store_factory,
+    run_bitswap_service,
+)
+from swarmp2p.peer.connections.reach import Reach
+from swarmp2p.peer.connections.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
+from swarmp2p.peer.connections.transfers import (
+    FileTransferHostAdapter,
+    TlsConnectionManager,
+    open_tls_connection_manager,
+)
 from swarmp2p.peer.context import ChainCorrectedClock, Context
-from swarmp2p.peer.earlier_spending import find_recorded_budget, require_earlier_spending_recorded
-from swarmp2p.peer.ipfs import are_models_public, keep_publishing_files_to_ipfs, kubo_store_factory, run_bitswap_service
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, PeerOptions
-from swarmp2p.peer.reach import Reach
-from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
-from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.round.line import LinePosition
 from swarmp2p.peer.round.residual import CompressionResidualStore
-from swarmp2p.peer.round_log import describe_membership_expiry
-from swarmp2p.peer.transfers import FileTransferHostAdapter, TlsConnectionManager, open_tls_connection_manager
-from swarmp2p.peer.update_exposure import find_exposure
+from swarmp2p.peer.status.round_log import describe_membership_expiry
+from swarmp2p.peer.training.earlier_spending import find_recorded_budget, require_earlier_spending_recorded
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
+from swarmp2p.peer.training.update_exposure import find_exposure
 
 _log = logging.getLogger(__name__)
 

@@ -34,19 +34,12 @@ from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.ml.merge.tensors import ArrayFramework, validate_model_output_path
-from swarmp2p.peer.asyncio_bridge import (
-    AsyncioBridge,
-    BridgedIterator,
-    bridge_for_caller,
-    bridge_for_running_loop,
-    runs_in_peer_thread,
-)
-from swarmp2p.peer.chain_watcher import publish_own_multiaddr_changes
-from swarmp2p.peer.codec_advice import CodecAdvisor
-from swarmp2p.peer.connectivity import IsolationMonitor
+from swarmp2p.peer.chain.chain_watcher import publish_own_multiaddr_changes
+from swarmp2p.peer.chain.metric_reports import ValidationMetricCollector
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation.service import EvaluationService
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
+from swarmp2p.peer.files.saved_models import parse_model_kind, require_array_framework
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
@@ -55,11 +48,8 @@ from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_
 from swarmp2p.peer.hosting.restarts import StartMember, run_across_swarms
 from swarmp2p.peer.hosting.ticket_planning import format_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
-from swarmp2p.peer.judgment_warning import JudgmentMonitor
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.main_loop import PeerMainLoop
-from swarmp2p.peer.merged_models import MergedModels, ModelIterator
-from swarmp2p.peer.metric_reports import ValidationMetricCollector
 from swarmp2p.peer.options import (
     DEFAULT_LISTEN_ADDRESSES,
     DEFAULT_PEER_DATA_DIR,
@@ -67,12 +57,22 @@ from swarmp2p.peer.options import (
     PeerOptions,
     require_known_keywords,
 )
-from swarmp2p.peer.path_arguments import anchor_path_arguments, anchor_ticket
-from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
-from swarmp2p.peer.round_times import RoundTimer
-from swarmp2p.peer.saved_models import parse_model_kind, require_array_framework
-from swarmp2p.peer.status import build_status, describe_wait, maintain_status_file
-from swarmp2p.peer.status_text import list_first_names, log_long_waits
+from swarmp2p.peer.record.merged_models import MergedModels, ModelIterator
+from swarmp2p.peer.runtime.asyncio_bridge import (
+    AsyncioBridge,
+    BridgedIterator,
+    bridge_for_caller,
+    bridge_for_running_loop,
+    runs_in_peer_thread,
+)
+from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments, anchor_ticket
+from swarmp2p.peer.runtime.round_stream import CompletedRoundIterator, CompletedRoundStream
+from swarmp2p.peer.status.codec_advice import CodecAdvisor
+from swarmp2p.peer.status.connectivity import IsolationMonitor
+from swarmp2p.peer.status.judgment_warning import JudgmentMonitor
+from swarmp2p.peer.status.round_times import RoundTimer
+from swarmp2p.peer.status.snapshot import build_status, describe_wait, maintain_status_file
+from swarmp2p.peer.status.status_text import list_first_names, log_long_waits
 
 _log = logging.getLogger(__name__)
 
@@ -886,7 +886,8 @@ class SwarmPeer:
         """Return the status with the contract's own round numbers, which commands compare with the chain."""
         return build_status(
             self._ctx,
-            self._driver.reconciler,
+            self._driver.running_actions(),
+            self._driver.current_error(),
             self._connectivity.reasons,
             self._timer.last_round,
             self._driver.pace.pace_setter,

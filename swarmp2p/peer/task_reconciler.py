@@ -18,7 +18,7 @@ from swarmp2p.core.next_peer_actions import decide_peer_actions
 from swarmp2p.core.types import Keccak
 from swarmp2p.peer.context import PeerState
 from swarmp2p.peer.round.attestations import RoundMessageInbox
-from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS
+from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
 
 _log = logging.getLogger(__name__)
 

@@ -31,6 +31,7 @@ from swarmp2p.control.validator.program import MIN_VALIDATORS
 from swarmp2p.core.errors import ConfigError, HomeLocked, SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer import Round, SwarmPeer
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.creating import load_own_swarm
 from swarmp2p.peer.hosting.experiments import has_experiment, is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.home_description import is_usual_manifest
@@ -41,8 +42,7 @@ from swarmp2p.peer.hosting.node_settings import (
 )
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
-from swarmp2p.peer.roster_file import RosterFile
-from swarmp2p.peer.status_text import list_first_names
+from swarmp2p.peer.status.status_text import list_first_names
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from swarmp2p.project.founding.open import EMBEDDED_CHAIN_WARNING
 

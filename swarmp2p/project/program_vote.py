@@ -29,7 +29,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, Training
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.core.errors import ConfigError, ContentUnavailable, HomeLocked
 from swarmp2p.core.messages import ProgramChange
-from swarmp2p.peer.chain_watcher import ChainWatcher
+from swarmp2p.peer.chain.chain_watcher import ChainWatcher
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.project.diagnostics.program_checks import can_check_before_approval, require_runnable_script

@@ -9,8 +9,8 @@ from swarmp2p.core.config import Config
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import Address, Phase
-from swarmp2p.peer.masking_partners import read_masking_partners
-from swarmp2p.peer.status_text import describe_missing_members
+from swarmp2p.peer.files.masking_partners import read_masking_partners
+from swarmp2p.peer.status.status_text import describe_missing_members
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,10 +28,10 @@ class MissingMembers:
         if not count:
             return cls()
 
+        from swarmp2p.peer.files.roster_file import RosterFile
         from swarmp2p.peer.hosting.home_description import describe_home  # Slow to import.
         from swarmp2p.peer.hosting.stored_role import Role
         from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
-        from swarmp2p.peer.roster_file import RosterFile
 
         tickets: list[str] = []
         with suppress(SwarmError, OSError):
@@ -45,7 +45,7 @@ def find_required_sites(home: Path, contract: Address, view: View, config: Confi
     if not config.mask_group or view.phase is not Phase.COLLECTING:
         return []
 
-    from swarmp2p.peer.roster_file import RosterFile  # Slow to import.
+    from swarmp2p.peer.files.roster_file import RosterFile  # Slow to import.
 
     trainers = {member.owner for member in view.members if not member.is_observer}
     required = trainers if len(trainers) <= config.min_updates else set()

@@ -29,7 +29,7 @@ from swarmp2p.core.round_rules import round_of_best_model
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.peer.saved_models import (
+from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
     ModelKind,
     explain_worse_saved_model,
@@ -37,7 +37,7 @@ from swarmp2p.peer.saved_models import (
     read_saved_swarm,
     write_exported_model,
 )
-from swarmp2p.peer.status_file import read_status
+from swarmp2p.peer.status.status_file import read_status
 from swarmp2p.reporting.record_follower import RecordFollower
 
 _log = logging.getLogger(__name__)

@@ -35,9 +35,9 @@ from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judge
 from swarmp2p.core.types import NO_ADDRESS, Address
 from swarmp2p.money.earnings import PayStatement
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
-from swarmp2p.peer.role_file import KnownRoles
-from swarmp2p.peer.roster_file import read_roster_names
-from swarmp2p.peer.status_file import read_status
+from swarmp2p.peer.files.role_file import KnownRoles
+from swarmp2p.peer.files.roster_file import read_roster_names
+from swarmp2p.peer.status.status_file import read_status
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
 from swarmp2p.reporting.missing_members import MissingMembers
@@ -62,7 +62,7 @@ class DashboardState:
     money: PayStatement | None = None
     """The treasury's totals and each account's earnings, or None if there are no rewards or they have not been read yet."""
     own: Mapping[str, Any] | None = None
-    """The status that the peer on this machine reports (see `peer.status_file`), or None if there is none."""
+    """The status that the peer on this machine reports (see `peer.status.status_file`), or None if there is none."""
     chain_health: ChainHealth | None = None
     """What the validator on this machine sees, or None if none is running."""
     statements: Sequence[Statement[Any]] = ()

@@ -21,7 +21,7 @@ from swarmp2p.core.round_rules import best_model
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase, Status, StopReason, bitmap_of
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.money.contribution_metering import recover_merge_signers
-from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS
+from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
 from swarmp2p.reporting.history import RoundRecord, SwarmHistory
 from swarmp2p.reporting.state import DashboardState
 

@@ -55,7 +55,7 @@ from swarmp2p.ml.tabular.site_schema import read_site_file
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import enforce_privacy_budget
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.bytecode_cache import bytecode_cache_name
 from swarmp2p.sandbox.devices import ScriptDevices

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 from swarmp2p.ml.privacy.ledger import LedgerEntry
 from swarmp2p.peer.events import Result
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.sandbox.ipc import JsonIpcMessage
 
 

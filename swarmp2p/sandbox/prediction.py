@@ -18,7 +18,7 @@ from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY
 from swarmp2p.ml.metrics import MAX_CLASSES, is_valid_class_or_metric_name
 from swarmp2p.ml.tabular.scaling import live_scalers
 from swarmp2p.peer.learner import Learner
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.sandbox.messages import Predictions
 
 if TYPE_CHECKING:

@@ -38,6 +38,7 @@ from swarmp2p.ml.merge.tensors import (
 from swarmp2p.ml.privacy import ledger
 from swarmp2p.ml.tabular.data_dictionary import loaded_data_dictionary_paths
 from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.files.saved_models import parse_model_kind
 from swarmp2p.peer.learner import (
     Learner,
     PartialTrainingResult,
@@ -47,10 +48,9 @@ from swarmp2p.peer.learner import (
     parse_metrics,
     validate_learner,
 )
-from swarmp2p.peer.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.options import parse_integer_option
-from swarmp2p.peer.saved_models import parse_model_kind
+from swarmp2p.peer.training.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import find_visible_devices
 from swarmp2p.sandbox.dry_run import StandaloneTrainingThread, load_project_swarm_settings

@@ -18,9 +18,9 @@ from swarmp2p.core.best_model import (
 )
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.peer.model_comparison import ModelComparison
+from swarmp2p.peer.files.model_comparison import ModelComparison
 from swarmp2p.peer.round.best_score import BestScore
-from swarmp2p.peer.score_warnings import ScoreMonitor, describe_outlier
+from swarmp2p.peer.status.score_warnings import ScoreMonitor, describe_outlier
 from swarmp2p.simulation.data import UNNAMED_METRIC, weighted_mean_metrics
 from swarmp2p.simulation.members import MemberModelEvaluation
 

@@ -15,8 +15,8 @@ from swarmp2p.ml.detail_summary import describe_bad_calibration
 from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
 from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata
-from swarmp2p.peer.model_comparison import ModelComparison
-from swarmp2p.peer.saved_models import ModelKind, parse_model_kind
+from swarmp2p.peer.files.model_comparison import ModelComparison
+from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind
 from swarmp2p.simulation.data import Metrics
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ import cloudpickle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.learner import Learner, has_finished_training
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.simulation.data import select_rows
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, SimulatedMember
 from swarmp2p.simulation.partitions import RowIndices

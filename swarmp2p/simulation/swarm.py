@@ -49,11 +49,11 @@ from swarmp2p.ml.tied_tensors import with_aliases, write_initial_model
 from swarmp2p.peer.auto_learner import AutoLearner
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.learner import is_subprocess_learner, make_deduplicating_warner, require_agreed_privacy_budget
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
 from swarmp2p.peer.options import parse_integer_option, require_known_keywords
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
 from swarmp2p.peer.round.update_limit import should_limit_updates
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.simulation.best_model import BestModelSelector
 from swarmp2p.simulation.data import (
     MergedModelSequence,

@@ -21,7 +21,7 @@ from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.learner import Learner, validate_learner
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, training_method_of
 from swarmp2p.simulation.rng import IsolatedRng
 

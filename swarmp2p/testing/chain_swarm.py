@@ -20,9 +20,9 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest import Manifest, Rewards
 from swarmp2p.core.errors import SwarmError, TransactionFailed
 from swarmp2p.ml.tied_tensors import write_initial_model
+from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.options import PeerOptions
-from swarmp2p.peer.reach import Reach
 from swarmp2p.peer.startup import open_context_from_resources, open_resources
 from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.testing.memory_arguments import MemoryArguments

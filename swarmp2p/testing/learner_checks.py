@@ -15,9 +15,9 @@ from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
 from swarmp2p.peer.hosting.keywords import CreateKeywords, DraftWithDefaults
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.learner import Learner, LearnerThread
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
-from swarmp2p.peer.model_files import save_learner_weights
 from swarmp2p.peer.options import require_known_keywords
+from swarmp2p.peer.state.model_files import save_learner_weights
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.testing.memory_swarm import MemorySwarm, open_memory_swarm
 from swarmp2p.testing.round_checks import DEFAULT_TIMEOUT, MEMBER_NAMES, ROUNDS, check_rounds, failing_as_assertion
 from swarmp2p.testing.running import run_blocking

@@ -13,7 +13,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.options import MemberKeywords, require_known_keywords
-from swarmp2p.peer.path_arguments import anchor_path_arguments
+from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 
 IGNORED_ARGUMENTS = frozenset(
     {

@@ -36,6 +36,7 @@ from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import Host, OpenHost
 from swarmp2p.ml.tied_tensors import write_initial_model
+from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
 from swarmp2p.peer.events import Result, StepHook
 from swarmp2p.peer.hosting.creating import prepare_initial_model
 from swarmp2p.peer.hosting.hosted_member import MemberSetup
@@ -44,11 +45,10 @@ from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.options import PeerOptions, require_known_keywords
 from swarmp2p.peer.startup import open_content_store, open_on
 from swarmp2p.peer.swarm_peer import SwarmPeer
-from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.testing.fake_control_plane import MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, MemoryChain
 from swarmp2p.testing.memory_arguments import MemoryArguments
 from swarmp2p.testing.memory_content import MemoryStore

@@ -30,7 +30,7 @@ from swarmp2p.ml.merge.method_tensors import (
     MOMENTUM_TENSOR,
     SECOND_MOMENTS_TENSOR,
 )
-from swarmp2p.peer.saved_models import list_saved_models
+from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.testing.memory_swarm import run_memory_swarm
 from tests.long_runs import long_cases
 

@@ -17,7 +17,7 @@ from swarmp2p.ml.boosting.schedule import MAX_ROUNDS, PATIENCE
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.model_description import ModelDescription
 from swarmp2p.simulation.standard_models import predict_with_standard_models

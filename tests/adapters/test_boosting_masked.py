@@ -11,7 +11,7 @@ from swarmp2p.common.table_program import MASKED_SUMS_RULE
 from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.boosting.schedule import MAX_ROUNDS
 from swarmp2p.ml.disclosure.exposure import Exposure
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.simulation.standard_models import predict_with_standard_models
 from tests.adapters.test_boosting import TASKS, describe, make_sites, patients, train
 

@@ -22,7 +22,7 @@ from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.peer.saved_models import SavedModels
+from swarmp2p.peer.files.saved_models import SavedModels
 from swarmp2p.project.default_script import is_default_script
 from tests.adapters.test_boosting import describe, make_sites, merge_round, patients, train
 from tests.reporting.told_swarm import SWARM, report_of

@@ -13,7 +13,7 @@ from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
 from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema
 from swarmp2p.ml.tied_tensors import TIED_TENSORS_METADATA_KEY, copy_with_aliases, copy_without_aliases, omitted_aliases
-from swarmp2p.peer.model_files import save_learner_weights
+from swarmp2p.peer.state.model_files import save_learner_weights
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.dry_run import dry_run_script_on_one_batch
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner

@@ -24,7 +24,7 @@ from swarmp2p.adapters.training_loop import TrainingThreadProxyLearner
 from swarmp2p.cli import cli
 from swarmp2p.ml.privacy.secure_rng import SecureRng
 from swarmp2p.peer.learner import PartialTrainingResult, enforce_privacy_budget
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
 

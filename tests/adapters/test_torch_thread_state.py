@@ -10,7 +10,7 @@ import trio
 
 from swarmp2p import TorchLearner
 from swarmp2p.peer.learner import LearnerThread
-from swarmp2p.peer.peer_thread import PeerThread
+from swarmp2p.peer.runtime.peer_thread import PeerThread
 
 
 def call_from_trio(learner, method):

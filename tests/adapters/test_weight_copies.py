@@ -14,7 +14,7 @@ from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.adapters.training_loop import TrainingThreadProxyLearner
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.learner import LearnerThread
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.testing.memory_swarm import run_all
 from tests.quick_swarm import open_quick_swarm
 

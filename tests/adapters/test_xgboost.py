@@ -18,7 +18,7 @@ from swarmp2p.adapters.xgboost import (
 )
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.weights_description import COLUMN_NAMES_METADATA_KEY, compare_model_metadata
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.simulation import simulate
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import run_all

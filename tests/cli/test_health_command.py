@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from swarmp2p.cli.health import health_command
 from swarmp2p.common.liveness import mark_running, running_since
 from swarmp2p.control.terms import manifest_file
-from swarmp2p.peer import status_file
+from swarmp2p.peer.status import status_file
 
 CONTRACT = bytes(20)
 

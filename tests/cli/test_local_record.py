@@ -22,8 +22,8 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.contract_events import Merged, Reported
 from swarmp2p.core.errors import ChainUnreachable
-from swarmp2p.peer import history_recorder
-from swarmp2p.peer.record_progress import RecordProgress
+from swarmp2p.peer.record import history_recorder
+from swarmp2p.peer.state.record_progress import RecordProgress
 from swarmp2p.reporting.state import dashboard_state_from_record
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 from tests.cli.in_process import swarmp2p

@@ -69,7 +69,7 @@ def test_warnings_are_shortened_on_a_terminal_but_not_in_a_log_file(
     monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler(screen), logging.StreamHandler(file)])
     with LiveTerminalOutput(manifest, use_color=False):
         logging.getLogger("swarmp2p.peer").warning("no word of %s", ME)
-        logging.getLogger("swarmp2p.peer.status_text").warning("round 1 waits")
+        logging.getLogger("swarmp2p.peer.status.status_text").warning("round 1 waits")
     assert [line[10:] for line in screen.shown] == ["warning: no word of clinic a"]
     assert file.getvalue() == f"no word of {ME}\nround 1 waits\n"
 

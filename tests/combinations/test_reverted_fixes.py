@@ -33,7 +33,7 @@ def stall_at_the_update_limit(patch):
 
 def spend_budgets_twice(patch):
     """A ledger is checked only against the present key."""
-    patch.setattr("swarmp2p.peer.earlier_spending.find_recorded_budget", lambda learner, manifest: None)
+    patch.setattr("swarmp2p.peer.training.earlier_spending.find_recorded_budget", lambda learner, manifest: None)
 
 
 @pytest.mark.parametrize(

@@ -21,11 +21,11 @@ from swarmp2p.dataplane.content.kubo import KuboApi
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import NetworkStatus
-from swarmp2p.peer.connectivity import explain_unreachable_members
+from swarmp2p.peer.connections.transfers import open_tls_connection_manager
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
-from swarmp2p.peer.transfers import open_tls_connection_manager
+from swarmp2p.peer.status.connectivity import explain_unreachable_members
 from swarmp2p.project.diagnostics.route_probes import probe_member
 from tests.common.http_client_support import clean_http_environment  # noqa: F401
 from tests.own_authority import make_authority

@@ -20,9 +20,9 @@ from swarmp2p.control.chain.endpoint import MemberRpcProxyTransport, RpcProxyCli
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.dataplane.network.peer_ids import create_member_tls_certificate
+from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
-from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
 
 OWNER, MEMBER, HOLDER, STRANGER = (Key.from_seed(name) for name in ("owner", "member", "holder", "stranger"))
 CHAIN_ID = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId","params":[]}'

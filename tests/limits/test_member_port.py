@@ -27,9 +27,9 @@ from swarmp2p.dataplane.network import host, libp2p_patches, limits
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay import server
 from swarmp2p.dataplane.relay.rpc_proxy import MAX_REQUEST_BYTES, MEMBER_INVITATION_HTTP_HEADER
-from swarmp2p.peer import relay_access
+from swarmp2p.peer.connections import relay_access
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.ticket_server import MEMBERSHIP_OFFER_ROUTE
-from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.limits.support import HOLDER, MEMBER, STRANGER, open_port, post, read_to_end, until
 

@@ -18,7 +18,7 @@ from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.dataplane.network.messages import SignedRoundMessage, encode_signed_round_message
 from swarmp2p.money.misconduct_proofs import MisconductProof, save_proof_if_equivocating
 from swarmp2p.money.payments import open_money, prove
-from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.round import attestations as module
 from swarmp2p.peer.round.attestations import RoundMessenger
 from tests.control.chain.paid_swarm import paid_swarm

@@ -12,7 +12,7 @@ import trio
 from swarmp2p import BlockingSwarmPeer, SwarmWaiting
 from swarmp2p.common.home import Home
 from swarmp2p.peer import blocking
-from swarmp2p.peer.peer_thread import PeerThread
+from swarmp2p.peer.runtime.peer_thread import PeerThread
 from swarmp2p.testing.local_swarm import local_swarm
 from tests.peer.swarm_support import START, Average
 

@@ -15,7 +15,8 @@ from swarmp2p.control.chain.interface import Receipt
 from swarmp2p.control.devchain.embedded.server import serve_chain
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ChainUnreachable, SwarmError, TransactionFailed, WrongChain
-from swarmp2p.peer import chain_watcher, context, startup
+from swarmp2p.peer import context, startup
+from swarmp2p.peer.chain import chain_watcher
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_swarm import MemorySwarm, run_all

@@ -20,8 +20,8 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.core.errors import StoreUnreachable
 from swarmp2p.dataplane.content.kubo import KuboStore
 from swarmp2p.dataplane.network.host import open_host
-from swarmp2p.peer.asyncio_bridge import TrioBridge
-from swarmp2p.peer.ipfs import _publish_before_closing, keep_publishing_files_to_ipfs
+from swarmp2p.peer.connections.ipfs import _publish_before_closing, keep_publishing_files_to_ipfs
+from swarmp2p.peer.runtime.asyncio_bridge import TrioBridge
 from tests.dataplane.content.fake_kubo import fake_kubo
 from tests.dataplane.network.host_support import key
 from tests.peer.guest_support import freezable_proxy, member, real_peers, run_in

@@ -21,9 +21,10 @@ from swarmp2p.cli import cli
 from swarmp2p.common.ports import free_ports
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
-from swarmp2p.peer import status_text, task_reconciler
-from swarmp2p.peer.connectivity import IsolationMonitor, explain_why_no_member_is_connected
+from swarmp2p.peer import task_reconciler
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.status import status_text
+from swarmp2p.peer.status.connectivity import IsolationMonitor, explain_why_no_member_is_connected
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from tests.core.builders import T0, address, collecting
 from tests.peer.swarm_support import Average

@@ -123,4 +123,6 @@ async def test_five_members_follow_drifting_data_unattended(tmp_path, virtual_ti
     assert swarm.chain.model.state().phase is not Phase.STOPPED
     assert not [record for record in caplog.records if record.levelno > logging.WARNING]
     assert "far larger than usual" not in caplog.text
-    assert [record.getMessage() for record in caplog.records if record.name == "swarmp2p.peer.score_warnings"] == []
+    assert [
+        record.getMessage() for record in caplog.records if record.name == "swarmp2p.peer.status.score_warnings"
+    ] == []

@@ -12,7 +12,7 @@ from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Hint
 from swarmp2p.dataplane.network.messages import encode_change_notification
 from swarmp2p.peer.events import Result
-from swarmp2p.peer.role_exchange import decode_role_notice, encode_role_notice
+from swarmp2p.peer.notices.role_exchange import decode_role_notice, encode_role_notice
 from swarmp2p.sandbox.message_codec import decode_message, encode_message
 from swarmp2p.simulation import simulate
 from swarmp2p.testing.memory_swarm import run_memory_swarm

@@ -14,7 +14,7 @@ from safetensors.numpy import load_file
 from swarmp2p import ConfigError, LearnerFailed, NestedPeer, NotAMember, SwarmError, SwarmPeer
 from swarmp2p.common.home import Home
 from swarmp2p.core.types import VoteKind
-from swarmp2p.peer.asyncio_bridge import BridgedIterator, bridge_for_caller
+from swarmp2p.peer.runtime.asyncio_bridge import BridgedIterator, bridge_for_caller
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.local_swarms import local_swarms
 from tests.harness.clocks import WATCHDOG_SECONDS

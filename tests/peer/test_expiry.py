@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.types import Status
-from swarmp2p.peer.round_log import (
+from swarmp2p.peer.status.round_log import (
     MEMBERSHIP_EXPIRY_NOTICE_PERIOD,
     MembershipExpiryReminder,
     MissedRoundTracker,

@@ -8,7 +8,7 @@ import trio
 
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.network.activity import Activity
-from swarmp2p.peer.idling import idle_between_rounds
+from swarmp2p.peer.chain.idling import idle_between_rounds
 from tests.core import builders
 
 

@@ -7,7 +7,7 @@ import pytest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import LocalState, SubmissionQuorumReachedTime
 from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
-from swarmp2p.peer.round_log import MissedRoundTracker
+from swarmp2p.peer.status.round_log import MissedRoundTracker
 from tests.core.builders import T0, a_store, collecting, member, merging
 
 

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 import swarmp2p
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 
 def test_only_the_wrapper_probes_a_learner():
     probe = re.compile(r"\b(getattr|hasattr)\(\s*[^,]*learner[^,]*,|\boptional_method\b")
     package = Path(swarmp2p.__file__).parent
     probing = [path for path in package.rglob("*.py") if probe.search(path.read_text(encoding="utf-8"))]
-    assert probing == [package / "peer/learner_capabilities.py"]
+    assert probing == [package / "peer/training/learner_capabilities.py"]
 
 
 def test_a_learner_may_implement_part_of_a_protocol():

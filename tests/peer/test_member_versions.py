@@ -7,8 +7,13 @@ from libp2p.identity.identify import identify
 from swarmp2p import __version__
 from swarmp2p.dataplane.network.agent_version import IDENTIFY_PROTOCOL_ID, MAX_IDENTIFY_BYTES, request_version
 from swarmp2p.dataplane.network.interface import PREFIX
-from swarmp2p.peer import member_versions
-from swarmp2p.peer.member_versions import MAX_STATUS_DELAY, VERSION_TTL, MemberVersions, describe_version_differences
+from swarmp2p.peer.status import member_versions
+from swarmp2p.peer.status.member_versions import (
+    MAX_STATUS_DELAY,
+    VERSION_TTL,
+    MemberVersions,
+    describe_version_differences,
+)
 from tests.dataplane.network.host_support import echo, hosts
 
 

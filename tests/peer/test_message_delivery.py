@@ -17,7 +17,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.message_delivery import (
+from swarmp2p.peer.notices.message_delivery import (
     DIRECT_SEND_TIMEOUT,
     MAX_MESSAGES_TRACKED_FOR_DELIVERY,
     MessageDelivery,

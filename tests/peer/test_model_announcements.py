@@ -12,7 +12,7 @@ from swarmp2p import timeouts
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import encode_cbor_list, encode_model_announcement
-from swarmp2p.peer.model_announcements import ModelAnnouncer
+from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
 from tests.core import builders
 
 ME, ANN, BOB = MEMBERS = [bytes([number]) * 20 for number in (1, 2, 3)]

@@ -8,7 +8,7 @@ import pytest
 from swarmp2p.core.chain_view import RoundResult
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.types import NO_DIGEST
-from swarmp2p.peer.model_files import ModelCatalog
+from swarmp2p.peer.state.model_files import ModelCatalog
 from tests.core.builders import BOTH, CONFIG, GENESIS, HEAD, INPUTS, MERGED, T0, collecting
 
 PARENT, OTHER = HEAD, b"o" * 32

@@ -30,7 +30,7 @@ from swarmp2p.core.errors import ConfigError, TransactionFailed
 from swarmp2p.core.messages import Attestation, Signed, Vote, to_slashing_evidence
 from swarmp2p.core.types import Address, Phase, ValidationReportFlag, VoteKind
 from swarmp2p.money import payments
-from swarmp2p.peer import chain_watcher
+from swarmp2p.peer.chain import chain_watcher
 from swarmp2p.testing.local_swarm import LocalSwarm
 from tests.control.chain.multisig import Multisig, deploy_multisig
 from tests.control.chain.paid_swarm import PaidSwarm, found_paid

@@ -8,8 +8,8 @@ import pytest
 from swarmp2p.core.capacity import Capacity, CapacityAnnouncement, PlanAdvice
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.dataplane.network.messages import encode_capacity_announcement, encode_plan_advice
-from swarmp2p.peer.capacity_exchange import CapacityExchange
-from swarmp2p.peer.plan_exchange import MAX_CHANGES_AFTER_SEAL, PlanExchange
+from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
+from swarmp2p.peer.notices.plan_exchange import MAX_CHANGES_AFTER_SEAL, PlanExchange
 from tests.core import builders
 
 SIZE = 12

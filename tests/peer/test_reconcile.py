@@ -12,7 +12,7 @@ from swarmp2p.core.actions import Action, FetchFile, Keep, Merge, Train
 from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, StoreUnreachable, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.main_loop import TrioActionTaskManager
-from swarmp2p.peer.status_text import ACTION_DESCRIPTIONS
+from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
 
 FETCH = FetchFile(Digest(bytes(32)), 0)
 

@@ -8,7 +8,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import LocalState, SubmissionQuorumReachedTime, WeightsAwaitingMasking
 from swarmp2p.core.messages import Objection, Signed
 from swarmp2p.core.types import UpdateObjectionReason
-from swarmp2p.peer.round_log import RoundSummarizer
+from swarmp2p.peer.status.round_log import RoundSummarizer
 from tests.core.builders import T0, a_store, address, collecting, in_round, merging
 
 FOUR = 0b1111

@@ -16,11 +16,11 @@ from swarmp2p.core.types import CHUNK_SIZE, Phase
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
-from swarmp2p.peer.codec_advice import CODEC_ADVICE_FILE, CodecAdvisor
 from swarmp2p.peer.learner import LearnerThread
-from swarmp2p.peer.round_times import RoundTimer, RoundTimes
-from swarmp2p.peer.status import status_to_json
-from swarmp2p.peer.status_text import describe_round_seconds
+from swarmp2p.peer.status.codec_advice import CODEC_ADVICE_FILE, CodecAdvisor
+from swarmp2p.peer.status.round_times import RoundTimer, RoundTimes
+from swarmp2p.peer.status.snapshot import status_to_json
+from swarmp2p.peer.status.status_text import describe_round_seconds
 from tests.peer.swarm_support import Average
 from tests.peer.virtual_swarm import draft_of
 from tests.quick_swarm import open_quick_swarm

@@ -8,8 +8,8 @@ from swarmp2p import ConfigError, ContentUnavailable, load_weights
 from swarmp2p.core.errors import ContentCorrupt
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
-from swarmp2p.peer import saved_models
-from swarmp2p.peer.saved_models import SavedModels
+from swarmp2p.peer.files import saved_models
+from swarmp2p.peer.files.saved_models import SavedModels
 
 RULE = rule_from_id(DEFAULT_RULE_ID)
 

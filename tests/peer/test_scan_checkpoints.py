@@ -10,8 +10,8 @@ import trio
 
 from swarmp2p.control.chain import log_scan
 from swarmp2p.control.chain.history import read_logs
-from swarmp2p.peer import scan_checkpoints
-from swarmp2p.peer.chain_watcher import verified_member_owners
+from swarmp2p.peer.chain import scan_checkpoints
+from swarmp2p.peer.chain.chain_watcher import verified_member_owners
 from tests.control.chain.swarm_on_chain import chain, one_round, swarm
 from tests.peer.on_chain import NAMES, peers_on
 

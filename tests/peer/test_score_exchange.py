@@ -17,9 +17,9 @@ from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.best_model import ScoreComparison
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_cbor_list, encode_score_comparison
-from swarmp2p.peer import score_exchange
-from swarmp2p.peer.model_comparison import explain_worse_model
-from swarmp2p.peer.score_warnings import describe_outlier
+from swarmp2p.peer.files.model_comparison import explain_worse_model
+from swarmp2p.peer.notices import score_exchange
+from swarmp2p.peer.status.score_warnings import describe_outlier
 from swarmp2p.reporting.model_export import export_model
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import run_all, run_memory_swarm

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmp2p.control.terms.manifest import Metric
-from swarmp2p.peer.score_warnings import ScoreMonitor
+from swarmp2p.peer.status.score_warnings import ScoreMonitor
 
 ACCURACY = Metric("accuracy", True, None, 0.0)
 LOSS = Metric("loss", False, None, 0.0)

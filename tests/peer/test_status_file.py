@@ -8,8 +8,9 @@ import pytest
 import trio
 
 from swarmp2p.common.liveness import running_since
-from swarmp2p.peer import status, status_file
-from swarmp2p.peer.status_file import STATUS_FILE, read_status
+from swarmp2p.peer.status import snapshot as status
+from swarmp2p.peer.status import status_file
+from swarmp2p.peer.status.status_file import STATUS_FILE, read_status
 from swarmp2p.testing.fake_control_plane import MEMORY_CONTRACT_ADDRESS
 from tests.peer.swarm_support import Average
 from tests.quick_swarm import open_quick_swarm

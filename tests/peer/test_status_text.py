@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from swarmp2p.peer.status_text import describe_awaited_members, log_long_waits
+from swarmp2p.peer.status.status_text import describe_awaited_members, log_long_waits
 from tests.core.builders import CONFIG, address, collecting, merging
 
 

@@ -74,9 +74,9 @@ def calls_take_virtual_time(few_threads, monkeypatch):
 @pytest.fixture
 def rare_polls(monkeypatch):
     """Spare hours of virtual time the polls for lost connections, for a changed chain and for new evaluations."""
-    monkeypatch.setattr("swarmp2p.peer.stragglers.CHECK_INTERVAL", 120)
-    monkeypatch.setattr("swarmp2p.peer.chain_watcher.CONTRACT_STATE_REFRESH_INTERVAL", HOUR)
-    monkeypatch.setattr("swarmp2p.peer.completion.FINISHED_MESSAGE_RESEND_INTERVAL", 120)
+    monkeypatch.setattr("swarmp2p.peer.notices.stragglers.CHECK_INTERVAL", 120)
+    monkeypatch.setattr("swarmp2p.peer.chain.chain_watcher.CONTRACT_STATE_REFRESH_INTERVAL", HOUR)
+    monkeypatch.setattr("swarmp2p.peer.votes.completion.FINISHED_MESSAGE_RESEND_INTERVAL", 120)
 
 
 @pytest.fixture
@@ -184,7 +184,7 @@ async def test_every_healthy_site_is_in_every_merge(
     ids=["large site", "slow site", "long validations"],
 )
 async def test_all_members_name_the_site_that_sets_the_pace(virtual_time, run_sites, caplog, monkeypatch, specs, phase):
-    monkeypatch.setattr("swarmp2p.peer.status_text.FIRST_WAIT_REMINDER_DELAY", 10)
+    monkeypatch.setattr("swarmp2p.peer.status.status_text.FIRST_WAIT_REMINDER_DELAY", 10)
     sites = [Site(index, *spec) for index, spec in enumerate(specs)]
     swarm, peers = await run_sites(sites, 2)
     assert_every_site_counts_fully(swarm, peers, sites, 2)

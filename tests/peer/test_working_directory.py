@@ -15,7 +15,7 @@ from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.ledger import Ledger
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.options import PeerOptions
-from swarmp2p.peer.path_arguments import anchor_path_arguments
+from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 from tests.peer.guest_support import member, real_peers
 from tests.peer.swarm_support import START
 

@@ -83,4 +83,4 @@ def avoid_threads(patch):
         return copy_context().run(function, *arguments)
 
     patch.setattr(trio.to_thread, "run_sync", run_sync)
-    patch.setattr("swarmp2p.peer.round_times.SAMPLE_INTERVAL", 3600)
+    patch.setattr("swarmp2p.peer.status.round_times.SAMPLE_INTERVAL", 3600)

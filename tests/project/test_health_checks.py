@@ -14,7 +14,7 @@ from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.ml.merge.registry import rule_from_draft
-from swarmp2p.peer.transfers import open_tls_connection_manager
+from swarmp2p.peer.connections.transfers import open_tls_connection_manager
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.disk_space import estimate_peak_disk_bytes
 from swarmp2p.project.diagnostics.health_checks import run_health_checks

@@ -16,7 +16,7 @@ from tests.released.documented_imports import find_import_paths
         ("::: swarmp2p.control.chain.fund", {"control.chain.fund"}),
         ("Import path: `swarmp2p.control.chain.fund`", {"control.chain.fund"}),
         ("swarmp2p run swarmp2p.apps.demo.learner:Learner", {"apps.demo.learner.Learner"}),
-        ("See swarmp2p/peer/status.py, the key swarmp2p.tied and ~/.swarmp2p.toml.", set()),
+        ("See swarmp2p/peer/status/snapshot.py, the key swarmp2p.tied and ~/.swarmp2p.toml.", set()),
     ],
 )
 def test_import_paths_are_found(text: str, paths: set[str]) -> None:

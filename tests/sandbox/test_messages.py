@@ -8,7 +8,7 @@ from multiformats import CID
 from swarmp2p.core.types import Phase
 from swarmp2p.ml.privacy.ledger import LedgerEntry
 from swarmp2p.peer.events import Result, Round
-from swarmp2p.peer.learner_capabilities import TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.message_codec import decode_message, decode_node_request, decode_script_request, encode_message
 

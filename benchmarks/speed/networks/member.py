@@ -69,7 +69,7 @@ class MessageCounter:
 
     def install(self) -> None:
         with suppress(ImportError, AttributeError):
-            delivery = importlib.import_module("swarmp2p.peer.message_delivery").MessageDelivery
+            delivery = importlib.import_module("swarmp2p.peer.notices.message_delivery").MessageDelivery
             subscribe = delivery.subscribe
 
             def subscribe_and_count(own: Any, topic: str, is_valid: Any, *args: Any, **kwargs: Any) -> Any:

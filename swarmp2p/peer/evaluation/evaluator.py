@@ -36,7 +36,7 @@ from swarmp2p.ml.merge.tensors import (
     require_weights_match_schema,
 )
 from swarmp2p.ml.tied_tensors import copy_without_aliases
-from swarmp2p.peer.chain_watcher import verified_member_owners
+from swarmp2p.peer.chain.chain_watcher import verified_member_owners
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.evaluation import masked_sums, predictions
 from swarmp2p.peer.evaluation.local_results import LocalEvaluationResults
@@ -50,7 +50,7 @@ from swarmp2p.peer.evaluation.signed_results import (
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
 from swarmp2p.peer.learner import Learner, extract_shared_details, extract_test_predictions, parse_metrics
-from swarmp2p.peer.model_files import ScratchFiles, require_matching_learner, save_learner_weights
+from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner, save_learner_weights
 
 _log = logging.getLogger(__name__)
 

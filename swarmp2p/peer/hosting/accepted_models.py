@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from swarmp2p.control.audit.record import Record
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.types import Digest
-from swarmp2p.peer.saved_models import Merge
+from swarmp2p.peer.files.saved_models import Merge
 
 
 def measure_record(record: Record | None) -> tuple[int, int]:

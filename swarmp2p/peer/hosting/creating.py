@@ -36,7 +36,7 @@ from swarmp2p.ml.auto_method.model_files import add_method_tensors
 from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import copy_tensors, infer_weights_schema, read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
-from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.hosting.experiments import (
     Restart,
     forget_transactions,
@@ -63,8 +63,8 @@ from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, 
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)
 

@@ -34,7 +34,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.node_settings import CHAIN_SETTINGS_FILE, DEVICE_STATE_FILE, INVITATION_FILE, NodeSettings
 from swarmp2p.peer.hosting.stored_role import lost_file_error
-from swarmp2p.peer.status_file import STATUS_FILE
+from swarmp2p.peer.status.status_file import STATUS_FILE
 
 _FILES_OF_ONE_SWARM = (
     INVITATION_FILE,

@@ -18,8 +18,10 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Standing
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable, SchemaMismatch, WrongChain
 from swarmp2p.core.types import Address
-from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.roster_file import RosterFile
+from swarmp2p.peer.files.saved_models import read_latest_merge
 from swarmp2p.peer.hosting.experiments import Restart
 from swarmp2p.peer.hosting.founder_contact import (
     DOUBT_CHECK_INTERVAL,
@@ -32,8 +34,6 @@ from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE
 from swarmp2p.peer.hosting.own_history import OwnHistory, is_on_embedded_chain, lacks_merge
 from swarmp2p.peer.hosting.roster_exchange import verify_roster
 from swarmp2p.peer.learner import LearnerThread
-from swarmp2p.peer.roster_file import RosterFile
-from swarmp2p.peer.saved_models import read_latest_merge
 
 _log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from swarmp2p.peer.hosting.membership_report import list_orders
 from swarmp2p.peer.hosting.more_rounds import MoreRounds
 from swarmp2p.peer.hosting.orders import ORDERS_PROTOCOL_ID, RETRY_DELAY
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
-from swarmp2p.peer.status_text import LogReminderSchedule
+from swarmp2p.peer.status.status_text import LogReminderSchedule
 
 _log = logging.getLogger(__name__)
 

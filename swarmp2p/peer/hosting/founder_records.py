@@ -35,12 +35,12 @@ from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.round_rules import round_of_best_model
 from swarmp2p.core.types import Address, Phase, StopReason
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.keywords import TicketKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
 from swarmp2p.peer.hosting.ticket_planning import plan_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
-from swarmp2p.peer.roster_file import RosterFile
 
 _log = logging.getLogger(__name__)
 

@@ -27,9 +27,9 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.peer.files.roster_file import ROSTER_FILE
 from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE, INVITATION_FILE, NODE_SETTINGS_FILE, NodeSettings
 from swarmp2p.peer.hosting.stored_role import ROLE_FILE, Role, lost_file_error, read_role, write_role
-from swarmp2p.peer.roster_file import ROSTER_FILE
 
 MANIFEST_LOCATION_FILE = "manifest.json"
 """A file in a home that records where its `swarm.toml` was at the last start, unless that is in the home itself."""

@@ -27,8 +27,10 @@ from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.ml.merge.tensors import require_weights_match_schema
-from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.approval import Approve
 from swarmp2p.peer.hosting.experiments import is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.following import Follower, StageMove
@@ -53,8 +55,6 @@ from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, PeerOptions
-from swarmp2p.peer.reach import Reach
-from swarmp2p.peer.roster_file import RosterFile
 from swarmp2p.peer.startup import (
     OpenedPeerResources,
     PeerNetwork,
@@ -63,8 +63,8 @@ from swarmp2p.peer.startup import (
     open_network,
     open_resources,
 )
-from swarmp2p.peer.status_file import read_last_phase
-from swarmp2p.peer.status_text import list_first_names
+from swarmp2p.peer.status.status_file import read_last_phase
+from swarmp2p.peer.status.status_text import list_first_names
 
 if TYPE_CHECKING:
     from swarmp2p.peer.hosting.admission import MemberTicketServer

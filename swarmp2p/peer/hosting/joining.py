@@ -40,6 +40,7 @@ from swarmp2p.core.config import UNLIMITED_ROUNDS, with_swarm_facts
 from swarmp2p.core.errors import ConfigError, InvitationRefused, PeerUnreachable, contains_secret
 from swarmp2p.core.tensor_schema import MAX_SAFETENSORS_HEADER_BYTES, ModelFileSchema, parse_schema
 from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.approval import is_approved, read_approved_rounds, record_approval
 from swarmp2p.peer.hosting.experiments import (
     enter_staged_experiment,
@@ -80,8 +81,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
 )
 from swarmp2p.peer.learner import LearnerThread
-from swarmp2p.peer.path_arguments import is_ticket_file
-from swarmp2p.peer.roster_file import RosterFile
+from swarmp2p.peer.runtime.path_arguments import is_ticket_file
 from swarmp2p.peer.startup import require_options_fit_terms
 
 _log = logging.getLogger(__name__)

@@ -23,6 +23,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.saved_models import Merge
 from swarmp2p.peer.hosting.accepted_models import list_accepted_models, measure_record
 from swarmp2p.peer.hosting.experiments import other_experiments
 from swarmp2p.peer.hosting.outdated_founder import RECOVERY_FOLDER, mark_outdated
@@ -37,7 +38,6 @@ from swarmp2p.peer.hosting.ticket_messages import (
     StandingRequest,
     UploadRequest,
 )
-from swarmp2p.peer.saved_models import Merge
 
 _log = logging.getLogger(__name__)
 

@@ -6,16 +6,17 @@ import time
 from collections.abc import Mapping
 from statistics import median_low
 
+from swarmp2p.common.durations import format_duration
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.earlier_spending import find_recorded_budget
 from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, deliver, keep_members_informed
 from swarmp2p.peer.hosting.relay_changes import confirmed_relays
-from swarmp2p.peer.status_text import format_duration, list_first_names
+from swarmp2p.peer.status.status_text import list_first_names
+from swarmp2p.peer.training.earlier_spending import find_recorded_budget
 
 _log = logging.getLogger(__name__)
 

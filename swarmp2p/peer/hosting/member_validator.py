@@ -34,10 +34,10 @@ from swarmp2p.dataplane.dialing.dialer import NoRouteError
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, LOOPBACK, copy_both_ways
-from swarmp2p.peer.chain_watcher import update_network_allowlist
+from swarmp2p.peer.chain.chain_watcher import update_network_allowlist
+from swarmp2p.peer.connections.transfers import TlsConnectionManager
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.seats import Seats
-from swarmp2p.peer.transfers import TlsConnectionManager
 
 _log = logging.getLogger(__name__)
 _AnswerT = TypeVar("_AnswerT")

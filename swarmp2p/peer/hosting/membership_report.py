@@ -13,7 +13,7 @@ from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.types import Address, Phase, Status
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
-from swarmp2p.peer.status_text import list_first_names
+from swarmp2p.peer.status.status_text import list_first_names
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from pathlib import Path
 from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.peer.saved_models import Merge
+from swarmp2p.peer.files.saved_models import Merge
 
 OUTDATED_FILE = "outdated.json"
 RECOVERY_FOLDER = "recovery"

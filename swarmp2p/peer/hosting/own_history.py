@@ -26,6 +26,7 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.read_only_store import StoreDirectoryReader
+from swarmp2p.peer.files.saved_models import NO_MERGE, Merge, list_saved_models, read_latest_merge
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_messages import (
     HISTORY_ROUTE,
@@ -37,7 +38,6 @@ from swarmp2p.peer.hosting.ticket_messages import (
     HistoryResponse,
     parse_ticket_message,
 )
-from swarmp2p.peer.saved_models import NO_MERGE, Merge, list_saved_models, read_latest_merge
 
 
 def is_on_embedded_chain(manifest: Manifest) -> bool:

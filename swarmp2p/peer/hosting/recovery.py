@@ -19,6 +19,7 @@ from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.saved_models import Merge, write_exported_model
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.member_histories import MemberHistories, ReportedSwarm
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
@@ -33,8 +34,7 @@ from swarmp2p.peer.hosting.outdated_founder import (
 )
 from swarmp2p.peer.hosting.own_history import lacks_merge
 from swarmp2p.peer.hosting.succession import hand_over, waiting_for
-from swarmp2p.peer.saved_models import Merge, write_exported_model
-from swarmp2p.peer.status_text import list_first_names
+from swarmp2p.peer.status.status_text import list_first_names
 
 _log = logging.getLogger(__name__)
 

@@ -20,10 +20,10 @@ from swarmp2p.core.types import Address
 from swarmp2p.dataplane.dialing.relay_access import MAX_RELAYS, RETIREMENT_SECONDS, RelayPass, RelayString
 from swarmp2p.dataplane.dialing.relay_list import RelayList, decode_passes, encode_passes
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
-from swarmp2p.peer.roster_file import RosterFile
-from swarmp2p.peer.status_text import list_first_names
+from swarmp2p.peer.status.status_text import list_first_names
 
 _log = logging.getLogger(__name__)
 

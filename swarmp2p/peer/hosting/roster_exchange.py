@@ -16,7 +16,7 @@ from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_request_and_read_response, send_with_eof
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS
-from swarmp2p.peer.chain_watcher import update_network_allowlist
+from swarmp2p.peer.chain.chain_watcher import update_network_allowlist
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL, keep_members_informed
 

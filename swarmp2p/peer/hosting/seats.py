@@ -38,10 +38,10 @@ from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
-from swarmp2p.peer.chain_watcher import read_multiaddrs, update_network_allowlist
+from swarmp2p.peer.chain.chain_watcher import read_multiaddrs, update_network_allowlist
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL, deliver, keep_members_informed
-from swarmp2p.peer.roster_file import RosterFile
 
 _log = logging.getLogger(__name__)
 

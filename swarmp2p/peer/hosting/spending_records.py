@@ -1,4 +1,4 @@
-"""The founder's entries in the roster about private training, which `peer.earlier_spending` holds members to.
+"""The founder's entries in the roster about private training, which `peer.training.earlier_spending` holds members to.
 
 A key gets one with its first update in a swarm, and one with its total once the founder runs another swarm.
 """
@@ -11,9 +11,9 @@ from swarmp2p.control.audit.record_tally import RecordTally
 from swarmp2p.control.terms.roster_facts import PrivateUpdates
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.earlier_spending import require_earlier_spending_recorded
 from swarmp2p.peer.hosting.experiments import other_experiments
 from swarmp2p.peer.hosting.member_notices import MemberNotices, has_budget
+from swarmp2p.peer.training.earlier_spending import require_earlier_spending_recorded
 
 _log = logging.getLogger(__name__)
 

@@ -29,8 +29,16 @@ from swarmp2p.core.errors import (
 )
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
-from swarmp2p.peer.chain_watcher import dial_registered_multiaddrs
+from swarmp2p.peer.chain.chain_watcher import dial_registered_multiaddrs
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.saved_models import (
+    MODEL_KINDS,
+    ModelKind,
+    SavedModels,
+    list_saved_models,
+    parse_model_kind,
+    read_latest_merge,
+)
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, start_member
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
@@ -40,14 +48,6 @@ from swarmp2p.peer.hosting.outdated_founder import outdated_error, read_missing_
 from swarmp2p.peer.hosting.succession import count_last_trainers, keep_expulsions
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
-from swarmp2p.peer.saved_models import (
-    MODEL_KINDS,
-    ModelKind,
-    SavedModels,
-    list_saved_models,
-    parse_model_kind,
-    read_latest_merge,
-)
 
 _log = logging.getLogger(__name__)
 

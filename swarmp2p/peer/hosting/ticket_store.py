@@ -11,6 +11,7 @@ from swarmp2p.control.terms.roster_facts import Admission
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.issued_tickets import (
     TICKETS_DIR,
     IssuedTicket,
@@ -23,7 +24,6 @@ from swarmp2p.peer.hosting.ticket_messages import (
 from swarmp2p.peer.hosting.ticket_messages import (
     MEMBER_NAME_PATTERN,
 )
-from swarmp2p.peer.roster_file import RosterFile
 
 
 def require_valid_member_name(name: str) -> str:

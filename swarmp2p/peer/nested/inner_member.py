@@ -13,6 +13,7 @@ from typing import TypeAlias
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.common.durations import format_duration
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
@@ -24,11 +25,8 @@ from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
-from swarmp2p.peer.completion import EXIT_GRACE_PERIOD
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, parse_metrics
-from swarmp2p.peer.message_delivery import MessageDelivery
-from swarmp2p.peer.model_files import ScratchFiles, require_matching_learner
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient, OuterMembershipContractState
 from swarmp2p.peer.nested.outer_swarm import schema_mismatch_error
 from swarmp2p.peer.nested.speaker_state import (
@@ -37,7 +35,10 @@ from swarmp2p.peer.nested.speaker_state import (
     newest_outer_model,
     owes_update_to_outer_swarm,
 )
-from swarmp2p.peer.status_text import LogReminderSchedule, format_duration
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner
+from swarmp2p.peer.status.status_text import LogReminderSchedule
+from swarmp2p.peer.votes.completion import EXIT_GRACE_PERIOD
 
 OUTER_MEMBERSHIP_STATE_TOPIC, FINAL_MODEL_TOPIC = "seat", "last"
 """The message topics of an inner swarm.

@@ -19,21 +19,21 @@ from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.model_judgment import is_best_judged
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid
-from swarmp2p.peer.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
 from swarmp2p.peer.blocking import BlockingSwarmPeer
-from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.files.saved_models import ModelKind
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
-from swarmp2p.peer.merged_models import MergedModels, ModelVersion
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient
 from swarmp2p.peer.nested.inner_member import NestedSwarmCoordinator
 from swarmp2p.peer.nested.outer_representative import OuterSwarmRepresentative, verified_invitation_signatures
 from swarmp2p.peer.nested.outer_swarm import Outer, reject_speculative_training_options, require_nestable_swarms
 from swarmp2p.peer.nested.speaker_state import OuterSwarmModelInfo
 from swarmp2p.peer.options import LearnerAndOpenKeywords, PeerOptions
-from swarmp2p.peer.round_stream import CompletedRoundIterator, CompletedRoundStream
-from swarmp2p.peer.saved_models import ModelKind
+from swarmp2p.peer.record.merged_models import MergedModels, ModelVersion
+from swarmp2p.peer.runtime.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
+from swarmp2p.peer.runtime.round_stream import CompletedRoundIterator, CompletedRoundStream
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 

@@ -18,14 +18,14 @@ from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase, iter_bits
 from swarmp2p.dataplane.content.exchange.delta import DeltaEncodingBaseFile
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, root, slice_digest
-from swarmp2p.peer.connectivity import explain_unreachable_members
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.model_files import (
+from swarmp2p.peer.state.model_files import (
     MergedChunkSourceTracker,
     incomplete_merged_model_name,
     should_keep_incomplete_model_file,
 )
-from swarmp2p.peer.prefetch import MergedModelSliceKey
+from swarmp2p.peer.status.connectivity import explain_unreachable_members
+from swarmp2p.peer.transfer.prefetch import MergedModelSliceKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class ModelAssembler:
     merged a part of it (a slice).
 
     They raise `ContentUnavailable` for content that no member has. `wait_until_idle` waits until the streaming of a
-    slice from its leader (the member assigned to merge it first) has ended or stalled (see `peer.prefetch`).
+    slice from its leader (the member assigned to merge it first) has ended or stalled (see `peer.transfer.prefetch`).
     """
 
     def __init__(

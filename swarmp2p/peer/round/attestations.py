@@ -34,7 +34,7 @@ from swarmp2p.dataplane.network.messages import (
 )
 from swarmp2p.money.misconduct_proofs import save_proof_if_equivocating
 from swarmp2p.peer.context import Context, PeerState
-from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
 
 _log = logging.getLogger(__name__)
 

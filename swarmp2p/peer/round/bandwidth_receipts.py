@@ -30,7 +30,7 @@ from swarmp2p.money.bandwidth_receipts import (
     verify_transfer_receipt,
 )
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.storage_limit import has_room_for_history
 
 TRANSFER_RECEIPTS_TOPIC = "receipts"

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from swarmp2p.control.terms.manifest import METRIC_FIXED_POINT_SCALE, Metric
 from swarmp2p.core.best_model import MAX_GAIN, score_gain
 from swarmp2p.core.types import Digest
-from swarmp2p.peer.model_comparison import ModelComparison
+from swarmp2p.peer.files.model_comparison import ModelComparison
 
 MAX_METRIC_IN_MILLIONTHS = 2**63 - 1
 """The largest metric value in millionths, because the contract stores it as an int64."""

@@ -13,7 +13,7 @@ from swarmp2p.ml.merge.mean_rules import FedAvgM
 from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner
-from swarmp2p.peer.model_files import ScratchFiles, require_matching_learner, save_learner_weights
+from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner, save_learner_weights
 
 _log = logging.getLogger(__name__)
 

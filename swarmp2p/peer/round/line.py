@@ -23,7 +23,7 @@ from swarmp2p.peer.round.best_score import BestScore
 from swarmp2p.peer.round.carry_over import CarryOver
 from swarmp2p.peer.round.residual import CompressionResidualStore
 from swarmp2p.peer.round.update_limit import create_update_guard
-from swarmp2p.peer.score_warnings import ScoreMonitor
+from swarmp2p.peer.status.score_warnings import ScoreMonitor
 
 _log = logging.getLogger(__name__)
 

@@ -34,11 +34,11 @@ from swarmp2p.ml.merge.secure_aggregation import (
     derive_pairwise_mask_seed,
     write_masked_update,
 )
-from swarmp2p.peer.chain_watcher import verified_member_owners
+from swarmp2p.peer.chain.chain_watcher import verified_member_owners
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.masking_partners import keep_masking_partners, read_masking_partners
-from swarmp2p.peer.model_files import ScratchFiles
-from swarmp2p.peer.status_text import LogReminderSchedule, list_first_names
+from swarmp2p.peer.files.masking_partners import keep_masking_partners, read_masking_partners
+from swarmp2p.peer.state.model_files import ScratchFiles
+from swarmp2p.peer.status.status_text import LogReminderSchedule, list_first_names
 
 _log = logging.getLogger(__name__)
 

@@ -33,9 +33,9 @@ from swarmp2p.ml.merge.rule import RoundInputs, Rule
 from swarmp2p.ml.merge.secure_aggregation import CorruptedMaskedSumError
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.model_files import MergedChunkSourceTracker, in_progress_merge_slice_id
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
 from swarmp2p.peer.round.update_inspection import inspect_merged_updates
+from swarmp2p.peer.state.model_files import MergedChunkSourceTracker, in_progress_merge_slice_id
 
 CANCEL_POLL_INTERVAL = 0.1
 """Seconds between cancellation checks in a thread that is waiting for a chunk."""

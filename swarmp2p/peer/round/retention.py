@@ -10,7 +10,7 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Digest, Phase
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.model_files import should_keep_incomplete_model_file
+from swarmp2p.peer.state.model_files import should_keep_incomplete_model_file
 
 SIGNATURE_RETENTION_ROUNDS = 100
 """The number of rounds before the head for which this member's signatures stay in the journal.

@@ -44,14 +44,14 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context, PeerState
-from swarmp2p.peer.earlier_spending import require_earlier_spending_recorded
 from swarmp2p.peer.learner import Learner, has_finished_training
-from swarmp2p.peer.learner_capabilities import StreamingLearner
-from swarmp2p.peer.model_files import ScratchFiles, detect_weights_form
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.update_limit import UpdateSizeCheck
+from swarmp2p.peer.state.model_files import ScratchFiles, detect_weights_form
+from swarmp2p.peer.training.earlier_spending import require_earlier_spending_recorded
+from swarmp2p.peer.training.learner_capabilities import StreamingLearner
 
 _log = logging.getLogger(__name__)
 

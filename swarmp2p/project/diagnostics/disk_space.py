@@ -13,7 +13,7 @@ from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse
 from swarmp2p.ml.merge.method_tensors import uses_auto
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
-from swarmp2p.peer.saved_models import list_saved_models
+from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.project.diagnostics.check_result import (
     CheckResult,
 )

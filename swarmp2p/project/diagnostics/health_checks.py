@@ -20,11 +20,11 @@ from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
-from swarmp2p.peer.connectivity import explain_unreachable_members, explain_why_no_member_is_connected
-from swarmp2p.peer.member_versions import describe_version_differences
-from swarmp2p.peer.round_log import describe_membership_expiry
-from swarmp2p.peer.status import read_fresh_status
-from swarmp2p.peer.status_file import read_connection_paths
+from swarmp2p.peer.status.connectivity import explain_unreachable_members, explain_why_no_member_is_connected
+from swarmp2p.peer.status.member_versions import describe_version_differences
+from swarmp2p.peer.status.round_log import describe_membership_expiry
+from swarmp2p.peer.status.snapshot import read_fresh_status
+from swarmp2p.peer.status.status_file import read_connection_paths
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.diagnostics.gas_balance import check_gas_balance

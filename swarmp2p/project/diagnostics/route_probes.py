@@ -17,7 +17,7 @@ from swarmp2p.dataplane.dialing.relay_access import RelayPass
 from swarmp2p.dataplane.dialing.relay_protocol import CALL
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.interface import Target
-from swarmp2p.peer.connectivity import UNREACHABLE_RELAY_HINT
+from swarmp2p.peer.status.connectivity import UNREACHABLE_RELAY_HINT
 from swarmp2p.project.diagnostics.check_result import CheckResult
 
 

@@ -43,7 +43,10 @@ from swarmp2p.dataplane.dialing.relay_list import read_relays, save_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
-from swarmp2p.peer.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
+from swarmp2p.peer.connections.reach import Reach
+from swarmp2p.peer.connections.relay_access import enable_rpc_proxy
+from swarmp2p.peer.connections.transfers import open_tls_connection_manager
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, address_set_fingerprint
 from swarmp2p.peer.hosting.local_chain import run_chain_for_founding, run_embedded_chain
 from swarmp2p.peer.hosting.node_settings import (
@@ -53,9 +56,6 @@ from swarmp2p.peer.hosting.node_settings import (
     NodeSettings,
 )
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
-from swarmp2p.peer.reach import Reach
-from swarmp2p.peer.relay_access import enable_rpc_proxy
-from swarmp2p.peer.transfers import open_tls_connection_manager
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
 from swarmp2p.project.founding.first_validator import choose_validators
 from swarmp2p.project.founding.partner_ticket_server import (

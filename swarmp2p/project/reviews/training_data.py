@@ -18,7 +18,7 @@ from swarmp2p.ml.disclosure.group_counts import count_groups
 from swarmp2p.ml.disclosure.risks import describe_censored_risk, describe_small_groups, foresee_risk
 from swarmp2p.ml.disclosure.training_rows import check_training_rows
 from swarmp2p.ml.tabular.data_dictionary import SiteSettings, parse_data_dictionary_text, read_site_settings
-from swarmp2p.peer.update_exposure import find_exposure
+from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
 from swarmp2p.project.reviews.markdown import code_span, join_paragraphs
 from swarmp2p.sandbox.script_data import find_project_table

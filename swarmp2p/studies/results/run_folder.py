@@ -38,8 +38,8 @@ from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
+from swarmp2p.peer.files.saved_models import exported_schema
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.peer.saved_models import exported_schema
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, render_manifest_toml_for_script
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.studies.documents import SiteId, Start

@@ -37,8 +37,8 @@ from swarmp2p.dataplane.network.peer_ids import account_from_certificate
 from swarmp2p.dataplane.network.tcp import TLS_FIRST_BYTE, enable_keepalive
 from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, copy_both_ways
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
-from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth
-from swarmp2p.peer.status_file import read_status
+from swarmp2p.peer.connections.relay_access import compute_relay_limits_for_bandwidth
+from swarmp2p.peer.status.status_file import read_status
 from swarmp2p.studies.documents import SiteAddress, SiteId, address_of, site_id
 from swarmp2p.studies.store import DocumentStore
 from swarmp2p.studies.transport.channel import Channel

@@ -23,9 +23,9 @@ from swarmp2p.core.messages import RoundMessage, Signed
 from swarmp2p.core.pacing import current_stage, record_offline_members
 from swarmp2p.core.progress import Progress
 from swarmp2p.core.types import Address, Digest, Phase
+from swarmp2p.peer.notices.stragglers import OFFLINE_AFTER
 from swarmp2p.peer.round.attestations import RoundMessageInbox
 from swarmp2p.peer.round.train import TrainingIntervalPlanner
-from swarmp2p.peer.stragglers import OFFLINE_AFTER
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
 from swarmp2p.testing.protocol_sim.chain import DiscreteEventLoop, SimChain, SimulatedSleep, Transaction
 from swarmp2p.testing.protocol_sim.content import (

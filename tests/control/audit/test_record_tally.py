@@ -11,7 +11,7 @@ from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.audit.record_file import RecordEntry, encode_header, encode_rewind
 from swarmp2p.control.audit.record_tally import RecordTally
 from swarmp2p.core.contributions import RoleNotice
-from swarmp2p.peer.role_file import KnownRoles
+from swarmp2p.peer.files.role_file import KnownRoles
 from tests.control.chain.log_node import CONTRACT, make_log
 
 MANIFEST = SimpleNamespace(chain_id=1, contract=CONTRACT, digest=bytes(32))

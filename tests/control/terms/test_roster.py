@@ -26,8 +26,8 @@ from swarmp2p.control.terms.roster_facts import (
 from swarmp2p.control.terms.signed_json import canonical_json, sign_json
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.core.types import Status
-from swarmp2p.peer import roster_file
-from swarmp2p.peer.roster_file import ROSTER_FILE, RosterFile
+from swarmp2p.peer.files import roster_file
+from swarmp2p.peer.files.roster_file import ROSTER_FILE, RosterFile
 from tests.core.builders import member
 
 FOUNDER = Key.from_seed("founder")

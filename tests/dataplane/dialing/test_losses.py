@@ -13,8 +13,8 @@ from swarmp2p.dataplane.content.exchange.tls import ALPN_HTTP, SecureStream
 from swarmp2p.dataplane.dialing import relay_listener
 from swarmp2p.dataplane.dialing.dialer import Dialer
 from swarmp2p.dataplane.network.host import open_host
-from swarmp2p.peer.standalone_relay import open_standalone_relay
-from swarmp2p.peer.transfers import open_tls_connection_manager
+from swarmp2p.peer.connections.transfers import open_tls_connection_manager
+from swarmp2p.peer.relay.standalone_relay import open_standalone_relay
 from tests.dataplane.content.tls import LOCAL, Member, Nowhere
 from tests.dataplane.network.host_support import TOPIC
 

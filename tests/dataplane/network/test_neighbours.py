@@ -13,7 +13,7 @@ from swarmp2p.core.types import CHUNK_SIZE, Address
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.dataplane.network.interface import Stream
-from swarmp2p.peer.ipfs import run_bitswap_service
+from swarmp2p.peer.connections.ipfs import run_bitswap_service
 from swarmp2p.testing.memory_content import MemoryStore
 from tests.dataplane.content.wire import pattern
 from tests.dataplane.network.host_support import TOPIC, echo, key

@@ -38,7 +38,7 @@ from swarmp2p.dataplane.network.libp2p_patches import (
 from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id, peer_id_of
 from swarmp2p.dataplane.network.sessions import NoRouteError, SessionRequest
 from swarmp2p.dataplane.network.tcp import KEEPALIVE_OPTIONS
-from swarmp2p.peer.transfers import open_tls_connection_manager
+from swarmp2p.peer.connections.transfers import open_tls_connection_manager
 from tests.dataplane.network.host_support import SEED, TOPIC, converse, echo, hosts, key
 
 

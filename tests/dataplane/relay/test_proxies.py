@@ -16,7 +16,7 @@ from swarmp2p.dataplane.content.interface import Stream
 from swarmp2p.dataplane.network import libp2p_patches
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.dataplane.network.peer_ids import peer_id_of
-from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
+from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
 
 HERE, NAME, LOGIN = "127.0.0.1", "open.hospital.example", "hospital:pass word@1"
 INSIDE, OPEN = Key.from_seed("inside"), Key.from_seed("open")

@@ -19,7 +19,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.content.exchange.tls import SecureStream
 from swarmp2p.dataplane.relay import server as relay
 from swarmp2p.dataplane.relay import stream_splicing
-from swarmp2p.peer.relay_node import open_relay
+from swarmp2p.peer.relay.relay_node import open_relay
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS, LocalSwarm, local_swarm
 from tests.peer.swarm_support import Average
 

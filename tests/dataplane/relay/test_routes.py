@@ -16,7 +16,7 @@ from swarmp2p.dataplane.content.exchange.tls import SecureSocket
 from swarmp2p.dataplane.dialing import dialer, key_state
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay import routes
-from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
+from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
 
 MEMBER, RELAY, OTHER = (Key.from_seed(name) for name in ("member", "relay", "other"))
 

@@ -16,7 +16,7 @@ from swarmp2p.dataplane.dialing import dialer as dialer_module
 from swarmp2p.dataplane.dialing.dialer import MAX_DIALED_ADDRESSES, Dialer, NoRouteError, WrongPeerError
 from swarmp2p.dataplane.dialing.relay_listener import RelayListener
 from swarmp2p.dataplane.relay import stream_splicing
-from swarmp2p.peer.standalone_relay import open_standalone_relay
+from swarmp2p.peer.relay.standalone_relay import open_standalone_relay
 from tests.harness.clocks import WATCHDOG_SECONDS
 
 ARCHIVE = Path(__file__).parents[3] / "interop/released/relays/1"

@@ -10,9 +10,9 @@ from interop.support.counting_learner import CountingLearner
 from swarmp2p import ConfigError, PrivacyBudget, SwarmPeer
 from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
-from swarmp2p.peer.earlier_spending import require_earlier_spending_recorded
-from swarmp2p.peer.learner_capabilities import LearnerCapabilities
-from swarmp2p.peer.roster_file import ROSTER_FILE
+from swarmp2p.peer.files.roster_file import ROSTER_FILE
+from swarmp2p.peer.training.earlier_spending import require_earlier_spending_recorded
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from tests.harness.clocks import WATCHDOG_SECONDS
 from tests.peer.hosting.homes import Homes
 from tests.peer.hosting.test_recovery import has_recorded_latest, restore

@@ -12,11 +12,11 @@ from swarmp2p.common.home import key_of
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.experiments import select_experiment
 from swarmp2p.peer.hosting.home_description import describe_home, find_manifest, remember_manifest, remember_role
 from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
-from swarmp2p.peer.roster_file import RosterFile
 
 RELEASED = Path(__file__).parents[3] / "interop/released"
 ARCHIVES = {"app": "apps", "fleet": "fleets_with_orders", "project": "unfinished_table_projects"}

@@ -187,7 +187,7 @@ def with_default_days(days):
 
 
 async def test_an_order_says_whom_it_waits_for_and_is_never_repeated(tmp_path, virtual_time, caplog, monkeypatch):
-    monkeypatch.setattr("swarmp2p.peer.status_text.FIRST_WAIT_REMINDER_DELAY", 10)
+    monkeypatch.setattr("swarmp2p.peer.status.status_text.FIRST_WAIT_REMINDER_DELAY", 10)
     async with open_fleet(tmp_path, "press", "lathe") as fleet:
         for name in ("press", "lathe"):
             await fleet.stop(name)

@@ -9,7 +9,7 @@ import trio
 from swarmp2p import ConfigError
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 from swarmp2p.core.types import Phase
-from swarmp2p.peer import roster_file
+from swarmp2p.peer.files import roster_file
 from tests.long_runs import long_cases
 from tests.peer.hosting.virtual_fleet import FOUNDER, open_fleet
 

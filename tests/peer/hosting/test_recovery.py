@@ -19,11 +19,11 @@ from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.control.terms.roster_facts import Move
 from swarmp2p.core.types import VoteKind
 from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.peer.files.roster_file import RosterFile
+from swarmp2p.peer.files.saved_models import Merge, read_latest_merge
 from swarmp2p.peer.hosting.accepted_models import list_accepted_models
 from swarmp2p.peer.hosting.member_histories import MemberHistories
 from swarmp2p.peer.hosting.ticket_messages import MOVE_REVISION, HistoryRequest, StandingRequest
-from swarmp2p.peer.roster_file import RosterFile
-from swarmp2p.peer.saved_models import Merge, read_latest_merge
 from tests.cli.in_process import swarmp2p
 from tests.harness.clocks import WATCHDOG_SECONDS
 from tests.peer.guest_support import real_peers

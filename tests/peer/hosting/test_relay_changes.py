@@ -9,8 +9,8 @@ from swarmp2p.common.home import KEY_FILE, Home
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.dataplane.dialing.relay_access import RelayString, read_relay_strings
 from swarmp2p.dataplane.dialing.relay_list import RELAYS_FILE, RelayList, read_relays
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.relay_changes import choose_relays, store_listed_relays
-from swarmp2p.peer.roster_file import RosterFile
 from tests.dataplane.dialing.test_relay_access import ARCHIVE, FOUNDER, TICKET
 
 OLD, NEW = (RelayString.of(Key.from_seed(name), [(f"{name}.example", 443)]) for name in ("old", "new"))

@@ -10,10 +10,10 @@ from swarmp2p.control.terms.roster_facts import Revocation
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError, MessageRefused, NotAMember
 from swarmp2p.core.types import Status
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting import member_validator
 from swarmp2p.peer.hosting.seats import MAX_SEATS, SeatList, Seats
 from swarmp2p.peer.hosting.ticket_planning import plan_ticket
-from swarmp2p.peer.roster_file import RosterFile
 
 FOUNDER, SOUTH, EAST, DEVICE = map(Key.from_seed, ["founder", "south", "east", "device"])
 GENESIS = Genesis(FOUNDER.address, bytes(32))

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from swarmp2p import BlockingSwarmPeer, ConfigError
+from swarmp2p.peer.connections.ipfs import kubo_store_factory
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
-from swarmp2p.peer.ipfs import kubo_store_factory
 from tests.cli.in_process import swarmp2p
 from tests.peer.guest_support import real_peers
 from tests.peer.hosting.test_create_and_join import member

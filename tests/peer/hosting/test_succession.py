@@ -8,9 +8,9 @@ from swarmp2p.common.identity import Key
 from swarmp2p.common.table_program import MASKED_SUMS_RULE
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Entry, Origin
+from swarmp2p.peer.files.masking_partners import keep_masking_partners
 from swarmp2p.peer.hosting.succession import waiting_for
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
-from swarmp2p.peer.masking_partners import keep_masking_partners
 
 
 @pytest.mark.parametrize(

@@ -12,11 +12,11 @@ from swarmp2p.control.terms.roster_facts import Admission, Revocation, Withdrawa
 from swarmp2p.core.errors import ConfigError, MessageRefused
 from swarmp2p.core.types import Status
 from swarmp2p.dataplane.dialing.relay_access import RelayPass
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting import admission, invitation_ticket, issued_tickets
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.peer.hosting.ticket_server import NotReadyError, TicketRefusal, TicketServer
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
-from swarmp2p.peer.roster_file import RosterFile
 from tests.core.builders import address, member
 
 FOUNDER = Key.from_seed("founder")

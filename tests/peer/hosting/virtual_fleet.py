@@ -18,12 +18,12 @@ from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.roster_facts import AutomaticRenewal
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import TransactionFailed
-from swarmp2p.peer import proposals
+from swarmp2p.peer.files.roster_file import ROSTER_FILE
 from swarmp2p.peer.hosting import hosted_member
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
-from swarmp2p.peer.roster_file import ROSTER_FILE
 from swarmp2p.peer.startup import OpenedPeerResources
+from swarmp2p.peer.votes import proposals
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_content import MemoryStore
 from tests.peer.hosting.memory_tickets import answer_tickets_in_memory

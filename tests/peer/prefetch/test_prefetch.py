@@ -22,10 +22,10 @@ from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import EventBroadcaster
-from swarmp2p.peer.prefetch import ModelUpdatePrefetcher, PrefetchQuota
-from swarmp2p.peer.record_progress import RecordProgress
 from swarmp2p.peer.round.retention import ContentGarbageCollector
-from swarmp2p.peer.transfer_scheduling import TransferScheduler
+from swarmp2p.peer.state.record_progress import RecordProgress
+from swarmp2p.peer.state.transfer_scheduling import TransferScheduler
+from swarmp2p.peer.transfer.prefetch import ModelUpdatePrefetcher, PrefetchQuota
 from swarmp2p.testing.memory_content import MemoryStore
 from tests.core.builders import CONFIG, HEAD, MERGED, T0, a_store, address, collecting, of, update_of
 

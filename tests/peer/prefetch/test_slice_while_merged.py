@@ -9,7 +9,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.types import Digest, Phase
 from swarmp2p.dataplane.content.exchange import Fetcher, LiveObject
 from swarmp2p.dataplane.content.interface import PartialFileWithOptionalMethods
-from swarmp2p.peer.chain_watcher import ChainWatcher
+from swarmp2p.peer.chain.chain_watcher import ChainWatcher
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from tests.peer.prefetch.slice_while_merged_support import check_agreed
 

@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from swarmp2p.dataplane.content.exchange import Fetcher
-from swarmp2p.peer import prefetch
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
 from swarmp2p.peer.round.merge import ModelSliceMerger
+from swarmp2p.peer.transfer import prefetch
 from tests.peer.prefetch.slice_while_merged_support import check_agreed
 from tests.quick_swarm import REAL_TIME_SETTINGS
 

@@ -4,7 +4,7 @@ import numpy as np
 import trio
 
 from swarmp2p.control.terms.roster import Roster
-from swarmp2p.peer.masking_partners import keep_masking_partners
+from swarmp2p.peer.files.masking_partners import keep_masking_partners
 from tests.quick_swarm import open_quick_swarm
 
 NAMES = ("alice", "bob", "carol", "dave")

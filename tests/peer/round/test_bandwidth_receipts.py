@@ -21,7 +21,7 @@ from swarmp2p.money.bandwidth_receipts import (
     sign_transfer_receipt,
 )
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.round.bandwidth_receipts import (
     MAX_RECEIPT_AMOUNT_PER_ROUND_DATA_BYTE,
     MAX_RECEIPT_MESSAGES_PER_ROUND,

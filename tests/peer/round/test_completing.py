@@ -10,8 +10,8 @@ from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.exchange import ContentServer, Fetcher
 from swarmp2p.dataplane.content.interface import store_with_fallback_methods
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, hash_bytes, slice_digest
-from swarmp2p.peer.model_files import MergedChunkSourceTracker
 from swarmp2p.peer.round.assemble import ModelAssembler, _MergedModelLayout
+from swarmp2p.peer.state.model_files import MergedChunkSourceTracker
 from swarmp2p.testing.memory_content import MemoryStore
 from tests.core.builders import a_store
 from tests.dataplane.content.wire import ORIGIN, Memory, pattern

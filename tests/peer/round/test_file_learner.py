@@ -8,7 +8,7 @@ import pytest
 import trio
 from safetensors.numpy import load_file, save_file
 
-from swarmp2p.peer.model_files import ScratchFiles
+from swarmp2p.peer.state.model_files import ScratchFiles
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import run_all
 from tests.peer.memory_swarm_support import SEED, check_agreed

@@ -17,12 +17,12 @@ from swarmp2p.core.capacity import Capacity
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.exchange import Fetcher
-from swarmp2p.peer.capacity_exchange import CapacityExchange
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.model_files import in_progress_merge_slice_id
-from swarmp2p.peer.prefetch import ModelSliceStreamer
+from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
 from swarmp2p.peer.round.merge import ModelSliceMerger
+from swarmp2p.peer.state.model_files import in_progress_merge_slice_id
 from swarmp2p.peer.swarm_peer import SwarmPeer
+from swarmp2p.peer.transfer.prefetch import ModelSliceStreamer
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
 from swarmp2p.testing.memory_swarm import MemorySwarm
 from tests.peer.swarm_support import Average

@@ -16,8 +16,8 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.content.exchange.client import ChunkDownloadScheduler
 from swarmp2p.ml.merge.tensors import write_weights
-from swarmp2p.peer import prefetch
 from swarmp2p.peer.round.transactions import TransactionSender
+from swarmp2p.peer.transfer import prefetch
 from swarmp2p.testing.local_swarm import local_draft
 from tests.long_runs import long_cases
 from tests.quick_swarm import open_quick_swarm

@@ -19,7 +19,7 @@ from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.dataplane.network.libp2p_stream import ProtocolRefusedError
 from swarmp2p.dataplane.network.tls_endpoint_info import TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID
-from swarmp2p.peer.transfers import TlsConnectionManager, open_tls_connection_manager
+from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
 from tests.dataplane.content.wire import pattern
 
 

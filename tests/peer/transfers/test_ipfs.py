@@ -15,7 +15,7 @@ from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.kubo import KuboStore
 from swarmp2p.dataplane.content.unixfs import cid, hash_file
 from swarmp2p.dataplane.network.host import open_host
-from swarmp2p.peer.ipfs import run_bitswap_service
+from swarmp2p.peer.connections.ipfs import run_bitswap_service
 from swarmp2p.testing.memory_swarm import run_all
 from tests.dataplane.content.wire import pattern
 from tests.peer.swarm_support import Average

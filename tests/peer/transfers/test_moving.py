@@ -9,7 +9,7 @@ from trio.abc import Clock
 
 from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.core.types import Address
-from swarmp2p.peer.chain_watcher import OWN_MULTIADDR_CHECK_INTERVAL, publish_own_multiaddr_changes
+from swarmp2p.peer.chain.chain_watcher import OWN_MULTIADDR_CHECK_INTERVAL, publish_own_multiaddr_changes
 
 ME, OTHER = b"m" * 20, b"o" * 20
 

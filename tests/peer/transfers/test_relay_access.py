@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from swarmp2p.common.open_file_limit import raise_open_file_limit
-from swarmp2p.peer.relay_access import compute_relay_limits_for_bandwidth
+from swarmp2p.peer.connections.relay_access import compute_relay_limits_for_bandwidth
 
 
 @pytest.fixture

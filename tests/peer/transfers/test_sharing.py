@@ -7,7 +7,7 @@ import pytest
 
 from swarmp2p.core.merge_plan import plan_merge
 from swarmp2p.core.model_slices import slices_assigned_to_member
-from swarmp2p.peer.transfer_scheduling import select_chunks_to_fetch_from_author
+from swarmp2p.peer.state.transfer_scheduling import select_chunks_to_fetch_from_author
 
 K, CHUNKS_PER_SLICE = 4, 12
 

@@ -8,7 +8,7 @@ import trio.testing
 from trio.testing import MockClock
 
 from swarmp2p.core.types import CHUNK_SIZE
-from swarmp2p.peer.transfer_scheduling import (
+from swarmp2p.peer.state.transfer_scheduling import (
     FAST_LINK_BYTES_PER_SECOND,
     MAX_CONCURRENT_TRANSFERS,
     MIN_CHUNKS_TO_DETECT_FAST_LINK,

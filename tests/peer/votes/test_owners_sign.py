@@ -9,7 +9,7 @@ from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore
 from swarmp2p.core.types import StopReason, VoteKind
-from swarmp2p.peer import proposals
+from swarmp2p.peer.votes import proposals
 from swarmp2p.testing.memory_content import MemoryStore
 from tests.peer.memory_swarm_support import learners
 from tests.peer.votes.passing_on_support import Members, with_members

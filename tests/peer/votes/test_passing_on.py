@@ -19,8 +19,8 @@ from swarmp2p.core.messages import Vote
 from swarmp2p.core.types import NO_ADDRESS, Phase, Status, StopReason, VoteKind
 from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.dataplane.network.messages import encode_invitation_or_vote
-from swarmp2p.peer import proposals as papers_module
-from swarmp2p.peer.proposals import MAX_PROPOSALS_PER_MEMBER
+from swarmp2p.peer.votes import proposals as papers_module
+from swarmp2p.peer.votes.proposals import MAX_PROPOSALS_PER_MEMBER
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import NAMES
@@ -180,7 +180,7 @@ async def test_invitations_are_not_cosigned_by_default_even_for_observers(tmp_pa
 
 
 async def test_expired_member_is_disconnected_until_renewal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmp2p.peer.chain_watcher.MEMBER_MULTIADDR_REFRESH_INTERVAL", 0.2)
+    monkeypatch.setattr("swarmp2p.peer.chain.chain_watcher.MEMBER_MULTIADDR_REFRESH_INTERVAL", 0.2)
 
     async def test(members: Members) -> None:
         swarm, dave = members.swarm, members.swarm.keys["dave"].address

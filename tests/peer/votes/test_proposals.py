@@ -13,8 +13,8 @@ from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.eip712 import signing_digest
 from swarmp2p.core.messages import Invite, Vote
 from swarmp2p.core.types import NO_ADDRESS, Status, VoteKind
-from swarmp2p.peer import proposals as module
-from swarmp2p.peer.proposals import (
+from swarmp2p.peer.votes import proposals as module
+from swarmp2p.peer.votes.proposals import (
     MAX_PENDING_PROPOSALS,
     MAX_PROPOSALS_PER_MEMBER,
     OBSOLETE_PROPOSAL_RETENTION,

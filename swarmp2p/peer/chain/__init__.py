@@ -1,0 +1,1 @@
+"""The background tasks that read the swarm's contract."""

@@ -1,0 +1,250 @@
+"""The latest and the best merged model in a home, which `load_weights` reads without a peer or a network.
+
+Each model is a hard link into the content store, named `KIND-SEQUENCE-DIGEST`, so saving one writes no data. Flushing
+every round to disk would slow down short rounds. An earlier, flushed model stays for the case of a power cut instead.
+"""
+
+import logging
+import math
+import re
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from swarmp2p.common.experiment_names import find_experiment_files
+from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
+from swarmp2p.common.home import SAVED_MODELS_FOLDER
+from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
+from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.core.types import Address, Digest
+from swarmp2p.dataplane.content.unixfs import hash_file
+from swarmp2p.ml.merge.method_tensors import without_method_tensors
+from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
+from swarmp2p.ml.merge.rule import Rule
+from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
+from swarmp2p.ml.merge.weights_description import with_saved_description
+from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
+from swarmp2p.peer.files.model_comparison import explain_worse_model
+
+_log = logging.getLogger(__name__)
+
+ModelKind: TypeAlias = Literal["latest", "best"]
+MODEL_KINDS: tuple[ModelKind, ...] = ("latest", "best")
+FLUSH_INTERVAL = 30.0
+"""The shortest time in seconds between two flushes of a kind of model."""
+_SWARM_FILE = "swarm.json"
+_warned: set[tuple[Path, ModelKind]] = set()
+"""The models of which `load_weights` has warned. An app may load one again after every round."""
+
+
+def parse_model_kind(which: str) -> ModelKind:
+    """Validate the argument `which`, for which "head" means "latest"."""
+    if which not in (*MODEL_KINDS, "head"):
+        raise ConfigError(
+            f'Invalid value for `which`: "{which}".', 'Pass "best" for the best model or "latest" for the latest one.'
+        )
+    return "best" if which == "best" else "latest"
+
+
+def require_array_framework(framework: object) -> None:
+    """Validate the argument `framework`."""
+    if framework not in (None, "numpy", "torch"):
+        raise ConfigError(f"Invalid value for `framework`: {framework!r:.60}.", 'Pass "numpy" or "torch".')
+
+
+def exported_schema(model: ModelFileSchema, rule: Rule) -> ModelFileSchema:
+    """Return a swarm's schema without the state of its merge rule and of the method `auto`."""
+    return without_method_tensors(rule.weights_schema(model))
+
+
+def read_model(path: Path, rule: Rule, framework: ArrayFramework | None) -> dict[str, Any]:
+    """Read a swarm's model into memory, without the merge rule's state, and with tied tensors under all their names."""
+    schema = read_schema(path)
+    if framework is None:
+        framework = "torch" if schema.metadata.get(FRAMEWORK_METADATA_KEY) == "pt" and find_spec("torch") else "numpy"
+    mapped: dict[str, Any] = read_weights(path, framework, exported_schema(schema, rule).by_name())
+    # A mapped array would hold on to its file and a descriptor for as long as the caller keeps it.
+    copies = {name: array.clone() if framework == "torch" else array.copy() for name, array in mapped.items()}
+    return with_saved_description(with_aliases(copies, schema), schema.metadata)
+
+
+def write_exported_model(source: Path, destination: Path, rule: Rule, write_unchanged: Callable[[], None]) -> None:
+    """Write a swarm's model atomically, without the merge rule's state, and with tied tensors under all their names.
+
+    If that changes nothing, `write_unchanged` is called to put the file at `destination`, so that it keeps its CID.
+    """
+    schema = read_schema(source)
+    weights = exported_schema(schema, rule)
+    if weights.head == schema.head and not omitted_aliases(schema):
+        write_unchanged()
+    else:
+        copy_with_aliases(source, destination, weights)
+
+
+class SavedSwarm(NamedTuple):
+    """The swarm of a home's saved models, with the ID of its merge rule."""
+
+    contract: Address
+    rule: str
+
+
+def read_saved_swarm(home: Path) -> SavedSwarm | None:
+    """Return the swarm of a home's saved models, or None if no peer has saved any."""
+    folder = home / SAVED_MODELS_FOLDER
+    state = read_saved_command_state(folder / _SWARM_FILE) if folder.is_dir() else {}
+    return SavedSwarm(bytes.fromhex(state["contract"].removeprefix("0x")), state["rule"]) if state else None
+
+
+class Merge(NamedTuple):
+    """A merged model, with the round that produced it and the number of the swarm's merges while it was the latest."""
+
+    round: int
+    merges: int
+    digest: Digest
+
+
+NO_MERGE = Merge(0, 0, b"")
+
+
+def read_latest_merge(home: Path, contract: Address) -> Merge:
+    """Return the merge whose model a home has saved last for a swarm. Release 0.4.0 did not store it."""
+    for path in (home / SAVED_MODELS_FOLDER).glob(f"merge-{contract.hex()}-*"):
+        with suppress(ValueError):
+            round_, merges, digest = path.name.split("-")[2:]
+            return Merge(int(round_), int(merges), bytes.fromhex(digest))
+    return NO_MERGE
+
+
+def list_saved_models(home: Path, kind: ModelKind) -> list[tuple[Digest, Path]]:
+    """Return the digest and the unverified file of each saved model of a kind, newest first."""
+    paths = _list_newest_first(home / SAVED_MODELS_FOLDER, kind)
+    return [(bytes.fromhex(path.name.rpartition("-")[2]), path) for path in paths]
+
+
+def _list_newest_first(folder: Path, kind: ModelKind) -> list[Path]:
+    paths = (path for path in folder.glob(f"{kind}-*") if re.fullmatch(r"\w+-\d{12}-[0-9a-f]{64}", path.name))
+    return sorted(paths, reverse=True)
+
+
+def explain_worse_saved_model(home: Path, used: Digest) -> str:
+    """Return a warning if `used` is the home's best or latest model, and clearly worse here than the other, or else ""."""
+    latest, best = (list_saved_models(home, kind) for kind in MODEL_KINDS)
+    return explain_worse_model(home, latest[0][0], best[0][0], used) if latest and best else ""
+
+
+def _warn_once_if_worse(home: Path, kind: ModelKind, used: Digest) -> None:
+    if (home, kind) not in _warned and (warning := explain_worse_saved_model(home, used)):
+        _warned.add((home, kind))
+        _log.warning("%s", warning)
+
+
+@simplify_user_facing_errors()
+def load_weights(
+    home: str | Path,
+    which: Literal["latest", "best"] = "latest",
+    *,
+    framework: ArrayFramework | None = None,
+    experiment: str | None = None,
+) -> dict[str, Any]:
+    """Read a merged model from a member's home directory, without a network. A peer may be running there.
+
+    A warning is logged if the model is clearly worse on the member's validation data than the other of the two.
+
+    Args:
+        home: The member's home directory, or the `.safetensors` file of an exported model.
+        which: The "latest" model that the member has received, or the "best" one by the members' reports.
+        framework: "numpy" or "torch". By default, a PyTorch model gives CPU tensors if PyTorch is installed, and any
+            other model gives NumPy arrays.
+        experiment: The name of an earlier experiment in place of the home's current one. A first one without a name
+            is "default".
+
+    Returns:
+        The weights by name, which the caller may keep and change. They carry the model's description, so a learner's
+        `set_weights` refuses them if its columns, classes, vocabulary or adapter settings differ.
+
+    Raises:
+        ContentUnavailable: If the member has not received a merged model yet.
+        ContentCorrupt: If the stored model is damaged, and no earlier one is left.
+        ConfigError: If an argument is invalid.
+
+    Example:
+        ```python
+        model.load_state_dict(swarmp2p.load_weights("state", "best"))
+        ```
+    """
+    kind = parse_model_kind(which)
+    require_array_framework(framework)
+    if Path(home).suffix == ".safetensors" and expand_user(home).is_file():
+        return read_model(expand_user(home), rule_from_id(DEFAULT_RULE_ID), framework)
+    folder = find_experiment_files(expand_user(home), experiment) / SAVED_MODELS_FOLDER
+    swarm = read_saved_swarm(folder.parent)
+    tried = None
+    while swarm and tried != (paths := _list_newest_first(folder, kind)):
+        tried = paths
+        for path in paths:
+            try:
+                if path.name.endswith((digest := hash_file(path).digest).hex()):
+                    _warn_once_if_worse(folder.parent, kind, digest)
+                    return read_model(path, rule_from_id(swarm.rule), framework)
+            except (OSError, RuntimeError):  # PyTorch reports a missing file as a RuntimeError.
+                if path.exists():
+                    raise
+                break  # A running peer has replaced it.
+            _log.warning("Skipping the damaged model %s", path)
+    if tried:
+        raise ContentCorrupt(f"The {kind} model in {folder} is damaged.", "Start the peer, which fetches it again.")
+    raise ContentUnavailable(
+        f"There is no merged model in {folder.parent}.",
+        "Check the path, or run a peer with this home directory until it has received one.",
+    )
+
+
+class SavedModels:
+    """The writer of a home's saved models. Its methods block. It drops those of any other swarm than `contract`."""
+
+    def __init__(self, home: Path, contract: bytes, rule: Rule, *, keeps_fallback: bool) -> None:
+        self._folder = home / SAVED_MODELS_FOLDER
+        self._contract = contract
+        self._keeps_fallback = keeps_fallback
+        self._flushed: dict[ModelKind, tuple[Path | None, float]] = {}
+        swarm = {"contract": f"0x{contract.hex()}", "rule": rule.id}
+        with suppress(ConfigError):  # A damaged file is replaced.
+            if read_saved_command_state(self._folder / _SWARM_FILE) == swarm:
+                return
+        for kind in MODEL_KINDS:
+            self.remove(kind)
+        save_command_state(self._folder / _SWARM_FILE, swarm)
+
+    def save(self, kind: ModelKind, digest: Digest, source: Path) -> None:
+        """Make the stored file `source` the model of this kind."""
+        older = _list_newest_first(self._folder, kind)
+        sequence = int(older[0].name.split("-")[1]) + 1 if older else 0
+        path = self._folder / f"{kind}-{sequence:012}-{digest.hex()}"
+        link_or_copy(source, path, flush=True)
+        fallback, flushed_at = self._flushed.get(kind, (None, -math.inf))
+        if self._keeps_fallback and time.monotonic() >= flushed_at + FLUSH_INTERVAL:
+            fsync_file(path)
+            fsync_directory(self._folder)
+            self._flushed[kind] = path, time.monotonic()
+            fallback = None
+        for outdated in older:
+            if outdated != fallback:
+                outdated.unlink(missing_ok=True)
+
+    def note_merge(self, merge: Merge) -> None:
+        """Say which merge the latest model is. An empty file is renamed for that, so again no data is written."""
+        path = self._folder / f"merge-{self._contract.hex()}-{merge.round}-{merge.merges}-{merge.digest.hex()}"
+        for earlier in [*self._folder.glob("merge-*")]:
+            earlier.replace(path)
+        path.touch()
+
+    def remove(self, kind: ModelKind) -> None:
+        """Delete all models of this kind."""
+        self._flushed.pop(kind, None)
+        for path in _list_newest_first(self._folder, kind):
+            path.unlink(missing_ok=True)

@@ -1,0 +1,104 @@
+"""Announcements of merged models on GossipSub (docs/reference/protocol/network.md, "Model announcements").
+
+An announcement is an untrusted hint. It makes a peer poll the chain, and is reported only once the contract confirms it.
+"""
+
+from dataclasses import dataclass, field
+
+import trio
+
+from swarmp2p import timeouts
+from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.types import NO_ADDRESS, Address, Phase
+from swarmp2p.dataplane.network.messages import decode_model_announcement, encode_model_announcement
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
+
+MERGED_MODELS_TOPIC = "models"
+MAX_TRACKED_MODELS = 64
+"""The number of recent merged models with which announcements are compared."""
+FINAL_MODEL_ANNOUNCERS = 4
+"""The number of members that announce the final model without waiting for their turn, before which they might exit."""
+
+
+@dataclass(frozen=True, slots=True)
+class _MergedModel:
+    """A model that the contract has recorded. `settled` is set once this peer no longer needs to announce it."""
+
+    cid: str
+    settled: trio.Event = field(default_factory=trio.Event)
+
+
+class ModelAnnouncer:
+    """A background task that gossips the CID of each merged model, and polls the chain when another member does."""
+
+    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
+        self._ctx = context
+        self._delivery = delivery
+        self._models: dict[int, _MergedModel] = {}
+        self._unconfirmed: dict[Address, tuple[int, str]] = {}
+        """Each author's latest announcement that was ahead of this peer's view of the chain."""
+        self._polled_in_round: dict[Address, int] = {}
+
+    async def run(self) -> None:
+        """Send and receive announcements until cancelled."""
+        ctx = self._ctx
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._delivery.subscribe, MERGED_MODELS_TOPIC, self._is_valid, self._on_announcement)
+            while True:
+                before = ctx.view
+                await ctx.wait_for_new_view()
+                view = ctx.view
+                if view.merged_rounds > before.merged_rounds:
+                    nursery.start_soon(
+                        self._announce, view.head_round, self._track(view.head_round, ctx.cid(view.head))
+                    )
+
+    def _track(self, round_: int, cid: str) -> _MergedModel:
+        model = self._models[round_] = _MergedModel(cid)
+        if len(self._models) > MAX_TRACKED_MODELS:
+            self._models.pop(min(self._models)).settled.set()
+        for author, announcement in self._unconfirmed.items():
+            self._confirm(author, *announcement)
+        return model
+
+    async def _announce(self, round_: int, model: _MergedModel) -> None:
+        """Announce a model unless another member does so first. The leader may have crashed, or run an old release."""
+        ctx = self._ctx
+        leader = (ctx.leaders_by_round.get(round_) or (NO_ADDRESS,))[0]
+        line = [leader, *(member.address for member in ctx.view.members if member.address != leader)]
+        if ctx.store.me not in line:
+            return
+        turn = line.index(ctx.store.me)
+        if ctx.view.phase is Phase.STOPPED and turn < FINAL_MODEL_ANNOUNCERS:
+            turn = 0
+        with trio.move_on_after(turn * timeouts.adapt(timeouts.MESSAGE)):
+            await model.settled.wait()
+        if not model.settled.is_set():
+            await self._delivery.gossip(MERGED_MODELS_TOPIC, encode_model_announcement(round_, model.cid))
+
+    def _is_valid(self, author: Address, data: bytes) -> bool:
+        try:
+            round_, cid = decode_model_announcement(data)
+        except MessageRefused:
+            return False
+        view = self._ctx.view
+        model = self._models.get(round_)
+        return view.member(author) is not None and (round_ >= view.head_round if model is None else model.cid == cid)
+
+    def _on_announcement(self, author: Address, data: bytes) -> None:
+        round_, cid = decode_model_announcement(data)
+        if round_ in self._models:
+            self._confirm(author, round_, cid)
+            return
+        self._unconfirmed[author] = (round_, cid)
+        own_round = self._ctx.view.round
+        if round_ >= own_round and self._polled_in_round.get(author) != own_round:
+            self._polled_in_round[author] = own_round
+            self._ctx.contract.look()
+
+    def _confirm(self, author: Address, round_: int, cid: str) -> None:
+        model = self._models.get(round_)
+        if model is not None and model.cid == cid and not model.settled.is_set():
+            model.settled.set()
+            self._ctx.emit("announced", round_, cid=cid, author=f"0x{author.hex()}")

@@ -1,0 +1,149 @@
+"""The notices with which a member tells the others why it does not train (docs/reference/protocol/network.md).
+
+A notice only labels its own author, and never affects a round or a count. Members that train normally send none.
+"""
+
+from copy import deepcopy
+
+import trio
+
+from swarmp2p.core.contributions import RoleNotice, TrainingRole
+from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.messages import Hint
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.role_file import KnownRoles
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
+
+ROLE_TOPIC = "role"
+ROLES_BY_CODE: tuple[TrainingRole, ...] = ("trains", "finished", "evaluates", "unchanged", "no_data", "observes")
+MAX_ROUNDS_APART = 4
+"""The rounds by which a notice may be ahead of its receiver's view, or behind that of its sender."""
+MIN_SAVE_INTERVAL = 1.0
+"""Seconds between two writes of the file, however many notices the members send."""
+
+
+def encode_role_notice(notice: RoleNotice) -> bytes:
+    body = bytes([ROLES_BY_CODE.index(notice.role)]) + notice.since.to_bytes(31)
+    return encode_change_notification(Hint(notice.until, body))
+
+
+def decode_role_notice(data: bytes) -> RoleNotice:
+    """Decode an untrusted message, or raise `MessageRefused`."""
+    hint = decode_change_notification(data)
+    since = int.from_bytes(hint.digest[1:])
+    if hint.digest[0] >= len(ROLES_BY_CODE) or not 1 <= since <= hint.round:
+        raise MessageRefused("A member's notice has an unknown role or an invalid round.")
+    return RoleNotice(ROLES_BY_CODE[hint.digest[0]], since, hint.round)
+
+
+class RoleExchange:
+    """A background task that announces this member's role, and stores those of all members in `known`."""
+
+    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
+        self._ctx = context
+        self._delivery = delivery
+        self.known = KnownRoles.read(context.home.path, context.manifest.contract)
+        self._saved = deepcopy(self.known)
+        me = context.view.member(context.store.me)
+        own = None if me is None else self.known.notices.get(me.owner)
+        unchanged_since = own.since if own is not None and own.role == "unchanged" else None
+        context.unchanged_training.resume(unchanged_since, may_have_converged=self.known.may_have_converged)
+
+    async def run(self) -> None:
+        """Exchange notices until cancelled."""
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._announce)
+                nursery.start_soon(self._keep_saving)
+                await self._delivery.subscribe(ROLE_TOPIC, self._is_valid, self._on_message, wakes=False)
+        finally:
+            if self.known != self._saved:
+                self.known.save(self._ctx.home.path, self._ctx.manifest.contract)
+
+    def note_finished(self, key: Address) -> None:
+        """Record a member's "finished" message, which is all that release 0.4.0 sends, unless a notice says more."""
+        view = self._ctx.view
+        member = view.member(key)
+        old = None if member is None else self.known.notices.get(member.owner)
+        if view.phase is not Phase.STOPPED and (old is None or old.role == "finished"):
+            self._note_role(key, "finished")
+
+    def _note_role(self, key: Address, role: TrainingRole, since: int | None = None) -> None:
+        """Record that the member with the node key `key` has `role` in the current round."""
+        view = self._ctx.view
+        if (member := view.member(key)) is None:
+            return
+        old = self.known.notices.get(member.owner)
+        if role == "trains" and (old is None or old.role == role):
+            return
+        since = min(since or view.round, view.round)
+        if old is not None and old.role == role:
+            since = min(since, old.since)
+        self.known.notices[member.owner] = RoleNotice(role, since, view.round)
+
+    def _is_valid(self, author: Address, data: bytes) -> bool:
+        try:
+            notice = decode_role_notice(data)
+        except MessageRefused:
+            return False
+        view = self._ctx.view
+        return notice.until <= view.round + MAX_ROUNDS_APART and view.member(author) is not None
+
+    def _on_message(self, author: Address, data: bytes) -> None:
+        if (member := self._ctx.view.member(author)) is None:
+            return
+        notice = decode_role_notice(data)
+        old = self.known.notices.get(member.owner)
+        if old is None or (notice != old and notice.until >= old.until):
+            self.known.notices[member.owner] = notice
+            self._ctx.notify_change()
+
+    def _note_own_role(self) -> None:
+        ctx = self._ctx
+        me = ctx.store.me
+        update = ctx.store.draft or ctx.store.update
+        detector = ctx.unchanged_training
+        if not ctx.trains:
+            self._note_role(me, "observes")
+        elif ctx.learner.capabilities.only_evaluates:
+            self._note_role(me, "evaluates")
+        elif ctx.store.sits_out_until is not None:
+            if not ctx.store.pace:  # With a pace, this is normal, and would cost each device a message per round.
+                self._note_role(me, "no_data")
+        elif detector.unchanged_since is not None:
+            # With secure aggregation, whoever knows this member's update could subtract it from the sum.
+            if not ctx.config.mask_group:
+                self._note_role(me, "unchanged", detector.unchanged_since)
+        elif update is not None and update.base == ctx.view.head:
+            self._note_role(me, "trains" if update.trained else "finished")
+
+    async def _announce(self) -> None:
+        ctx = self._ctx
+        sent = None
+        reached = frozenset[Address]()
+        while True:
+            me = ctx.view.member(ctx.store.me)
+            if me is not None and not me.is_observer:
+                if ctx.view.phase is not Phase.STOPPED:
+                    self._note_own_role()
+                self.known.may_have_converged = ctx.unchanged_training.may_have_converged
+                notice = self.known.notices.get(me.owner)
+                if notice is not None and ctx.view.round <= notice.until + MAX_ROUNDS_APART:
+                    connected = ctx.online_members()
+                    if notice != sent or connected - reached:
+                        self._delivery.send(ROLE_TOPIC, encode_role_notice(notice))
+                    sent = notice
+                    reached = connected
+            await ctx.wait_for_change()
+
+    async def _keep_saving(self) -> None:
+        ctx = self._ctx
+        while True:
+            while self.known == self._saved:
+                await ctx.wait_for_change()
+            snapshot = deepcopy(self.known)
+            await trio.to_thread.run_sync(snapshot.save, ctx.home.path, ctx.manifest.contract)
+            self._saved = snapshot
+            await trio.sleep(MIN_SAVE_INTERVAL)

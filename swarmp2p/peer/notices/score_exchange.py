@@ -1,0 +1,102 @@
+"""The exchange of validation scores between members, from which each derives its vote on the head.
+
+A member sends its comparison as soon as it has validated a merged model, and votes with its next update, so the
+messages travel while it trains (docs/reference/protocol.md, section 9). In a swarm that shares only votes, a message
+says no more than best so far, better, unchanged or worse.
+"""
+
+import logging
+
+import trio
+
+from swarmp2p import timeouts
+from swarmp2p.core.best_model import ScoreComparison, VotingRule, find_outlier
+from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.model_votes import (
+    SCORE_TIMEOUT,
+    awaited_comparisons,
+    cast_vote,
+    is_current_comparison,
+    should_send_comparison,
+    usable_comparisons,
+)
+from swarmp2p.core.types import Address, ValidationReportFlag
+from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_score_comparison
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.status.score_warnings import describe_outlier
+
+_log = logging.getLogger(__name__)
+
+SCORES_TOPIC = "scores"
+RESEND_INTERVAL = 1.0
+"""Seconds after which a waiting member sends its comparison again to the members that lack it."""
+
+
+class ScoreExchange:
+    """The service that shares this member's comparisons with the best model, and collects those of the others."""
+
+    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
+        self._ctx = context
+        self._delivery = delivery
+        self._last_sent: ScoreComparison | None = None
+        self._has_warned = False
+        # A custom control layer need not say how its swarm was founded.
+        was_founded_strict = getattr(context.contract, "has_strict_votes", False)
+        self._rule = VotingRule(
+            context.config.f, was_founded_strict or not context.rule.OF_THE_MEAN, context.manifest.only_votes
+        )
+
+    async def run(self) -> None:
+        """Receive the other members' comparisons until cancelled."""
+        await self._delivery.subscribe(SCORES_TOPIC, self._is_valid, self._on_comparison, wakes=False)
+
+    def _is_valid(self, author: Address, data: bytes) -> bool:
+        try:
+            comparison = decode_score_comparison(data)
+        except MessageRefused:
+            return False
+        return self._ctx.view.member(author) is not None and is_current_comparison(self._ctx.view, comparison)
+
+    def _on_comparison(self, author: Address, data: bytes) -> None:
+        if author != self._ctx.store.me:
+            self._record(author, self._rule.limit(decode_score_comparison(data)))
+            self._ctx.notify_change()
+
+    def share(self, gain: float | None, loss: float, *, is_record: bool) -> None:
+        """Record this member's `gain` of the head over the best model, and send it if the others need it."""
+        view = self._ctx.view
+        store = self._ctx.store
+        own = ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight), loss)
+        self._record(store.me, self._rule.disclose(own, is_record=is_record))
+
+    def _record(self, author: Address, comparison: ScoreComparison) -> None:
+        store = self._ctx.store
+        store.comparisons[author] = comparison
+        if store.comparisons.get(store.me) != self._last_sent:
+            self._send()
+
+    def _send(self) -> None:
+        ctx = self._ctx
+        own = ctx.store.comparisons.get(ctx.store.me)
+        if own is not None and should_send_comparison(ctx.view, ctx.store, ctx.config, self._last_sent):
+            self._last_sent = own
+            self._delivery.send(SCORES_TOPIC, encode_score_comparison(own))
+
+    async def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
+        """Wait briefly for the others' comparisons, and return the `flags` of this member's report with its vote."""
+        ctx = self._ctx
+        own = ctx.store.comparisons.get(ctx.store.me)
+        if own is not None and self._rule.follows_own_score(own):
+            return flags
+        with trio.move_on_after(timeouts.adapt(SCORE_TIMEOUT)):
+            while flags and awaited_comparisons(ctx.view, ctx.store):
+                with trio.move_on_after(timeouts.adapt(RESEND_INTERVAL)) as interval:
+                    await ctx.wait_for_change()
+                if interval.cancelled_caught:
+                    self._send()
+                    ctx.notify_change()  # The main loop then checks which members are offline.
+        if not self._has_warned and find_outlier(usable_comparisons(ctx.view, ctx.store)) == ctx.store.me:
+            self._has_warned = True
+            _log.warning("%s", describe_outlier("this member's validation data", ctx.manifest.metric))
+        return cast_vote(ctx.view, ctx.store, self._rule, flags)

@@ -1,0 +1,104 @@
+"""A peer's count of the members' contributions, and its warnings about sites whose data is missing from the model."""
+
+import logging
+from collections.abc import Sequence
+from copy import deepcopy
+
+import trio
+
+from swarmp2p.control.audit.record_tally import RecordTally
+from swarmp2p.control.chain.contract import SwarmContract
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.contract_events import SwarmContractEvent
+from swarmp2p.core.contributions import Contribution, describe_shortfall
+from swarmp2p.core.merge_tally import MergeTally, tally_events
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.role_file import KnownRoles
+
+_log = logging.getLogger(__name__)
+
+
+class ContributionTracker:
+    """A background task that follows the local record, so that it sends the chain no requests during the rounds."""
+
+    def __init__(self, context: Context, roles: KnownRoles) -> None:
+        self._ctx = context
+        self._roles = roles
+        self._record = RecordTally(context.home.path, context.manifest, saves=True)
+        self._lock = trio.Lock()
+        self._counted_events = 0
+        self._completed_round = 0
+        self._head_round_at_start = context.view.head_round
+        self._logged: set[tuple[str, str]] = set()
+        self.tally: MergeTally | None = None
+        """The latest count. It is replaced and never changed, because other threads read it."""
+
+    def list_contributions(self) -> tuple[Contribution, ...]:
+        """Return the contributions to the head, or none if they are unknown. Any thread may call this."""
+        ctx = self._ctx
+        tally = self.tally
+        if tally is None or tally.head_round != ctx.view.head_round:
+            return ()
+        return self._roles.list_contributions(tally, ctx.manifest, ctx.member_names())
+
+    async def run(self) -> None:
+        """Count each new merge, until cancelled."""
+        ctx = self._ctx
+        counted_round = 0
+        while True:
+            view = ctx.record.view if isinstance(ctx.contract, SwarmContract) else ctx.view
+            if view is None or view.head_round == counted_round:
+                await ctx.wait_for_change()
+            else:
+                counted_round = view.head_round
+                await self._count(view, asks_chain=False)
+
+    async def complete(self) -> None:
+        """Count up to the head, even if the record lacks the last rounds."""
+        view = self._ctx.view
+        if view.round != self._completed_round:  # A chain that does not answer delays the exit only once.
+            await self._count(view, asks_chain=True)
+            self._completed_round = view.round
+
+    async def _count(self, view: View, *, asks_chain: bool) -> None:
+        contract = self._ctx.contract
+        async with self._lock:
+            if view.round <= self._completed_round:  # The record lags behind the complete count.
+                return
+            if isinstance(contract, SwarmContract):
+                self.tally = await self._record.read(view, contract.rpc if asks_chain else None)
+            elif hasattr(contract, "history"):  # A custom control layer has no record, and need not have this method.
+                self._count_history(*await contract.history())
+            self._log_shortfalls()
+
+    def _count_history(self, view: View, events: Sequence[SwarmContractEvent]) -> None:
+        tally = deepcopy(self.tally) or MergeTally()
+        tally.add(events[self._counted_events :])
+        tally.return_to(view.head_round)
+        self._counted_events = len(events)
+        self.tally = tally_events(events, view.head_round) if tally.is_stale else tally
+
+    def _log_shortfalls(self) -> None:
+        ctx = self._ctx
+        me = ctx.view.member(ctx.store.me)
+        for each in self._roles.list_contributions(self.tally, ctx.manifest, ctx.member_names()):
+            if not each.describe_role() or (each.address, each.role) in self._logged:
+                continue
+            if each.role == "finished" and self.tally and self.tally.head_round <= self._head_round_at_start:
+                continue  # The swarm may have been reopened, so that the member trains again.
+            self._logged.add((each.address, each.role))
+            is_own = me is not None and each.address == f"0x{me.owner.hex()}"
+            if each.role == "unchanged" and is_own:
+                ctx.unchanged_training.warn(each.since_round or 1)
+            elif warning := describe_shortfall(each):
+                shares = each.is_mostly_missing and each.describe_shares()
+                _log.warning("%s%s Check that member's log.", warning, f" It has {shares}." if shares else "")
+            elif each.role == "finished" and not is_own and not ctx.learner.capabilities.shares_statistics:
+                _log.warning(
+                    "%s has finished training, so the rounds from %d on learn nothing new from its data. If it "
+                    "trains for a number of epochs, let it train until the swarm stops instead.",
+                    each.name,
+                    each.since_round,
+                )
+            else:
+                _log.info("%s", each)

@@ -1,0 +1,239 @@
+"""The merged models as an application gets them: exported to a file, yielded one by one, or saved in the home."""
+
+import logging
+import math
+import os
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import trio
+from multiformats import CID
+
+from swarmp2p.common.forks import require_same_process
+from swarmp2p.core.errors import ContentUnavailable, SwarmError
+from swarmp2p.core.round_rules import best_model, round_of_best_model
+from swarmp2p.core.types import Digest
+from swarmp2p.dataplane.content.unixfs import cid
+from swarmp2p.ml.merge.tensors import ArrayFramework
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.events import BestModel, MergedModel
+from swarmp2p.peer.files.model_comparison import explain_worse_model
+from swarmp2p.peer.files.saved_models import (
+    MODEL_KINDS,
+    Merge,
+    ModelKind,
+    SavedModels,
+    read_model,
+    write_exported_model,
+)
+from swarmp2p.peer.round.retention import LARGE_MODEL_BYTES
+
+_log = logging.getLogger(__name__)
+ItemT = TypeVar("ItemT")
+
+SAVE_RETRY_DELAY = 30.0
+"""Seconds before a model that could not be fetched or saved is tried again."""
+
+
+class ModelVersion(NamedTuple):
+    """A model and the round that merged it, which is 0 for the initial model."""
+
+    digest: Digest
+    round: int
+
+
+class MergedModels:
+    """The latest and the best model of a peer's swarm. `is_over` returns whether no further model is expected."""
+
+    def __init__(self, context: Context, is_over: Callable[[], bool]) -> None:
+        self.is_over = is_over
+        self.use(context)
+
+    def use(self, context: Context) -> None:
+        """Continue with the models of another swarm. Iterators continue once they are woken."""
+        self._ctx = context
+        self._manifest = context.manifest
+        self._rule = context.rule
+        self._is_saving = False
+        self._files: SavedModels | None = None
+        self._saved: dict[ModelKind, ModelVersion] = {}
+        self._save_lock = trio.Lock()
+        self._retry_at = -math.inf
+        self._last_warning = ""
+
+    def current(self, kind: ModelKind) -> ModelVersion:
+        view = self._ctx.view
+        contracts = self._ctx.config.contracts
+        if kind == "best":
+            return ModelVersion(best_model(view, contracts), round_of_best_model(view, contracts))
+        return ModelVersion(view.head, view.head_round)
+
+    def is_trained(self, model: ModelVersion) -> bool:
+        """Return whether a model was merged, in this swarm or in the one from which it started."""
+        return bool(model.round or self._ctx.origin.source)
+
+    def has_arrived(self, model: ModelVersion) -> bool:
+        """Return False while the round itself is still fetching a model, so that it is not fetched twice."""
+        if self._ctx.trains and self._ctx.learner.weights_form is None:  # `read` needs the learner's array type.
+            return False
+        return model.digest != self._ctx.view.head or model.digest in self._ctx.store.held
+
+    def next_change_event(self) -> trio.Event:
+        return self._ctx.next_change_event()
+
+    def cid(self, model: ModelVersion) -> CID:
+        return cid(model.digest, self._manifest.size)
+
+    async def fetch(self, model: ModelVersion) -> None:
+        """Fetch a model from the other members unless it is stored."""
+        if not await trio.to_thread.run_sync(self._ctx.content.has, model.digest):
+            await self._ctx.fetcher.fetch_file(model.digest, self._manifest.size)
+
+    def explain_worse_model(self, used: Digest | None = None) -> str:
+        """Say which model is clearly worse for this member than the other, or return "". With `used`, it must be that one."""
+        return explain_worse_model(
+            self._ctx.home.path, self.current("latest").digest, self.current("best").digest, used
+        )
+
+    def export(self, destination: Path, model: ModelVersion) -> BestModel:
+        """Write a stored model atomically, without the merge rule's state, and with tied tensors under all their names.
+
+        This call blocks, and also works after the peer is closed.
+        """
+        content = self._ctx.content
+        copy_unchanged = partial(content.export, model.digest, destination)
+        write_exported_model(content.path(model.digest), destination, self._rule, copy_unchanged)
+        if (warning := self.explain_worse_model(model.digest)) and warning != self._last_warning:
+            self._last_warning = warning
+            _log.warning("%s", warning)
+        return BestModel(self.cid(model), self._ctx.origin.earlier_rounds + model.round, destination)
+
+    def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:
+        """Read a stored model into memory. This call blocks."""
+        if framework is None and isinstance(form := self._ctx.learner.weights_form, str):
+            framework = form
+        weights = read_model(self._ctx.content.path(model.digest), self._rule, framework)
+        return MergedModel(self.cid(model), self._ctx.origin.earlier_rounds + model.round, weights)
+
+    # For `load_weights`
+
+    async def keep_saving(self) -> None:
+        """Save each new model in the home, until cancelled."""
+        self._is_saving = True
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_fetching_best)
+            while True:
+                changed = self.next_change_event()
+                await self.save()
+                with trio.move_on_at(self._retry_at if self._retry_at > trio.current_time() else math.inf):
+                    await changed.wait()
+
+    async def _keep_fetching_best(self) -> None:
+        """Fetch a best model from before this member's time, which no round needs."""
+        while True:
+            changed = self.next_change_event()
+            if not await self.save_best():
+                await trio.sleep(SAVE_RETRY_DELAY)
+            await changed.wait()
+
+    async def save_best(self) -> bool:
+        """Fetch and save the best model once the latest one has arrived. Return False if no member has provided it."""
+        best = self.current("best")
+        if (
+            self._is_saving
+            and best.round
+            and best != self._saved.get("best")
+            and self.has_arrived(self.current("latest"))
+        ):
+            try:
+                await self.fetch(best)
+            except SwarmError as error:
+                _log.info("Could not fetch the best model: %s", error)
+                return False
+            await self.save()
+        return True
+
+    async def save(self) -> None:
+        """Bring the models in the home up to date with those that are stored. A failure never stops the peer."""
+        if not self._find_unsaved():
+            return
+        async with self._save_lock:
+            try:
+                if unsaved := self._find_unsaved():
+                    await trio.to_thread.run_sync(self._write, unsaved, self._ctx.view.merged_rounds)
+            except (SwarmError, OSError) as error:
+                if unsaved.items() <= self._find_unsaved().items():  # Otherwise, a newer model has replaced it.
+                    _log.warning("Could not save the merged model for load_weights(): %s (retrying)", error)
+                    self._retry_at = trio.current_time() + SAVE_RETRY_DELAY
+
+    def _find_unsaved(self) -> dict[ModelKind, ModelVersion]:
+        if not self._is_saving or trio.current_time() < self._retry_at:
+            return {}
+        models = {kind: self.current(kind) for kind in MODEL_KINDS}
+        return {
+            kind: model for kind, model in models.items() if model != self._saved.get(kind) and self.has_arrived(model)
+        }
+
+    def _write(self, models: dict[ModelKind, ModelVersion], merges: int) -> None:
+        content = self._ctx.content
+        self._files = self._files or SavedModels(
+            self._ctx.home.path,
+            self._manifest.contract,
+            self._rule,
+            keeps_fallback=self._manifest.size < LARGE_MODEL_BYTES,
+        )
+        for kind, model in models.items():
+            if not self.is_trained(model):  # The members may have rolled back to the initial model.
+                self._files.remove(kind)
+            elif content.has(model.digest):
+                self._files.save(kind, model.digest, content.path(model.digest))
+            else:
+                continue
+            if kind == "latest":
+                self._files.note_merge(Merge(model.round, merges, model.digest))
+            self._saved[kind] = model
+
+
+class ModelIterator(AsyncIterator[ItemT]):
+    """An async iterator over the current merged model of one kind and its successors, as the blocking `load` returns them.
+
+    Nothing is queued, so a slow consumer gets the newest model next, and no round waits for it.
+    """
+
+    def __init__(self, models: MergedModels, kind: ModelKind, load: Callable[[ModelVersion], ItemT]) -> None:
+        self._models = models
+        self._kind: ModelKind = kind
+        self._load = load
+        self._last_yielded: Digest | None = None
+        self._owner = os.getpid()
+
+    async def __anext__(self) -> ItemT:
+        require_same_process(self._owner)
+        models = self._models
+        while True:
+            changed = models.next_change_event()
+            model = models.current(self._kind)
+            # After a rollback to the initial model, that one replaces the model which the members have withdrawn.
+            if (
+                (models.is_trained(model) or self._last_yielded)
+                and model.digest != self._last_yielded
+                and models.has_arrived(model)
+            ):
+                try:
+                    await models.fetch(model)
+                    await models.save()
+                    item = await trio.to_thread.run_sync(self._load, model)
+                except (ContentUnavailable, OSError, RuntimeError):
+                    if model == models.current(self._kind):
+                        raise
+                    continue  # A newer model has replaced it in the meantime.
+                self._last_yielded = model.digest
+                return item
+            if models.is_over():
+                raise StopAsyncIteration
+            await changed.wait()
+
+    async def aclose(self) -> None:
+        """Do nothing. This exists for callers that close their iterators."""

@@ -1,0 +1,1 @@
+"""Relays on machines that are not members."""

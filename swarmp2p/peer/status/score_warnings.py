@@ -1,0 +1,171 @@
+"""Warnings about a member's validation scores of the merged models, for peers and simulations."""
+
+import logging
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, describe_reversed_direction, known_direction
+from swarmp2p.core.best_model import MAX_LOSS_RATIO, score_gain
+from swarmp2p.peer.files.model_comparison import ModelComparison
+
+_log = logging.getLogger(__name__)
+
+LARGE_DROP = 0.25
+"""The drop from which a positive score is far worse than another. For a score above 1, it is a fraction of that score."""
+LARGE_LOSS_INCREASE = 0.5
+"""The relative increase from which a loss is far worse than another. A negative score counts as a negated loss."""
+MIN_LOSS_JUMP_IN_RANGES = 20
+"""The multiple of its recent range by which a loss must jump to have collapsed, because a loss has no natural scale."""
+REMEMBERED_SCORES = 5
+"""The number of recent scores, all of which must be far better than a collapsed one, so that a swing is no collapse."""
+MIN_SCORES_BEFORE_COLLAPSE = 3
+"""The number of positive scores that suffices. A loss needs all remembered ones, to have a range."""
+MERGES_BEFORE_LOCAL_MODEL_EVALUATION = 10
+"""The number of merges after which the learner's local model is validated once, for comparison.
+
+By then, the merged model should be close to it, even if the members' data differ greatly.
+"""
+
+
+class ScoreMonitor:
+    """A record of one member's recent scores, which warns if they collapse or only decline.
+
+    It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning.
+    `is_project` says that the name may be the "loss" of a new project's draft, although the script returns an accuracy.
+    """
+
+    def __init__(
+        self, metric: Metric, subject: str = "this member's validation data", *, is_project: bool = False
+    ) -> None:
+        self._metric = metric
+        self._subject = subject
+        self._scores = deque[float](maxlen=REMEMBERED_SCORES)
+        self._first: float | None = None
+        self._first_round = 0
+        self._largest_magnitude = 0.0
+        self._is_drafted_loss = is_project and metric.name == "loss"
+        is_guess = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
+        self._may_be_reversed = is_guess or self._is_drafted_loss
+        """Whether the direction is a default, and the swarm's best model is one of the first two seen."""
+        self._doubted_best_round: int | None = None
+        """The round of the best model when this monitor warned that the direction may be reversed."""
+        if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
+            _log.warning("%s", warning)
+
+    def is_collapse(self, score: float) -> bool:
+        """Return whether the next `score` is far worse than the recent ones, and falls far faster than they did."""
+        if len(self._scores) < MIN_SCORES_BEFORE_COLLAPSE:
+            return False
+        if self._is_loss(self._scores[-1]):
+            jump = min(self._gain(earlier, score) for earlier in self._scores)
+            is_sudden = jump > MIN_LOSS_JUMP_IN_RANGES * (max(self._scores) - min(self._scores))
+            return is_sudden and len(self._scores) == REMEMBERED_SCORES and self._is_far_worse(score, self._scores[-1])
+        is_sudden = all(
+            self._gain(score, self._scores[-1]) < 2 * self._gain(new, old) for old, new in pairwise(self._scores)
+        )
+        return is_sudden and all(self._is_far_worse(score, earlier) for earlier in self._scores)
+
+    def add(self, round_: int, score: float, best_round: int, best: float | None, suspects: Sequence[str] = ()) -> None:
+        """Record the score of a round's merged model, and warn about it if necessary.
+
+        Args:
+            round_: The round that produced the model.
+            score: The model's score.
+            best_round: The round of the swarm's best model so far.
+            best: That model's score on the same data, if it is known. If that has fallen too, the data
+                has changed, and the model has not collapsed.
+            suspects: The members that are known to have sent an oversized update in that round.
+        """
+        if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
+            self._warn_of_collapse(round_, score, suspects)
+            self._may_be_reversed = False
+        self._scores.append(score)
+        self._largest_magnitude = max(self._largest_magnitude, abs(score))
+        self._check_direction(round_, score, best_round)
+
+    def add_doubt(self, comparison: ModelComparison | None, best_round: int) -> ModelComparison | None:
+        """Keep a comparison from recommending a best model that may owe its place to a reversed direction."""
+        is_doubted = comparison is not None and comparison.worse == "latest" and best_round == self._doubted_best_round
+        return replace(comparison, doubts_direction=True) if comparison and is_doubted else comparison
+
+    def _gain(self, score: float, reference: float) -> float:
+        return score_gain(score, reference, maximize=self._metric.maximize)
+
+    def _is_loss(self, score: float) -> bool:
+        return not self._metric.maximize or score <= 0
+
+    def _is_far_worse(self, score: float, reference: float) -> bool:
+        drop = -self._gain(score, reference)
+        if not self._is_loss(reference):
+            return drop >= LARGE_DROP * max(1.0, reference)
+        # A loss near zero can multiply without harm, so it must also lose a tenth of its progress.
+        return drop > max(LARGE_LOSS_INCREASE * abs(reference), self._largest_magnitude / 10)
+
+    def _warn_of_collapse(self, round_: int, score: float, suspects: Sequence[str]) -> None:
+        cause = (
+            f"In that round, the update of {' and '.join(suspects)} was far larger than usual. Check the data there."
+            if suspects
+            else "Check the members' data for an extreme value or another unit, and their learning rates."
+        )
+        _log.warning(
+            "Round %d: the merged model's %s on %s has collapsed from %.3g to %.3g. %s Until it recovers, use the best "
+            "model instead of the latest one. See docs/concepts/aggregation.md#oversized-updates",
+            round_,
+            self._metric.name,
+            self._subject,
+            self._scores[-1],
+            score,
+            cause,
+        )
+
+    def _check_direction(self, round_: int, score: float, best_round: int) -> None:
+        if self._first is None:
+            self._first = score
+            self._first_round = round_
+        self._may_be_reversed &= self._first_round <= best_round <= self._first_round + 1  # A loss may rise once.
+        self._may_be_reversed &= not self._is_drafted_loss or 0 <= score <= 1
+        if not self._may_be_reversed or len(self._scores) < REMEMBERED_SCORES or self._gain(score, self._first) >= 0:
+            return
+        steps = [self._gain(new, old) for old, new in pairwise(self._scores)]
+        declines = sum(step < 0 for step in steps)
+        has_fallen_far = -self._gain(score, self._first) >= LARGE_DROP * abs(self._first)
+        if declines == len(steps) or (declines == len(steps) - 1 and has_fallen_far):
+            self._may_be_reversed = False
+            self._doubted_best_round = best_round
+            _log.warning(
+                "The metric on %s keeps getting worse, from %.3g to %.3g, so an early model may remain the best. The "
+                "swarm calls it %r, and takes %s values as better. If that is wrong, start a new swarm with the "
+                "metric's name in `metric` and with maximize=%s, or set name and direction under [metric] in the draft.",
+                self._subject,
+                self._first,
+                score,
+                self._metric.name,
+                "higher" if self._metric.maximize else "lower",
+                not self._metric.maximize,
+            )
+
+
+def describe_outlier(subject: str, metric: Metric) -> str:
+    """Return the warning for a member that `find_outlier` has named. `subject` names its validation data."""
+    return (
+        f"The {metric.name} on {subject} is more than {MAX_LOSS_RATIO} times as bad as at any other member, so it does not "
+        "count toward the best model while that lasts. Check that data for an extreme value or another unit."
+    )
+
+
+def warn_if_merged_model_much_worse(local: float | None, merged: float | None, metric: Metric) -> None:
+    """Log a warning if the merged model is much worse on this member's test data than its local model was."""
+    if local is None or merged is None or not metric.maximize or local > 1 or merged < 0 or local - merged < LARGE_DROP:
+        return
+    _log.warning(
+        "After %d rounds, the global model's %s on this member's test data is %.2f, while the local model "
+        "reached %.2f. Check whether this site's data covers only a few kinds of samples, or whether its "
+        "labels, units or columns differ in meaning from those of other sites. See docs/guides/training/tabular-data.md",
+        MERGES_BEFORE_LOCAL_MODEL_EVALUATION,
+        metric.name,
+        merged,
+        local,
+    )

@@ -1,0 +1,1 @@
+"""Downloads that start before a round needs them."""

@@ -1,0 +1,1 @@
+"""The proposals that members sign together, including the one to stop."""

@@ -1,0 +1,232 @@
+"""Automatic stop of a swarm once all members have finished training (docs/reference/protocol.md, section 9).
+
+A member that has finished training announces this in each round. A finished member that hears the same from all others
+signs a ballot to stop. A swarm is therefore never stopped while a member is still training. If some members cannot vote
+or do not announce it, as with earlier releases, the rounds continue until the last one. After the stop, members may
+exit once all of them have the final model.
+"""
+
+import logging
+import math
+
+import trio
+
+from swarmp2p import timeouts
+from swarmp2p.control.terms.ballot import Ballot, create_vote_proposal, votes_needed
+from swarmp2p.control.terms.document_store import ballot_or_invitation_id
+from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.messages import Hint
+from swarmp2p.core.pacing import enough_trainers_submitted, members_still_training, training_start_time
+from swarmp2p.core.round_rules import count_awaited_members
+from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Phase, ValidationReportFlag, VoteKind, bitmap_of, iter_bits
+from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.notices.role_exchange import RoleExchange
+from swarmp2p.peer.round.masking import min_masking_group_size
+from swarmp2p.peer.votes.proposals import ProposalService
+
+TRAINING_FINISHED_TOPIC = "finished"
+SECONDS_PER_HOUR = 3600
+FINISHED_MESSAGE_RESEND_INTERVAL = 5.0
+"""Seconds after which a "finished" message is sent again to the members that lack it, unless the peer is idle."""
+DEADLINE_CHECK_INTERVAL = 1.0
+"""Seconds between checks of whether a waiting period has expired."""
+EXIT_GRACE_PERIOD = 1.0
+"""Seconds that this member waits before it may exit, so that the others learn that it has the final model."""
+VOTE_TO_STOP_TRAINING_TIMEOUT = 10.0
+"""Seconds allowed for the vote to stop. During this time, no round is started that would change nothing."""
+
+_log = logging.getLogger(__name__)
+
+
+class TrainingCompletionTracker:
+    """A background task that tracks which members have finished training, and votes to stop once all have."""
+
+    def __init__(
+        self, context: Context, delivery: MessageDelivery, proposals: ProposalService, roles: RoleExchange
+    ) -> None:
+        self._ctx = context
+        self._delivery = delivery
+        self._proposals = proposals
+        self._roles = roles
+        self._finished_rounds: dict[Address, int] = {}
+        """The latest round for which each member, including this one, announced that it has finished."""
+        self._announced_at = 0.0
+        self._has_final_model_since = math.inf
+        """The trio time at which this member first announced that it has the final model."""
+        self._signed_ballot_ids: set[str] = set()
+
+    async def run(self) -> None:
+        """Exchange messages about which members have finished training, and vote to stop the swarm once all have, until
+        cancelled.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch)
+            await self._delivery.subscribe(
+                TRAINING_FINISHED_TOPIC, self._is_valid, self._on_finished_message, wakes=False
+            )
+
+    def _is_valid(self, author: Address, data: bytes) -> bool:
+        try:
+            hint = decode_change_notification(data)
+        except MessageRefused:
+            return False
+        # A member whose view is one block behind hears about the next round before it sees that round.
+        in_time = 0 <= hint.round - self._ctx.view.round <= 1
+        return in_time and hint.digest == NO_DIGEST and self._ctx.view.member(author) is not None
+
+    def _on_finished_message(self, author: Address, data: bytes) -> None:
+        self._finished_rounds[author] = decode_change_notification(data).round
+        if self._finished_rounds[author] == self._ctx.view.round:  # The next round can also mean the final model.
+            self._roles.note_finished(author)
+        self._ctx.notify_change()
+
+    async def _watch(self) -> None:
+        ctx = self._ctx
+        while not (self._finished_rounds or self._has_finished() or ctx.view.phase is Phase.STOPPED):
+            await ctx.wait_for_change()  # This is the common case, so it avoids setting a timer for each change.
+        while True:
+            changed, pause = ctx.next_change_event(), FINISHED_MESSAGE_RESEND_INTERVAL
+            if self._has_finished():
+                self._announce_finished(ctx.view.round)
+            if self._is_training_over():
+                await self._vote_to_stop()
+            elif ctx.view.phase is Phase.STOPPED:
+                pause = self._announce_final_model()
+            else:
+                self._has_final_model_since = math.inf
+            with trio.move_on_after(pause):
+                await changed.wait()
+
+    def _announce_final_model(self) -> float:
+        """Tell the other members that this one has the final model, unless its validation report on that model already
+        shows that.
+
+        Also record which members have announced the final model and which are connected.
+
+        Returns:
+            The seconds until the next check.
+        """
+        ctx, view, report, now = self._ctx, self._ctx.view, self._ctx.store.report, trio.current_time()
+        is_reported = report is not None and report.head == view.head and report.flags & ValidationReportFlag.HAS_REPORT
+        if ctx.store.applied == view.head and not is_reported:
+            self._announce_finished(view.round + 1)
+            self._has_final_model_since = min(self._has_final_model_since, now)
+        may_exit_at = self._has_final_model_since + timeouts.scale_for_latency(EXIT_GRACE_PERIOD)
+        announced = {address for address, round_ in self._finished_rounds.items() if round_ == view.round + 1}
+        holders = announced if now >= may_exit_at else announced - {ctx.store.me}
+        hold_state = view.head, bitmap_of(member.index for member in view.members if member.address in holders)
+        connected = ctx.online_members()
+        if (ctx.store.final_head_holders, ctx.store.connected) != (hold_state, connected):
+            ctx.store.final_head_holders, ctx.store.connected = hold_state, connected
+            ctx.notify_change()
+        return may_exit_at - now if now < may_exit_at < math.inf else FINISHED_MESSAGE_RESEND_INTERVAL
+
+    def _has_finished(self) -> bool:
+        """Return whether this member's learner has finished training. A member without a learner is only absent."""
+        view, store = self._ctx.view, self._ctx.store
+        own_update = store.draft or store.update
+        is_untrained = own_update is not None and not own_update.trained and own_update.base == view.head
+        return is_untrained and self._may_stop()
+
+    def _may_stop(self) -> bool:
+        """Return whether the swarm has a merged model, or never will because untrained updates are not masked."""
+        view, config = self._ctx.view, self._ctx.config
+        is_complete_masked_swarm = config.mask_group != 0 and not count_awaited_members(view, config)
+        return view.phase is not Phase.STOPPED and (view.merged_rounds > 0 or is_complete_masked_swarm)
+
+    def _is_training_over(self) -> bool:
+        """Return whether no member trains any more or, with secure aggregation, so few do that the aggregate would
+        reveal one member's model update.
+        """
+        masked = self._ctx.config.mask_group != 0
+        if self._has_finished():
+            return self._members_in_training().bit_count() < (min_masking_group_size(self._ctx.config) if masked else 1)
+        view = self._ctx.view
+        # In release 0.3.0, an observer announces that it has finished.
+        other_finished = any(
+            round_ == view.round and (member := view.member(address)) is not None and not member.is_observer
+            for address, round_ in self._finished_rounds.items()
+            if address != self._ctx.store.me
+        )
+        return (
+            masked
+            and other_finished
+            and self._may_stop()
+            and self._members_in_training().bit_count() < min_masking_group_size(self._ctx.config)
+        )
+
+    def _announce_finished(self, round_: int) -> None:
+        now = trio.current_time()
+        is_due = now >= self._announced_at + timeouts.scale_for_latency(FINISHED_MESSAGE_RESEND_INTERVAL)
+        if self._finished_rounds.get(self._ctx.store.me) != round_ or (is_due and not self._ctx.activity.is_idle):
+            self._finished_rounds[self._ctx.store.me], self._announced_at = round_, now
+            self._delivery.send(TRAINING_FINISHED_TOPIC, encode_change_notification(Hint(round_)))
+
+    def _members_in_training(self) -> Bitmap:
+        return members_still_training(self._ctx.view, self._ctx.config, self._finished_rounds, self._ctx.clock())
+
+    async def _vote_to_stop(self) -> None:
+        """Sign the pending proposals (ballots) to stop the swarm, or create one if there is none.
+
+        The deadline of a new ballot is rounded to the hour, so that all members create identical ballots.
+        """
+        ctx = self._ctx
+        me = ctx.view.member(ctx.store.me)
+        if me is None or me.owner != me.address or me.is_observer:
+            return
+        try:
+            open_ballots = [proposal for proposal in self._proposals.pending.values() if isinstance(proposal, Ballot)]
+            ballots = [ballot for ballot in open_ballots if ballot.vote.kind is VoteKind.STOP]
+            if not ballots:
+                deadline = (int(ctx.clock()) // SECONDS_PER_HOUR + 2) * SECONDS_PER_HOUR
+                vote = create_vote_proposal(ctx.view, VoteKind.STOP, deadline, contracts=ctx.config.contracts)
+                ballots = [Ballot(ctx.manifest.chain_id, ctx.manifest.contract, vote)]
+            for ballot in ballots:
+                if ballot_or_invitation_id(ballot) not in self._signed_ballot_ids:
+                    await self._proposals.add(ballot.signed(ctx.key, ctx.domain))
+                    self._signed_ballot_ids.add(ballot_or_invitation_id(ballot))
+                    _log.info("All members have finished training, so this member voted to stop the swarm")
+        except (SwarmError, OSError) as error:
+            _log.warning(
+                "All members have finished training, but this member could not vote to stop the swarm: %s", error
+            )
+
+    async def wait_for_training_members(self) -> None:
+        """Make a member that has finished training wait before it submits its unchanged weights to a round.
+
+        Return once most members that are still training have submitted their model updates or can no longer be awaited,
+        or once the vote to stop the swarm has timed out.
+        """
+        ctx, started_at = self._ctx, trio.current_time()
+        while self._has_finished():
+            changed = ctx.next_change_event()
+            self._announce_finished(ctx.view.round)
+            if not self._should_wait(trio.current_time() - started_at):
+                return
+            with trio.move_on_after(DEADLINE_CHECK_INTERVAL):
+                await changed.wait()
+
+    def _should_wait(self, waited: float) -> bool:
+        ctx, training = self._ctx, self._members_in_training()
+        if not training:
+            return waited < timeouts.scale_for_latency(VOTE_TO_STOP_TRAINING_TIMEOUT) and self._can_vote()
+        since_opened = ctx.clock() - training_start_time(ctx.view, ctx.store)
+        if since_opened >= ctx.manifest.interval_seconds:
+            connected = ctx.online_members()
+            disconnected = [
+                i for i in iter_bits(training) if (m := ctx.view.member_at(i)) is None or m.address not in connected
+            ]
+            training &= ~bitmap_of(disconnected) | ctx.view.submitted
+        return since_opened < ctx.config.collect_timeout and not enough_trainers_submitted(
+            ctx.view, ctx.config, training
+        )
+
+    def _can_vote(self) -> bool:
+        """Return whether the running peers can pass a vote by themselves, which requires that enough voters run their
+        peer with their voting account's key.
+        """
+        view = self._ctx.view
+        self_owned = [m for m in view.members if view.voters >> m.index & 1 and m.owner == m.address]
+        return len(self_owned) >= votes_needed(view, self._ctx.config.min_decision_signatures)
