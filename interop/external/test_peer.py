@@ -98,7 +98,7 @@ async def test_wrong_contract_terms(open_swarm):
     async with open_swarm(founder_only=True, rounds=100) as swarm:
 
         def promise_fewer_rounds(terms):
-            return signed_by(replace(terms, max_rounds=10), swarm.founder.context.key)
+            return signed_by(replace(terms, max_rounds=10), swarm.founder.context.site.key)
 
         await expect_refusal(swarm, "the contract was created from other terms", Section.CONTRACT, promise_fewer_rounds)
 

@@ -40,7 +40,7 @@ class StagedMember:
         self.closed = trio.Event()
         self.false_digest: Digest | None = None
         """The digest that the member submits in place of its update's."""
-        self._driver = peer._driver
+        self._driver = peer._participation.main_loop
         self._released_round = 0
         self._hold_submissions()
         self._observe_messages(on_message)
@@ -76,7 +76,7 @@ class StagedMember:
     def store_file(self, file: bytes) -> Digest:
         """Keep and serve `file`, and return its digest."""
         digest = hash_bytes(file).digest
-        self.context.pinned_digests |= {digest}
+        self.context.files.pinned_digests |= {digest}
         self.context.content.put(file)
         return digest
 
@@ -113,7 +113,7 @@ class StagedMember:
         accused = view.member(author)
         assert accused is not None
         objection = Objection(view.round, view.inputs, accused.index, reason, 0)
-        signature = self.context.key.sign(signing_digest(objection, self.context.domain, keccak256))
+        signature = self.context.site.key.sign(signing_digest(objection, self.context.domain, keccak256))
         await self._driver.delivery.gossip("round", encode_signed_round_message(objection, signature))
 
     async def vouch_for(self, model: bytes) -> None:
@@ -126,7 +126,7 @@ class StagedMember:
         slices = tuple(part.seal_slice(chunks.start, chunks.stop) for chunks in ranges)
         for digest, chunks in zip(slices, ranges, strict=True):
             current.slice_lists[digest] = part.leaf_list(chunks.start, chunks.stop) or b""
-        self.context.pinned_digests |= {merged, *slices}
+        self.context.files.pinned_digests |= {merged, *slices}
         part.finish(merged)
         claims = [Claim(view.round, view.inputs, 0, slice_, digest) for slice_, digest in enumerate(slices)]
         attestation = Attestation(view.round, view.inputs, 0, merged, slices, 2**view.k - 1)

@@ -163,7 +163,7 @@ class StagedSwarm:
         invitee = await contract.member(key.address)
         invitation = new_invitation(founder.manifest, invitee, max_weight=0, days=1, now=self.view.block_timestamp)
         await contract.rpc.call("swarm_faucet", f"0x{key.address.hex()}")
-        await contract.enrol(invitation.invite, invitation.signed(founder.key, founder.domain).signatures, ())
+        await contract.enrol(invitation.invite, invitation.signed(founder.site.key, founder.domain).signatures, ())
         return contract
 
     async def _run_member(

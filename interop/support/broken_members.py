@@ -68,7 +68,7 @@ def never_take_over(peer):
 
 def copy_claims(peer):
     """Sign whatever another member claims first."""
-    context, handlers = peer.context, peer._driver._handlers
+    context, handlers = peer.context, peer._participation.main_loop._handlers
 
     async def copy(action):
         while not (digests := context.store.round.claims(action.excluded, action.slice)):

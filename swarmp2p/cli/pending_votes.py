@@ -73,7 +73,7 @@ def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple
     from swarmp2p.peer.hosting.orders import is_ordered
 
     context, documents = peer.context, peer.proposals()
-    own_member, names = context.view.member(context.key.address), load_member_names(manifest) if documents else {}
+    own_member, names = context.view.member(context.site.key.address), load_member_names(manifest) if documents else {}
     for id_, document in documents.items():
         signers = document.signers(context.domain)
         if own_member is None or own_member.is_observer or own_member.owner in signers:

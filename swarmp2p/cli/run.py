@@ -512,7 +512,7 @@ async def open_peer_and_train_until_stopped(
     async with open_peer(**open_kwargs) as peer, trio.open_nursery() as nursery:
         if node is not None:
             node.attach(peer, nursery)
-            nursery.start_soon(record_peer_events, peer.context.home.path, peer.events())
+            nursery.start_soon(record_peer_events, peer.context.site.home.path, peer.events())
         output.attach(peer)
         nursery.start_soon(output.follow_peer)
         nursery.start_soon(announce_pending_votes, peer, manifest, output.print_message)

@@ -309,7 +309,7 @@ class BlockingSwarmPeer:
         self._thread.start()
         try:
             _wait_for_future(self._thread.opened, self._timeout, cancellable=True)
-            is_final = not self._peer.context.expects_reopening()
+            is_final = not self._peer._participation.expects_reopening()
             if self._options.get("learner") is not None and (status := self.status()).phase == "stopped" and is_final:
                 # Without a warning, a cross-validation loop would test a model that has seen its test data.
                 _log.warning(_SWARM_STOPPED_WARNING, status.merged_rounds)

@@ -21,7 +21,7 @@ from swarmp2p.core.next_peer_actions import MIN_TIMER_INTERVAL
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.chain.chain_watcher import ChainWatcher, keep_verifying_invitations, update_network_allowlist
 from swarmp2p.peer.chain.idling import idle_between_rounds
-from swarmp2p.peer.context import CLOCK_JUMP_THRESHOLD_SECONDS, Context
+from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
@@ -42,6 +42,7 @@ from swarmp2p.peer.round.merge import ModelSliceMerger
 from swarmp2p.peer.round.retention import ContentGarbageCollector
 from swarmp2p.peer.round.train import LocalUpdateTrainer
 from swarmp2p.peer.round.transactions import TransactionSender
+from swarmp2p.peer.state.clock import CLOCK_JUMP_THRESHOLD_SECONDS
 from swarmp2p.peer.state.model_files import MergedChunkSourceTracker
 from swarmp2p.peer.status.pace import PaceMonitor
 from swarmp2p.peer.status.round_log import log_round_outcomes
@@ -125,7 +126,7 @@ class PeerMainLoop:
         self._messages = messages = RoundMessenger(ctx, self._delivery)
         assemblies = MergedChunkSourceTracker(ctx.content, ctx.config)
 
-        line = ModelLine(ctx)
+        self.line = line = ModelLine(ctx)
         self._overlap_trainer = DuringMergeTrainer(ctx)
         self._masking = masking = SecureAggregationMasker(ctx, self._prefetcher.announce)
         self._training = LocalUpdateTrainer(ctx, line, self._overlap_trainer, masking, self._prefetcher.announce)
@@ -174,7 +175,6 @@ class PeerMainLoop:
         """The handler for each action type, in the order of a round. A handler returns when its action is complete."""
         self._load_factor, self._load_phase = 1.0, (-1, ctx.view.phase)
         """The load at the start of a round's phase. Timers stay fixed within a phase, so that no duty is revoked."""
-        self.finished = trio.Event()
         self.reconciler: TrioActionTaskManager | None = None
 
     @property
@@ -267,7 +267,8 @@ class PeerMainLoop:
                 refresh_after = self._stragglers.refresh()
 
     async def _execute(self, action: act.Action) -> None:
-        handler, wrapper = partial(self._handlers[type(action)], action), self._ctx.action_wrapper
+        handler = partial(self._handlers[type(action)], action)
+        wrapper = self._ctx.hooks.wrap_action
         try:
             with unwrapped():
                 await (handler() if wrapper is None else wrapper(action, handler))
@@ -292,6 +293,6 @@ class PeerMainLoop:
         await self._retention.flush()
         if self._ctx.tls is not None:  # A hub may still hold the message that lets the others finish too.
             await self._ctx.tls.host.flush_gossip()
-        self.finished.set()
+        self._ctx.has_served_final_model = True
         self._ctx.notify_change()
         await trio.sleep_forever()

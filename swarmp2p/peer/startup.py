@@ -91,12 +91,17 @@ from swarmp2p.peer.connections.transfers import (
     TlsConnectionManager,
     open_tls_connection_manager,
 )
-from swarmp2p.peer.context import ChainCorrectedClock, Context
+from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
 from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, PeerOptions
 from swarmp2p.peer.round.line import LinePosition
 from swarmp2p.peer.round.residual import CompressionResidualStore
+from swarmp2p.peer.state.clock import ChainCorrectedClock
+from swarmp2p.peer.state.experiment import Experiment
+from swarmp2p.peer.state.hooks import PeerHooks
+from swarmp2p.peer.state.kept_files import KeptFiles
+from swarmp2p.peer.state.site import Site
 from swarmp2p.peer.status.round_log import describe_membership_expiry
 from swarmp2p.peer.training.earlier_spending import find_recorded_budget, require_earlier_spending_recorded
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
@@ -258,100 +263,131 @@ async def open_on(
         NotAMember: If the key is not a member and there is no invitation.
         InvitationRefused: If the invitation is not valid.
     """
-    peer_options = PeerOptions(**options)
     layers = OpenedPeerResources(manifest, config, home, contract, host, tls)
+    async with open_on_layers(layers, PeerOptions(**options), virtual_now) as context:
+        yield context
+
+
+@asynccontextmanager
+async def open_on_layers(
+    layers: OpenedPeerResources,
+    options: PeerOptions,
+    virtual_now: Callable[[], float] | None,
+    hooks: PeerHooks | None = None,
+) -> AsyncIterator[Context]:
+    """Do the work of `open_on`, for callers that also have hooks."""
     if virtual_now is not None:
         layers = replace(layers, now=virtual_now, steady=virtual_now)
-    with timeouts.assume_round_trip_time(peer_options.local_settings(manifest.settings).round_trip):
-        async with open_context_from_resources(layers, peer_options) as context:
+    with timeouts.assume_round_trip_time(options.local_settings(layers.manifest.settings).round_trip):
+        async with open_context_from_resources(layers, options, hooks) as context:
             yield context
 
 
 @asynccontextmanager
-async def open_context_from_resources(layers: OpenedPeerResources, options: PeerOptions) -> AsyncIterator[Context]:
+async def open_context_from_resources(
+    layers: OpenedPeerResources, options: PeerOptions, hooks: PeerHooks | None = None
+) -> AsyncIterator[Context]:
     """Enroll if necessary, open the content store, and yield the peer's shared state."""
-    manifest, config, home = layers.manifest, layers.config, layers.home
-    contract, host, tls = layers.contract, layers.host, layers.tls
-    clock, rule, settings = (
-        ChainCorrectedClock(layers.now, layers.steady),
-        rule_from_id(manifest.rule),
-        options.local_settings(manifest.settings).in_force(),
-    )
+    manifest = layers.manifest
+    await _check_before_enrolling(layers, options)
+    is_public = are_models_public(manifest, options.max_ipfs_peers)
+    content = options.content if options.ipfs is None else kubo_store_factory(options.ipfs)
+    # Open the store first, so that a failure here does not waste a transaction.
+    async with open_content_store(content, layers.home) as store:
+        context = await _enroll_and_create_context(layers, options, hooks or PeerHooks(), store, is_public=is_public)
+        if isinstance(store, PublishesPerSwarm):
+            salt = context.view.salt
+            is_successor = await trio.to_thread.run_sync(layers.home.journal.has_only_other_swarms, salt)
+            await trio.to_thread.run_sync(store.publish_for, salt.hex(), is_successor)
+        await restore_local_state(context)
+        await sync_learner_privacy_ledger(context)
+        update_network_allowlist(context)
+        layers.host.handle(CONTENT_PROTOCOL, partial(_serve_content, context, ContentServer(store, live=context.live)))
+        if layers.tls is not None:
+            layers.tls.serve(store, context.live)
+            context.downloads.scheduler.on_speed_change = layers.tls.server.set_link_speed
+        await _dial_bootstrap_addresses(context)
+        async with run_bitswap_service(
+            layers.host,
+            store,
+            max_ipfs_peers=options.max_ipfs_peers,
+            public=context.public_digests,
+            unserved=lambda: context.chain.unserved,
+        ) as context.fetch_from_ipfs:
+            files = (lambda: {*context.public_digests(), layers.config.purpose}) if is_public else None
+            async with keep_publishing_files_to_ipfs(
+                store, files, context.next_change_event, lambda: context.view.phase is Phase.STOPPED
+            ):
+                yield context
+
+
+async def _check_before_enrolling(layers: OpenedPeerResources, options: PeerOptions) -> None:
+    """Raise an error if this member cannot train as the swarm has agreed."""
+    manifest = layers.manifest
     require_options_fit_terms(options, manifest)
-    if timeout_warning := describe_timeouts_too_short_for_rtt(manifest, settings.round_trip):
+    round_trip = options.local_settings(manifest.settings).round_trip
+    if timeout_warning := describe_timeouts_too_short_for_rtt(manifest, round_trip):
         _log.warning(
             "Members with high network latency may miss rounds because this swarm's timeouts are too short: %s",
             timeout_warning,
         )
     enforce_privacy_budget(options.learner, manifest.epsilon)
     await _check_earlier_spending(layers, LearnerCapabilities(options.learner))
-    disclosure = options.disclosure(manifest)
     if options.learner is not None and not is_subprocess_learner(options.learner):
         await trio.to_thread.run_sync(require_table_read_with_agreed_schema, manifest)
-    public = are_models_public(manifest, options.max_ipfs_peers)
-    content = options.content if options.ipfs is None else kubo_store_factory(options.ipfs)
-    # Open the store first, so that a failure here does not waste a transaction.
-    async with open_content_store(content, home) as store:
-        view = await enroll(layers, options)
-        context = Context(
-            home=home,
-            manifest=manifest,
-            config=config,
-            settings=settings,
-            rule=rule,
-            domain=await contract.domain(),
-            contract=contract,
-            host=host,
-            activity=host.activity if isinstance(host, Libp2pHost) else Activity(),
-            content=store_with_fallback_methods(store),
-            fetcher=Fetcher(store, FileTransferHostAdapter(host), direct=None if tls is None else tls.links),
-            learner=LearnerThread(options.learner, layers.steady),
-            live=LiveRegistry(layers.steady),
-            store=LocalState(
-                me=contract.account,
-                weight=_declared_weight(options) or 1,
-                started_at=clock(),
-                pace=manifest.every or 0,
-                max_submission_delay=manifest.wait_limit or manifest.grace - manifest.contract_grace,
-                wait=WaitRecord(manifest.wait_limit),
-            ),
-            view=view,
-            weight=AggregationWeightProvider(options.weight or 1, is_paced=manifest.every is not None),
-            trains=options.learner is not None,
-            local_interval=BatchesPerRoundProvider(options.sync_interval, manifest.sync_interval),
-            interval=manifest.sync_interval,
-            clock=clock,
-            on_step=options.on_step,
-            tls=tls,
-            disclosure=disclosure,
-            max_storage_mb=options.max_storage_mb,
-            roster=layers.roster,
-            publishes_models=public and isinstance(store, Publishes),
-        )
-        context.learner.plan_training = partial(_plan_training, context)
-        if isinstance(store, PublishesPerSwarm):
-            is_successor = await trio.to_thread.run_sync(home.journal.has_only_other_swarms, view.salt)
-            await trio.to_thread.run_sync(store.publish_for, view.salt.hex(), is_successor)
-        await restore_local_state(context)
-        await sync_learner_privacy_ledger(context)
-        update_network_allowlist(context)
-        host.handle(CONTENT_PROTOCOL, partial(_serve_content, context, ContentServer(store, live=context.live)))
-        if tls is not None:
-            tls.serve(store, context.live)
-            context.transfers.on_speed_change = tls.server.set_link_speed
-        await _dial_bootstrap_addresses(context)
-        async with run_bitswap_service(
-            host,
-            store,
-            max_ipfs_peers=options.max_ipfs_peers,
-            public=context.public_digests,
-            unserved=lambda: context.unserved,
-        ) as context.fetch_from_ipfs:
-            files = (lambda: {*context.public_digests(), config.purpose}) if public else None
-            async with keep_publishing_files_to_ipfs(
-                store, files, context.next_change_event, lambda: context.view.phase is Phase.STOPPED
-            ):
-                yield context
+
+
+async def _enroll_and_create_context(
+    layers: OpenedPeerResources, options: PeerOptions, hooks: PeerHooks, store: ContentStore, *, is_public: bool
+) -> Context:
+    manifest = layers.manifest
+    clock = ChainCorrectedClock(layers.now, layers.steady)
+    rule = rule_from_id(manifest.rule)
+    view = await enroll(layers, options)
+    site = Site(
+        home=layers.home,
+        roster=layers.roster,
+        learner=LearnerThread(options.learner, layers.steady),
+        trains=options.learner is not None,
+        weight=AggregationWeightProvider(options.weight or 1, is_paced=manifest.every is not None),
+        local_interval=BatchesPerRoundProvider(options.sync_interval, manifest.sync_interval),
+        disclosure=options.disclosure(manifest),
+        max_storage_mb=options.max_storage_mb,
+    )
+    context = Context(
+        site=site,
+        experiment=Experiment(layers.roster, manifest.contract),
+        hooks=hooks,
+        on_step=options.on_step,
+        manifest=manifest,
+        config=layers.config,
+        settings=options.local_settings(manifest.settings).in_force(),
+        rule=rule,
+        domain=await layers.contract.domain(),
+        contract=layers.contract,
+        host=layers.host,
+        tls=layers.tls,
+        content=store_with_fallback_methods(store),
+        fetcher=Fetcher(
+            store, FileTransferHostAdapter(layers.host), direct=None if layers.tls is None else layers.tls.links
+        ),
+        live=LiveRegistry(layers.steady),
+        activity=layers.host.activity if isinstance(layers.host, Libp2pHost) else Activity(),
+        clock=clock,
+        view=view,
+        store=LocalState(
+            me=layers.contract.account,
+            weight=_declared_weight(options) or 1,
+            started_at=clock(),
+            pace=manifest.every or 0,
+            max_submission_delay=manifest.wait_limit or manifest.grace - manifest.contract_grace,
+            wait=WaitRecord(manifest.wait_limit),
+        ),
+        files=KeptFiles(publishes_models=is_public and isinstance(store, Publishes)),
+        interval=manifest.sync_interval,
+    )
+    site.learner.plan_training = partial(_plan_training, context)
+    return context
 
 
 async def _serve_content(context: Context, server: ContentServer, stream: Stream, peer: Address) -> None:
@@ -359,13 +395,13 @@ async def _serve_content(context: Context, server: ContentServer, stream: Stream
     async with trio.open_nursery() as nursery:
 
         async def end_when_unserved() -> None:
-            while peer not in context.unserved:
+            while peer not in context.chain.unserved:
                 await context.wait_for_change()
             nursery.cancel_scope.cancel()
 
-        if context.departing_validators is not None:
+        if context.hooks.departing_validators is not None:
             nursery.start_soon(end_when_unserved)
-        if peer not in context.unserved:
+        if peer not in context.chain.unserved:
             await server.serve(stream, peer)
         nursery.cancel_scope.cancel()
 
@@ -495,16 +531,16 @@ async def restore_local_state(context: Context) -> None:
     """Restore this member's model update, latest validation report and stored files from an earlier run with the same
     data directory.
     """
-    store, content, journal = context.store, context.content, context.home.journal
+    store, content, journal = context.store, context.content, context.site.home.journal
 
     def read() -> None:
         journal.open_swarm(context.view.salt)
         update = journal.update()
-        position = LinePosition.load(context.home.path)
+        position = LinePosition.load(context.site.home.path)
         if position is not None and position.has_moved_back(context.view):
             update = None
         elif position is None and update is None:  # Release 0.4.0 recorded no position, and this is another swarm.
-            CompressionResidualStore(context.home.path).discard()
+            CompressionResidualStore(context.site.home.path).discard()
         if update is not None and _is_file_intact(content, update.digest):
             store.update = update
             store.held.add(update.digest)
@@ -515,7 +551,7 @@ async def restore_local_state(context: Context) -> None:
         journal.set_retained_files(store.held)
         journal.set_retained_files((), context.manifest.digest)
         shared_model_marker = (
-            shared_evaluations_folder(context.home.path, context.manifest.contract)
+            shared_evaluations_folder(context.site.home.path, context.manifest.contract)
             / MODEL_TO_CROSS_EVALUATE_DIGEST_FILE
         )
         if shared_model_marker.exists():  # A model is shared for evaluation only during the run that shared it.
@@ -530,7 +566,7 @@ def _plan_training(context: Context) -> TrainingPlan:
     view = context.view
     me = view.member(context.store.me)
     place = 0 if me is None else place_among_trainers(view.members, me.index)
-    exposure = find_exposure(context.rule.id, context.config.f, context.key.secret)
+    exposure = find_exposure(context.rule.id, context.config.f, context.site.key.secret)
     return TrainingPlan(place, max(1, view.max_rounds - view.merged_rounds) * context.interval, exposure)
 
 
@@ -557,7 +593,7 @@ async def sync_learner_privacy_ledger(context: Context) -> None:
             submitted.
     """
     belongs_to, count_updates = (
-        context.learner.capabilities.belongs_to,
+        context.site.learner.capabilities.belongs_to,
         getattr(context.contract, "count_updates", None),
     )
     if belongs_to is None:

@@ -25,10 +25,10 @@ def bytes_for_rounds(ctx: Context) -> int:
 
 def has_room_for_history(ctx: Context) -> bool:
     """Return whether the local record and the receipts may still grow."""
-    if ctx.max_storage_mb is None:
+    if ctx.site.max_storage_mb is None:
         return True
     used = bytes_for_rounds(ctx)
-    for path in (record_path(ctx.home.path, ctx.manifest), ctx.home.path / DOWNLOAD_RECEIPTS_DB_FILE):
+    for path in (record_path(ctx.site.home.path, ctx.manifest), ctx.site.home.path / DOWNLOAD_RECEIPTS_DB_FILE):
         with suppress(OSError):
             used += path.stat().st_size
-    return used < ctx.max_storage_mb * 1_000_000
+    return used < ctx.site.max_storage_mb * 1_000_000

@@ -1,7 +1,6 @@
 """`SwarmPeer`, the class that an application embeds to take part in a swarm."""
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from dataclasses import replace
@@ -16,40 +15,27 @@ from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.identity import parse_address
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.ballot import (
-    MAX_PROPOSAL_LIFETIME_SECONDS,
     Ballot,
-    create_vote_proposal,
-    rounded_vote_deadline,
-    select_ballots_to_sign_for_proposal,
 )
-from swarmp2p.control.terms.invitation import Invitation, new_invitation
-from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
+from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import PeerSettings
-from swarmp2p.core.errors import BallotRefused, ConfigError, SwarmError
-from swarmp2p.core.model_judgment import is_best_judged
-from swarmp2p.core.next_peer_actions import members_without_final_model
-from swarmp2p.core.types import NO_ADDRESS, Address, Digest, Phase, VoteKind
+from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.types import NO_ADDRESS, Address, Phase, VoteKind
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore
-from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.ml.merge.tensors import ArrayFramework, validate_model_output_path
-from swarmp2p.peer.chain.chain_watcher import publish_own_multiaddr_changes
-from swarmp2p.peer.chain.metric_reports import ValidationMetricCollector
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.evaluation.service import EvaluationService
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
 from swarmp2p.peer.files.saved_models import parse_model_kind, require_array_framework
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
-from swarmp2p.peer.hosting.membership import Membership
 from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
 from swarmp2p.peer.hosting.restarts import StartMember, run_across_swarms
 from swarmp2p.peer.hosting.ticket_planning import format_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.learner import Learner
-from swarmp2p.peer.main_loop import PeerMainLoop
 from swarmp2p.peer.options import (
     DEFAULT_LISTEN_ADDRESSES,
     DEFAULT_PEER_DATA_DIR,
@@ -57,6 +43,7 @@ from swarmp2p.peer.options import (
     PeerOptions,
     require_known_keywords,
 )
+from swarmp2p.peer.participation import Participation
 from swarmp2p.peer.record.merged_models import MergedModels, ModelIterator
 from swarmp2p.peer.runtime.asyncio_bridge import (
     AsyncioBridge,
@@ -67,14 +54,8 @@ from swarmp2p.peer.runtime.asyncio_bridge import (
 )
 from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments, anchor_ticket
 from swarmp2p.peer.runtime.round_stream import CompletedRoundIterator, CompletedRoundStream
-from swarmp2p.peer.status.codec_advice import CodecAdvisor
-from swarmp2p.peer.status.connectivity import IsolationMonitor
-from swarmp2p.peer.status.judgment_warning import JudgmentMonitor
-from swarmp2p.peer.status.round_times import RoundTimer
-from swarmp2p.peer.status.snapshot import build_status, describe_wait, maintain_status_file
-from swarmp2p.peer.status.status_text import list_first_names, log_long_waits
-
-_log = logging.getLogger(__name__)
+from swarmp2p.peer.state.hooks import PeerHooks
+from swarmp2p.peer.votes.signing import ProposalSigner
 
 ItemT = TypeVar("ItemT")
 
@@ -102,43 +83,27 @@ class SwarmPeer:
 
     def __init__(self, context: Context) -> None:
         self._rounds = CompletedRoundStream()
-        self._models = MergedModels(context, self._is_over)
+        models = MergedModels(context, lambda: self._participation.is_over())
+        self._participation: Participation = Participation(context, self._rounds, models)
         self._bridge: AsyncioBridge | None = None
         """The link to the asyncio event loop that opened this peer, or None under trio."""
-        self._attach(context)
 
-    def _attach(self, context: Context) -> None:
-        """Create everything that belongs to one swarm. A peer that follows its founder has several in turn."""
-        self._ctx = context
-        self._driver = PeerMainLoop(context, self._on_applied)
-        self._reports = ValidationMetricCollector(context)
-        self._judgments = JudgmentMonitor(context)
-        self._connectivity = IsolationMonitor(context)
-        self._evaluation = EvaluationService(context)
-        self._applied_at, self._trained_before = trio.current_time(), 0.0
-        self._last_round = 0
-        self._timer = RoundTimer(context)
-        self._codec_advisor = CodecAdvisor(context)
-        self._hosted: HostedMember | None = None
-        self._last_multiaddrs: tuple[str, ...] | None = None
-        """The addresses that tickets name between two swarms, while the network is closed."""
-        context.has_served_final_model = lambda: self._driver.finished.is_set()
-        context.prepare_to_restart = self._prepare_to_restart
-        context.close_record = self._driver.recorder.close
+    @property
+    def _ctx(self) -> Context:
+        return self._participation.context
+
+    @property
+    def _models(self) -> MergedModels:
+        return self._participation.models
 
     def _move_to(self, context: Context) -> None:
+        """Continue in the founder's next swarm, or in the same one after a restart."""
         left = self._ctx
-        context.broadcast = left.broadcast
-        last_round = self._last_round if context.manifest.contract == left.manifest.contract else 0
-        self._attach(context)
-        self._last_round = last_round
+        last_round = self._participation.last_round if context.manifest.contract == left.manifest.contract else 0
+        self._participation = Participation(context, self._rounds, self._models, last_round)
         self._models.use(context)
         self._rounds.resume()
         left.set_view(left.view)  # This wakes the callers that wait for the swarm.
-
-    async def _prepare_to_restart(self) -> None:
-        await self._models.save()
-        await self._driver.recorder.complete()
 
     @classmethod
     @accepts_old_names(*PEER_OPTIONS)
@@ -432,6 +397,20 @@ class SwarmPeer:
         has_started = trio.Event()
         is_closing = trio.Event()
 
+        def find_running() -> Participation | None:
+            """Return the peer's participation, or None before the first swarm and between two."""
+            if peer is None or peer._participation.last_multiaddrs is not None:
+                return None
+            return peer._participation
+
+        async def prepare_to_restart() -> None:
+            if running := find_running():
+                await running.save_progress()
+
+        async def close_record() -> None:
+            if running := find_running():
+                await running.main_loop.recorder.close()
+
         async def run(member: HostedMember) -> None:
             nonlocal peer
             if peer is None:
@@ -444,23 +423,21 @@ class SwarmPeer:
                 await is_closing.wait()
                 nursery.cancel_scope.cancel()
 
-        try:
+        hooks = PeerHooks(prepare_to_restart=prepare_to_restart, close_record=close_record)
+        with closing(hooks.events):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(run_across_swarms, setup, start, run)
+                nursery.start_soon(run_across_swarms, replace(setup, hooks=hooks), start, run)
                 await has_started.wait()
                 assert peer is not None
                 yield peer
                 is_closing.set()
-                if peer._last_multiaddrs is not None:  # The next start may wait for a long time.
+                if find_running() is None:  # The next start may wait for a long time.
                     nursery.cancel_scope.cancel()
-        finally:
-            if peer is not None:
-                peer._ctx.broadcast.close()
 
     @classmethod
     @asynccontextmanager
     async def _run_member(cls, member: HostedMember) -> AsyncIterator["SwarmPeer"]:
-        with closing(member.context.broadcast):
+        with closing(member.context.hooks.events):
             async with cls(member.context)._run(member) as peer:
                 yield peer
 
@@ -477,135 +454,22 @@ class SwarmPeer:
         Yields:
             The running peer.
         """
-        with closing(context.broadcast):
+        with closing(context.hooks.events):
             async with cls(context)._run(None) as peer:
                 yield peer
 
     @asynccontextmanager
     async def _run(self, member: HostedMember | None) -> AsyncIterator["SwarmPeer"]:
-        ctx = self._ctx
-        self._hosted = member
-        if member is not None:
-            ctx.member_names = member.read_member_names
-        if self._membership is not None:
-            self._membership.orders.vote_with(lambda kind, target, arg: self.propose(kind, target=target, arg=arg))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._drive)
-            nursery.start_soon(
-                log_long_waits,
-                self._describe_wait,
-                self._connectivity.check,
-                self._driver.pace.is_wait_usual,
-                ctx.name_of,
-            )
-            nursery.start_soon(publish_own_multiaddr_changes, ctx.contract, ctx.host, self._members)
-            nursery.start_soon(maintain_status_file, ctx, self._status_in_contract)
-            multiaddrs = tuple(ctx.host.multiaddrs())
-            try:
-                yield self
-                await self._prepare_to_close()
-            finally:
-                nursery.cancel_scope.cancel()
-                self._last_multiaddrs = multiaddrs
+        participation = self._participation
+        if member is not None and member.membership is not None:
+            member.membership.orders.vote_with(lambda kind, target, arg: self.propose(kind, target=target, arg=arg))
+        async with participation.run(member):
+            yield self
+            await self._prepare_to_close()
 
     async def _prepare_to_close(self) -> None:
-        """Save the newest models. If the swarm has stopped, record its end, and give the others time to do so."""
-        if self._last_multiaddrs is not None:
-            return
-        await self._models.save()
-        await self._driver.recorder.complete()
-        if self._ctx.view.phase is Phase.STOPPED:
-            await self._driver.contributions.complete()
-        if self._hosted is not None:
-            await self._hosted.linger()
-
-    async def _drive(self) -> None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._driver.run)
-            nursery.start_soon(self._reports.run)
-            nursery.start_soon(self._judgments.run)
-            nursery.start_soon(self._evaluation.run)
-            nursery.start_soon(self._timer.run)
-            nursery.start_soon(self._codec_advisor.run)
-            while True:
-                while not self._has_finished():
-                    await self._ctx.wait_for_change()
-                await self._reports.read_final_reports()
-                await self._evaluation.finish()
-                await self._models.save_best()
-                await self._models.save()
-                await self._driver.recorder.complete()
-                await self._driver.contributions.complete()
-                if not self._has_finished():  # The swarm was reopened in the meantime.
-                    continue
-                self._warn_of_members_without_final_model()
-                self._judgments.check_final_model()
-                self._rounds.end()
-                self._ctx.notify_change()
-                while self._has_finished():
-                    self._rounds.end()  # `rounds` may have resumed it for an order that has been cancelled since.
-                    await self._ctx.wait_for_change()
-                self._rounds.resume()
-
-    def _has_finished(self) -> bool:
-        """Return whether the swarm has stopped, this peer has served the final model, and nobody has asked for more."""
-        is_stopped = self._driver.finished.is_set() and self._ctx.view.phase is Phase.STOPPED
-        return is_stopped and not self._ctx.expects_reopening()
-
-    def _name_members_without_final_model(self) -> tuple[str, ...]:
-        ctx = self._ctx
-        members = members_without_final_model(ctx.view, ctx.store, ctx.view.block_timestamp)
-        names = ctx.member_names() if members and self._hosted else {}
-        others = (member for member in members if member.address != ctx.store.me and member.owner not in ctx.revoked)
-        return tuple(sorted(names.get(member.owner, f"0x{member.address.hex()}") for member in others))
-
-    def _warn_of_members_without_final_model(self) -> None:
-        is_needed = self._hosted is not None and (self._hosted.description.hosts_chain or self._hosted.tickets)
-        if is_needed and (names := self._name_members_without_final_model()):
-            _log.warning(
-                "The swarm has stopped, but these members have not confirmed that they have the final model: %s. They "
-                "can fetch it while this peer runs, so start it again when they are back.",
-                list_first_names(names),
-            )
-
-    def _is_over(self) -> bool:
-        """Return whether the swarm has stopped and no member needs this peer any more."""
-        return self._has_finished() and not self._evaluation.is_busy()
-
-    def _members(self) -> list[Address]:
-        return [member.address for member in self._ctx.view.members]
-
-    def _describe_wait(self) -> tuple[int, str]:
-        return self._ctx.view.round, describe_wait(self._ctx)
-
-    def _on_applied(self, number: int, merged: Digest, metric: float | None) -> None:
-        self._evaluation.on_head_applied(number, merged)
-        if number <= self._last_round:
-            return
-        if self._driver.finished.is_set():  # The members have reopened the swarm.
-            self._driver.finished = trio.Event()
-        ctx, now = self._ctx, trio.current_time()
-        seconds, training = now - self._applied_at, ctx.learner.training_seconds - self._trained_before
-        self._last_round, self._applied_at, self._trained_before = number, now, ctx.learner.training_seconds
-        if (times := self._timer.finish_round(number)) is not None:
-            self._codec_advisor.add(times)
-        self._rounds.add(
-            Round(
-                number=ctx.origin.earlier_rounds + number,
-                phase=ctx.view.phase,
-                leaders=tuple(f"0x{a.hex()}" for a in ctx.leaders_by_round.get(number, ())),
-                merged=cid(merged, ctx.config.size),
-                included=ctx.view.included.bit_count(),
-                metric=metric,
-                metrics=ctx.learner.metrics,
-                reports=self._reports.for_model(merged),
-                seconds=seconds,
-                training=training,
-                merged_rounds=ctx.total_merges(ctx.view.merged_rounds),
-                max_rounds=ctx.total_merges(ctx.view.max_rounds),
-            )
-        )
-        ctx.notify_change()
+        """Finish what must not be cancelled. The blocking peer and the asyncio bridge call this before they cancel."""
+        await self._participation.prepare_to_close()
 
     def ticket(self, name: str, **options: Unpack[TicketKeywords]) -> str:
         """Return the ticket with which one member can `join`. It is a secret until it has been used.
@@ -648,7 +512,7 @@ class SwarmPeer:
 
     def _format_ticket(self, issued: IssuedInvitationTicket) -> str:
         ctx = self._ctx
-        return format_ticket(issued, ctx.manifest.name, ctx.key, self.multiaddrs, ctx.home.path)
+        return format_ticket(issued, ctx.manifest.name, ctx.site.key, self.multiaddrs, ctx.site.home.path)
 
     def members(self) -> list[MemberInfo]:
         """List the members with their names, states, expiry and last round, and at the founder, the unused tickets too.
@@ -657,9 +521,9 @@ class SwarmPeer:
             The founder, and then the others by name. Revoked keys stay in the list.
         """
         ctx = self._ctx
-        records = self._membership.records if self._membership is not None else None
+        records = self._founder_records
         tickets = {} if records is None else records.tickets.all()
-        return list_members(ctx.roster.current, ctx.manifest, ctx.view, ctx.clock.read_in_any_thread(), tickets)
+        return list_members(ctx.site.roster.current, ctx.manifest, ctx.view, ctx.clock.read_in_any_thread(), tickets)
 
     def orders(self) -> list[Order]:
         """List the founder's orders, each with its state and what it still waits for.
@@ -669,7 +533,7 @@ class SwarmPeer:
         """
         ctx = self._ctx
         connected = {ctx.store.me, *map(parse_address, self.status().connected)}
-        return list_orders(ctx.roster.current, ctx.manifest, ctx.view, connected)
+        return list_orders(ctx.site.roster.current, ctx.manifest, ctx.view, connected)
 
     def revoke(self, name: str) -> Order:
         """Make the members refuse a ticket and its holder for good, and vote to expel it. Only the founder can call this.
@@ -698,7 +562,7 @@ class SwarmPeer:
         """
         self._require_founder("extend_memberships").extend(days)
         ctx = self._ctx
-        return describe_renewals(ctx.roster.current, ctx.manifest, ctx.view)
+        return describe_renewals(ctx.site.roster.current, ctx.manifest, ctx.view)
 
     def stop_swarm(self) -> Order:
         """Make the members vote to end the training. Only the founder can call this, and it works as `revoke` does.
@@ -741,15 +605,16 @@ class SwarmPeer:
         return self.orders()[-1]
 
     @property
-    def _membership(self) -> Membership | None:
-        return None if self._hosted is None else self._hosted.membership
+    def _founder_records(self) -> FounderRecords | None:
+        membership = self._participation.membership
+        return None if membership is None else membership.records
 
     def _require_founder(self, method: str) -> FounderRecords:
-        if self._membership is None or self._membership.records is None:
+        if self._founder_records is None:
             raise ConfigError(
                 f"Only a swarm's founder can call {method}().", "Call it on the peer whose home create() has prepared."
             )
-        return self._membership.records
+        return self._founder_records
 
     async def run(self, on_round: Callable[[Round], object] | None = None) -> Result:
         """Wait until the swarm stops.
@@ -778,7 +643,7 @@ class SwarmPeer:
         Returns:
             An async iterator that yields each round once.
         """
-        if self._ctx.expects_reopening():
+        if self._participation.expects_reopening():
             self._rounds.resume()
         return CompletedRoundIterator(self._rounds, self._wait_for_event)
 
@@ -795,7 +660,9 @@ class SwarmPeer:
         Args:
             after: The round number that the loaded model's round must exceed.
         """
-        while self._ctx.origin.earlier_rounds + self._last_round <= after and not self._is_over():
+        while not self._participation.is_over():
+            if self._ctx.experiment.origin.earlier_rounds + self._participation.last_round > after:
+                return
             await self._ctx.wait_for_change()
 
     def events(self) -> trio.MemoryReceiveChannel[Event]:
@@ -807,7 +674,7 @@ class SwarmPeer:
         """
         if bridge := bridge_for_caller(self):
             return cast("trio.MemoryReceiveChannel[Event]", bridge.events.subscribe())
-        return self._ctx.broadcast.subscribe()
+        return self._ctx.hooks.events.subscribe()
 
     @property
     def context(self) -> Context:
@@ -839,7 +706,7 @@ class SwarmPeer:
         """The multiaddresses at which other nodes can reach this peer, each ending in `/p2p/<PeerID>`."""
         if bridge := bridge_for_caller(self):
             return bridge.snapshot.multiaddrs
-        return self._last_multiaddrs or tuple(self._ctx.host.multiaddrs())
+        return self._participation.last_multiaddrs or tuple(self._ctx.host.multiaddrs())
 
     @property
     def result(self) -> Result:
@@ -848,22 +715,11 @@ class SwarmPeer:
         Raises:
             SwarmError: If the swarm has not stopped yet.
         """
-        view = self._ctx.view
-        if view.phase is not Phase.STOPPED:
+        if self._ctx.view.phase is not Phase.STOPPED:
             raise SwarmError(
                 "The swarm has not stopped yet.", "Read `result` only after the loop over rounds() has finished."
             )
-        tracker = self._driver.contributions
-        return Result(
-            reason=view.stop_reason.name.lower(),
-            head=self.head,
-            best=self.best,
-            rounds=self._ctx.total_merges(view.merged_rounds),
-            without_final_model=self._name_members_without_final_model(),
-            contributions=tracker.list_contributions(),
-            is_best_judged=is_best_judged(view, self._ctx.config.contracts, tracker.tally),
-            model_warning=self._models.explain_worse_model(),
-        )
+        return self._participation.result()
 
     def status(self) -> Status:
         """Report what this peer is doing and which members the round is waiting for.
@@ -874,23 +730,12 @@ class SwarmPeer:
         if bridge := bridge_for_caller(self):
             return bridge.snapshot.status
         ctx = self._ctx
-        status = self._status_in_contract()
+        status = self._participation.status()
         return replace(
             status,
-            round=ctx.origin.earlier_rounds + status.round,
-            merged_rounds=ctx.total_merges(status.merged_rounds),
-            max_rounds=ctx.total_merges(status.max_rounds),
-        )
-
-    def _status_in_contract(self) -> Status:
-        """Return the status with the contract's own round numbers, which commands compare with the chain."""
-        return build_status(
-            self._ctx,
-            self._driver.running_actions(),
-            self._driver.current_error(),
-            self._connectivity.reasons,
-            self._timer.last_round,
-            self._driver.pace.pace_setter,
+            round=ctx.experiment.origin.earlier_rounds + status.round,
+            merged_rounds=ctx.experiment.total_merges(status.merged_rounds),
+            max_rounds=ctx.experiment.total_merges(status.max_rounds),
         )
 
     def proposals(self) -> dict[str, Ballot | Invitation]:
@@ -902,9 +747,13 @@ class SwarmPeer:
         """
         if bridge := bridge_for_caller(self):
             return dict(bridge.snapshot.proposals)
-        return self._driver.proposals.pending
+        return self._participation.main_loop.proposals.pending
 
     papers = proposals  # The earlier name.
+
+    @property
+    def _signer(self) -> ProposalSigner:
+        return ProposalSigner(self._ctx, self._participation.main_loop.proposals)
 
     @runs_in_peer_thread
     async def propose(
@@ -931,34 +780,7 @@ class SwarmPeer:
             ConfigError: If `kind` or `target` is invalid, or this peer's key belongs to a separate owner account, which
                 must vote instead.
         """
-        ctx = self._ctx
-        if not isinstance(kind, VoteKind):
-            raise ConfigError(
-                f"Invalid value for `kind`: {kind!r:.60}.", "Pass a member of the enum swarmp2p.core.types.VoteKind."
-            )
-        target_address = target if target == NO_ADDRESS else parse_address(target)
-        self._require_owner("propose")
-        now, seconds = (
-            ctx.clock(),
-            min(days * SECONDS_PER_DAY, MAX_PROPOSAL_LIFETIME_SECONDS),
-        )  # The other members reject later deadlines.
-        vote = create_vote_proposal(
-            ctx.view, kind, rounded_vote_deadline(now, seconds), target_address, arg, ctx.config.contracts
-        )
-        if kind is VoteKind.ROLLBACK and (missing := await ctx.models.describe_missing_model(arg)):
-            raise BallotRefused(
-                f"Cannot propose the rollback: this peer does not have {missing}, and other members may not have it either.",
-                "Ask a member that still stores the model to propose the rollback, or choose a later round. The "
-                "`keep_rounds` setting controls how long models are stored.",
-            )
-        new_ballot = Ballot(ctx.manifest.chain_id, ctx.manifest.contract, vote)
-        signed = [
-            candidate.signed(ctx.key, ctx.domain)
-            for candidate in select_ballots_to_sign_for_proposal(new_ballot, self.proposals().values(), now, seconds)
-        ]
-        for ballot in signed:
-            await self._driver.proposals.add(ballot)
-        return signed[0]
+        return await self._signer.propose(kind, target, arg, days)
 
     @runs_in_peer_thread
     async def invite(self, invitee: Address | str, *, max_weight: int, days: float = 365.0) -> Invitation:
@@ -979,13 +801,7 @@ class SwarmPeer:
             ConfigError: If `invitee` is not an address, or this peer's key belongs to a separate owner account, which
                 must invite instead.
         """
-        ctx, address = self._ctx, parse_address(invitee)
-        self._require_owner("invite")
-        member = await ctx.contract.member(address)
-        invitation = new_invitation(ctx.manifest, member, max_weight=max_weight, days=days, now=ctx.clock())
-        invitation = invitation.signed(ctx.key, ctx.domain)
-        await self._driver.proposals.add(invitation)
-        return invitation
+        return await self._signer.invite(invitee, max_weight, days)
 
     @runs_in_peer_thread
     async def sign(self, id_: str) -> Ballot | Invitation:
@@ -1002,14 +818,7 @@ class SwarmPeer:
             ConfigError: If no proposal has this ID, or this peer's key belongs to a separate owner account, which must
                 sign instead.
         """
-        proposal = self.proposals().get(id_)
-        if proposal is None:
-            raise ConfigError(
-                f"No pending proposal has the ID {id_}.",
-                "Pass one of the IDs returned by proposals(), which lists the pending proposals.",
-            )
-        self._require_owner("sign")
-        return await self._driver.proposals.add(proposal.signed(self._ctx.key, self._ctx.domain))
+        return await self._signer.sign(id_)
 
     @runs_in_peer_thread
     async def leave(self) -> None:
@@ -1022,21 +831,11 @@ class SwarmPeer:
             ConfigError: If this peer's key belongs to a separate owner account, which must leave instead, or the
                 swarm's blockchain would stop without this peer.
         """
-        self._require_owner("leave")
-        if self._hosted is not None:
-            await self._hosted.require_chain_survives_leaving()
+        self._signer.require_owner("leave")
+        if (hosted := self._participation.hosted) is not None:
+            await hosted.require_chain_survives_leaving()
         await self._ctx.contract.leave()
         self._ctx.contract.look()
-
-    def _require_owner(self, operation: str) -> None:
-        me = self._ctx.view.member(self._ctx.store.me)
-        if me is not None and me.owner != me.address:
-            command = {"propose": "vote", "sign": "vote sign"}.get(operation, operation)
-            raise ConfigError(
-                f"Only the owner account 0x{me.owner.hex()} can {operation}, but this peer runs with a separate "
-                f"node key (a key for training only).",
-                f"Run `swarmp2p {command}` with the owner's key.",
-            )
 
     @runs_in_peer_thread
     async def fetch(self, wanted: str | CID, multiaddr: str, path: str | Path) -> Path:

@@ -16,8 +16,8 @@ from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
 from swarmp2p.core.types import Keccak
-from swarmp2p.peer.context import PeerState
 from swarmp2p.peer.round.attestations import RoundMessageInbox
+from swarmp2p.peer.state.peer_state import PeerState
 from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
 
 _log = logging.getLogger(__name__)

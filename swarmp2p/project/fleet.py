@@ -222,14 +222,14 @@ class FleetNodeServices:
         """Issue the tickets, and write their files. Call this as soon as the peer is open."""
         ctx = peer.context
         self._tickets.store(self._planned)
-        self._tickets.write_files(ctx.manifest.name, ctx.key, peer.multiaddrs)
+        self._tickets.write_files(ctx.manifest.name, ctx.site.key, peer.multiaddrs)
         if not ctx.view.merged_rounds:
             self._report(f"Training starts when {ctx.manifest.initial_members} of the devices have joined.")
-        settings = NodeSettings.load(ctx.home.path)
+        settings = NodeSettings.load(ctx.site.home.path)
         if settings.chain_port:
             self._report(EMBEDDED_CHAIN_WARNING)
         elif settings.genesis:
-            roster = ctx.roster.current
+            roster = ctx.site.roster.current
             seats = [settings.name] + [
                 name
                 for name, issued in self._planned.items()

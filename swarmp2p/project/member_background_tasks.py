@@ -111,6 +111,7 @@ class MemberNodeServices:
         self._description = describe_home(runner.home, runner.folder / MANIFEST_FILE)
         self.study_run = StudyRunSettings.load(runner.folder.path)
         """The settings of the run if the project directory belongs to a study, whose sites and script are fixed."""
+        self._gate: RoundGate | None = None
 
     def __enter__(self) -> "MemberNodeServices":
         with ExitStack() as stack:
@@ -172,6 +173,8 @@ class MemberNodeServices:
             }.items()
             if value
         }
+        if self.study_run is not None:
+            script_options["on_step"] = self._check_step
         other_overrides = {
             name: value for name, value in overrides.items() if name not in ("share_results", "share_local_model")
         }
@@ -202,6 +205,11 @@ class MemberNodeServices:
             self._report(notice)
         return settings
 
+    def _check_step(self, name: str, *_: object) -> None:
+        """Pass a step of a round to the gate of a study's run, which `attach` creates."""
+        if self._gate is not None:
+            self._gate.on_step(name)
+
     def attach(self, peer: SwarmPeer, nursery: trio.Nursery) -> None:
         """Connect the training script to the peer and start the node's services. Call this as soon as the peer is open."""
         ctx, learner = peer.context, self._learner
@@ -212,14 +220,14 @@ class MemberNodeServices:
         if self.study_run is None:
             self.start_services(ctx, nursery)
         elif self.study_run.round_log:
-            ctx.on_step = RoundGate(ctx, self.study_run).on_step
+            self._gate = RoundGate(ctx, self.study_run)
             ctx.record.require()
 
     def start_services(self, ctx: Context, nursery: trio.Nursery) -> None:
         """Start serving invited sites that present an invitation ticket, and exchanging proposed training script
         changes with other members.
         """
-        ticket_server = PartnerTicketServer(self._folder, self._home, ctx.key, self._manifest, self._report)
+        ticket_server = PartnerTicketServer(self._folder, self._home, ctx.site.key, self._manifest, self._report)
         ticket_server.set_founded(self._manifest, ctx.contract, ctx.clock)
         if ctx.tls is not None:
             ticket_server.attach(ctx.tls.relay)
@@ -261,7 +269,7 @@ class MemberNodeServices:
         """
         await peer.export(self._folder / BEST_MODEL_FILE)
         model_path, metric_summary = os.path.relpath(self._folder / BEST_MODEL_FILE), self._summarize_metrics(peer)
-        selects_own_model = peer.context.learner.capabilities.shares_statistics
+        selects_own_model = peer.context.site.learner.capabilities.shares_statistics
         label = "best" if peer.result.is_best_judged or selects_own_model else "latest"
         self._final_notices = [(f"Saved the {label} model to {self._folder / BEST_MODEL_FILE}.",)]
         if self._learner is not None:
@@ -288,7 +296,7 @@ class MemberNodeServices:
         names = MemberNameExchangeService(ctx.host, self._home, names_file(self._folder / MANIFEST_FILE))
         nursery.start_soon(self._connect_to_inviters, ctx, names)
         # Members start at different positions, so they do not all ask the same one.
-        for turn in itertools.count(ctx.key.address[0]):
+        for turn in itertools.count(ctx.site.key.address[0]):
             if members := sorted(ctx.host.connected()):
                 member, owners = members[turn % len(members)], {entry.owner for entry in ctx.view.members}
                 nursery.start_soon(change_sync.sync_from, member, build_script_change_vote_counter(ctx))

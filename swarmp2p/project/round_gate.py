@@ -23,8 +23,8 @@ class RoundGate:
     def _merged_rounds(self) -> int:
         return self._rounds_done + self._ctx.view.merged_rounds
 
-    def on_step(self, name: str, *_: object) -> None:
-        """Check a step of a round before it takes effect. This is the peer's `on_step` hook.
+    def on_step(self, name: str) -> None:
+        """Check a step of a round before it takes effect.
 
         Raises:
             LearnerFailed: If the study does not permit the step. This ends the node.

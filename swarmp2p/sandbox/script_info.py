@@ -94,7 +94,7 @@ def swarm_info() -> SwarmInfo:
 
 def read_swarm_progress(ctx: "Context") -> SwarmProgress:
     """Return the progress that a real member's node reports to its training script."""
-    view, loaded = ctx.view, ctx.learner.state.loaded_model
+    view, loaded = ctx.view, ctx.site.learner.state.loaded_model
     me = view.member(ctx.store.me)
     expected = 1 if view.merged_rounds else len(ctx.manifest.founders)  # Founders enroll when their nodes start.
     return SwarmProgress(

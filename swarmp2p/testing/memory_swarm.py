@@ -46,7 +46,8 @@ from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.options import PeerOptions, require_known_keywords
-from swarmp2p.peer.startup import open_content_store, open_on
+from swarmp2p.peer.startup import OpenedPeerResources, open_content_store, open_on_layers
+from swarmp2p.peer.state.hooks import PeerHooks
 from swarmp2p.peer.swarm_peer import SwarmPeer
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.testing.fake_control_plane import MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, MemoryChain
@@ -187,19 +188,21 @@ class MemorySwarm:
             options["weight"] = _DEPRECATED_DEFAULT_WEIGHT
         options.setdefault("invitation", self._invite(name, options.get("weight")))
         virtual = self._virtual_time
-        options["virtual_now"] = None if virtual is None else virtual.now
+        hooks = PeerHooks(member_names=lambda: {key.address: each for each, key in self.keys.items()})
         with unwrapped(), Home.open(self.folder / name) as home:
             control = self.chain.control(home.key.address)
             async with (
                 self._open_network(home.key.secret, options.get("network")) as (host, tls),
-                open_on(
-                    self.manifest, self.chain.model.config, home, control, host, tls=tls, learner=learner, **options
+                open_on_layers(
+                    OpenedPeerResources(self.manifest, self.chain.model.config, home, control, host, tls),
+                    PeerOptions(learner=learner, **options),
+                    None if virtual is None else virtual.now,
+                    hooks,
                 ) as context,
                 SwarmPeer.running(context) as peer,
                 self._save_models(peer),
             ):
-                context.member_names = lambda: {key.address: each for each, key in self.keys.items()}
-                with nullcontext() if virtual is None else virtual.waiting_for(context.learner):
+                with nullcontext() if virtual is None else virtual.waiting_for(context.site.learner):
                     yield peer
 
     @asynccontextmanager

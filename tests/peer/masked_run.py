@@ -246,7 +246,7 @@ def recording_mask(held: Held, folder: Path, node: LyingNode) -> Any:
         if is_victim:
             node.tell_the_truth()
             held.homes.append(folder / f"stolen{action.round}")
-            shutil.copytree(ctx.home.path, held.homes[-1], copy_function=copy)
+            shutil.copytree(ctx.site.home.path, held.homes[-1], copy_function=copy)
 
     def copy(source: str, to: str) -> None:
         with contextlib.suppress(FileNotFoundError):  # the swarm runs on

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from swarmp2p import timeouts
 from swarmp2p.core.chain_view import View
-from swarmp2p.peer.context import ChainCorrectedClock
+from swarmp2p.peer.state.clock import ChainCorrectedClock
 from tests.core.builders import T0, collecting
 
 HOUR, DAY = 3600.0, 86_400.0

@@ -9,15 +9,15 @@ import trio
 
 from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.peer import startup
-from swarmp2p.peer.context import ChainCorrectedClock
 from swarmp2p.peer.round.merge import ValidatingUpdateReader
+from swarmp2p.peer.state.clock import ChainCorrectedClock
 from swarmp2p.testing.virtual_time import VirtualTime
 
 LOCAL_TIMERS = [
-    "proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
-    "status.STATUS_POLL_INTERVAL",
-    "status_text.FIRST_WAIT_REMINDER_DELAY",
-    "round_log.LOG_MESSAGE_POLL_INTERVAL",
+    "votes.proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
+    "status.snapshot.STATUS_POLL_INTERVAL",
+    "status.status_text.FIRST_WAIT_REMINDER_DELAY",
+    "status.round_log.LOG_MESSAGE_POLL_INTERVAL",
     "main_loop.CLOCK_JUMP_CHECK_INTERVAL",
     "evaluation.statement_sync.EVALUATION_SYNC_IDLE_POLL_INTERVAL",
 ]

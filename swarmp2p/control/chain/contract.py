@@ -27,11 +27,12 @@ from swarmp2p.control.chain.log_queries import ENROLLMENT_LOGS, build_update_cou
 from swarmp2p.control.chain.log_scan import LogScanner
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS, Config
+from swarmp2p.core.config import Config
 from swarmp2p.core.contract_events import Reported, SwarmContractEvent, Updated
 from swarmp2p.core.errors import ConfigError, SwarmError, TransactionFailed, WrongChain
 from swarmp2p.core.messages import Attestation, Invite, Signed, Vote
 from swarmp2p.core.pacing import DEADLINE_MARGIN_FRACTION_OF_GRACE
+from swarmp2p.core.swarm_size import is_sparse_size
 from swarmp2p.core.types import Address, Bitmap, Digest, Status, ValidationReportFlag
 
 MAX_MULTIADDR_BYTES = 256
@@ -270,7 +271,7 @@ class SwarmContract(ContractClient):
         """Return the conditions under which a peer in a sparse swarm reads the contract's state again, or `None` if the
         swarm is small enough to read it after every block.
         """
-        if len(last.members) <= MAX_FULLY_CONNECTED_MEMBERS:
+        if not is_sparse_size(len(last.members)):
             return None
         if self._grace is None:
             self._grace = (await self.config()).grace

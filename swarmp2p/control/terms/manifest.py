@@ -23,8 +23,9 @@ from swarmp2p.control.terms.manifest_schema import colluders_by_default as collu
 from swarmp2p.control.terms.manifest_schema import default_min_updates_to_merge as default_min_updates_to_merge
 from swarmp2p.control.terms.metric_direction import is_lower_better_for_metric as is_lower_better_for_metric
 from swarmp2p.core.aliases import accepts_old_names
-from swarmp2p.core.config import LATEST_CONTRACT_VERSION, MAX_PEERS_FOR_FULL_MESH, Config, PeerSettings
+from swarmp2p.core.config import LATEST_CONTRACT_VERSION, Config, PeerSettings
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.swarm_size import is_large_size
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
 ModelValidationDisclosureMode: TypeAlias = Literal["metric", "votes"]
@@ -220,7 +221,7 @@ class Manifest:
         It is not with secure aggregation, where its grace period is also the time for masking, or in a large swarm, whose
         submissions take long to process.
         """
-        return not self.masked and self.initial_members <= MAX_PEERS_FOR_FULL_MESH + 1
+        return not self.masked and not is_large_size(self.initial_members)
 
     @property
     def contract_grace(self) -> int:

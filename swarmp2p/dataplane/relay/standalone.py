@@ -24,8 +24,8 @@ from swarmp2p.common.connection_limits import (
 )
 from swarmp2p.common.identity import ADDRESS_SIZE, Key
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
-from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS
 from swarmp2p.core.errors import PeerUnreachable, SwarmError
+from swarmp2p.core.swarm_size import is_sparse_size
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.exchange.tls import PinnedCertificates, SecureSocket, SecureStream, abort_socket
 from swarmp2p.dataplane.dialing.relay_access import SECRET_BYTES
@@ -231,7 +231,7 @@ class StandaloneRelayServer:
         return [swarm.relay.splicer for swarm in self.swarms.values()]
 
     def serves_sparse_swarm(self) -> bool:
-        return any(len(swarm.listeners) > MAX_FULLY_CONNECTED_MEMBERS for swarm in [*self.swarms.values()])
+        return any(is_sparse_size(len(swarm.listeners)) for swarm in [*self.swarms.values()])
 
     async def follow_policy(self) -> None:
         """Apply the operator's changes, also to open connections, until cancelled."""

@@ -83,8 +83,8 @@ class ChainWatcher:
         while True:
             try:
                 view = await self._next_view()
-                if ctx.require_own_history and (ctx.chain_error or view.merged_rounds < ctx.view.merged_rounds):
-                    await ctx.require_own_history()
+                if ctx.hooks.require_own_history and (ctx.chain.error or view.merged_rounds < ctx.view.merged_rounds):
+                    await ctx.hooks.require_own_history()
                 removal_error = (
                     await build_not_a_member_error(ctx.contract, ctx.store.me)
                     if await self._was_removed(view)
@@ -93,14 +93,14 @@ class ChainWatcher:
             except SwarmError as error:
                 # This is not limited to timeouts. A lagging or faulty node may report, for example, that the contract
                 # does not exist.
-                if str(error) != ctx.chain_error:
-                    ctx.chain_error = str(error)
-                    _log.warning("%s (retrying)", ctx.chain_error)
+                if str(error) != ctx.chain.error:
+                    ctx.chain.error = str(error)
+                    _log.warning("%s (retrying)", ctx.chain.error)
                 ctx.activity.wake()
                 ctx.emit("chain_unreachable", ctx.view.round, error=str(error))
                 await trio.sleep(backoff.next_delay())
             else:
-                ctx.chain_error = ""
+                ctx.chain.error = ""
                 backoff.reset()
                 if removal_error is not None:
                     raise removal_error
@@ -143,7 +143,7 @@ class ChainWatcher:
                 "To rejoin, ask the swarm's members for a new invitation.",
             )
         before = ctx.view
-        if before.phase is Phase.STOPPED and view.phase is not Phase.STOPPED and ctx.roster.current.orders:
+        if before.phase is Phase.STOPPED and view.phase is not Phase.STOPPED and ctx.site.roster.current.orders:
             record_model_loading_started(ctx.store)  # The final model was loaded without momentum, so load it again.
         ctx.set_view(view)
         if not states_equal_ignoring_block(view, before):
@@ -157,8 +157,10 @@ class ChainWatcher:
             data: dict[str, Any] = {"phase": view.phase.name.lower(), "head": ctx.cid(view.head)}
             if view.phase is Phase.MERGING:
                 self._close_unneeded_connections()
-                ctx.leaders_by_round = dict([*ctx.leaders_by_round.items(), (view.round, ctx.leaders())][-2:])
-                data |= {"k": view.k, "leaders": [f"0x{a.hex()}" for a in ctx.leaders_by_round[view.round]]}
+                ctx.chain.leaders_by_round = dict(
+                    [*ctx.chain.leaders_by_round.items(), (view.round, ctx.plan.leaders())][-2:]
+                )
+                data |= {"k": view.k, "leaders": [f"0x{a.hex()}" for a in ctx.chain.leaders_by_round[view.round]]}
             ctx.emit("phase", view.round, **data)
 
     def _close_unneeded_connections(self) -> None:
@@ -166,9 +168,9 @@ class ChainWatcher:
         ctx = self._ctx
         if ctx.tls is None or not ctx.is_sparse_swarm:
             return
-        if (hub := ctx.other_hub()) is not None:
+        if (hub := ctx.plan.other_hub()) is not None:
             ctx.tls.links.close_idle_except(hub)
-        elif ctx.store.me not in ctx.workers(ctx.view.roster):
+        elif ctx.store.me not in ctx.plan.workers(ctx.view.roster):
             ctx.tls.links.close_idle(MAX_PEERS_FOR_FULL_MESH // 2)
 
     async def _disconnect_expired(self) -> None:
@@ -223,17 +225,17 @@ async def retry_until_chain_reachable(step: Callable[[], Awaitable[ResultT]]) ->
 
 def update_network_allowlist(context: Context) -> None:
     """Allow network connections only with those in the latest known contract state whom the roster counts as members."""
-    now, roster = context.clock(), context.roster.current
+    now, roster = context.clock(), context.site.roster.current
     members = frozenset(
         m.address for m in context.view.members if roster.standing(m.address, m, now) is Standing.MEMBER
     )
-    if context.departing_validators is not None:
-        context.unserved = context.departing_validators(members) - members
+    if context.hooks.departing_validators is not None:
+        context.chain.unserved = context.hooks.departing_validators(context.view, members) - members
     if len(members) > MAX_MEMBERS_AT_DEFAULT_FD_LIMIT:
         raise_open_file_limit()
-    context.host.set_members(members | context.unserved)
+    context.host.set_members(members | context.chain.unserved)
     if context.tls is not None:
-        context.tls.set_members(members, context.unserved)
+        context.tls.set_members(members, context.chain.unserved)
         order = sorted(context.view.members, key=lambda m: (m.owner not in context.config.founders, m.index))
         context.tls.host.set_order([m.address for m in order if m.address in members and context.is_sparse_swarm])
 
@@ -315,10 +317,10 @@ async def verified_member_owners(context: Context, members: Collection[Address])
     """
     if getattr(context.contract, "enrolments", None) is None:
         return {member: member for member in members}
-    if not context.invited.keys() >= {*members}:
+    if not context.chain.invited.keys() >= {*members}:
         records = await _read_enrollments(context, members)
-        context.invited = find_signature_proven_member_accounts(records, context.config, context.domain)
-    return context.invited
+        context.chain.invited = find_signature_proven_member_accounts(records, context.config, context.domain)
+    return context.chain.invited
 
 
 async def keep_verifying_invitations(ctx: Context) -> None:

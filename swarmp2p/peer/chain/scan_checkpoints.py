@@ -28,7 +28,7 @@ async def keep_scan_checkpoints_recent(ctx: Context) -> None:
         scanned = ctx.view
         try:
             await contract.scanner.summarize(ENROLLMENT_LOGS, transaction)
-            if ctx.learner.capabilities.belongs_to is not None:
+            if ctx.site.learner.capabilities.belongs_to is not None:
                 await contract.count_updates(ctx.store.me, transaction, masked=ctx.config.mask_group != 0)
         except (SwarmError, *MALFORMED_DATA_ERRORS) as error:
             _log.info("Could not advance the checkpoints of the swarm's history: %s", error)

@@ -78,7 +78,7 @@ class Evaluator:
 
     def on_head_applied(self, round_: int, merged: Digest) -> None:
         """Record this member's validation metrics for the latest merged model (the head), which it has just loaded."""
-        learner = self._ctx.learner
+        learner = self._ctx.site.learner
         if round_ and learner.metrics:
             self._table.record(
                 EvaluatedModel(model=self._ctx.cid(merged), round=round_), learner.metrics, learner.cases
@@ -108,8 +108,8 @@ class Evaluator:
                 self._final_evaluation = _FinalEvaluation(ctx, self._statement_sync, table, self._may_keep_waiting)
                 await self._final_evaluation.run()
                 table.results = {key: result for key, result in table.results.items() if result.trained_by is None}
-                table.shares_model, table.shared_model, ctx.pinned_digests = (
-                    ctx.disclosure.shares_model,
+                table.shares_model, table.shared_model, ctx.files.pinned_digests = (
+                    ctx.site.disclosure.shares_model,
                     None,
                     frozenset(),
                 )
@@ -136,7 +136,7 @@ class _FinalEvaluation:
             table,
             may_keep_waiting,
         )
-        self._view, self._disclosure_level = context.view, context.disclosure.level
+        self._view, self._disclosure_level = context.view, context.site.disclosure.level
         self._best: EvaluatedModel | None = None
         """The best model, once the reports on the last model have had time to decide which one that is."""
         self._best_cases: ClassificationResults | None = None
@@ -191,12 +191,15 @@ class _FinalEvaluation:
     async def _evaluate_best_and_local(self, local_done: trio.Event) -> None:
         """Evaluate the best model and the local model. The latter is shared first, so others can fetch it meanwhile."""
         ctx, table = self._ctx, self._table
-        local_model = ctx.disclosure.local_model or self._statement_sync.statement_store.folder / LOCAL_MODEL_FILE
+        local_model = ctx.site.disclosure.local_model or self._statement_sync.statement_store.folder / LOCAL_MODEL_FILE
         with ScratchFiles(ctx.content.scratch) as scratch:
             copy, prepared = scratch.new_path(), list[tuple[EvaluatedModel, Path]]()
 
             # The last update of a learner that takes one step per merge is the swarm's model.
-            trains_alone = ctx.learner.capabilities.manages_rounds and self._disclosure_level in ("numbers", "table")
+            trains_alone = ctx.site.learner.capabilities.manages_rounds and self._disclosure_level in (
+                "numbers",
+                "table",
+            )
 
             async def prepare_local() -> None:
                 source = local_model
@@ -230,7 +233,7 @@ class _FinalEvaluation:
         """Return whether the member has named a local model with the swarm's tensors, and not with those of another
         version of the learner.
         """
-        file, schema = self._ctx.disclosure.local_model, await self._ctx.models.weights_schema()
+        file, schema = self._ctx.site.disclosure.local_model, await self._ctx.models.weights_schema()
         if file is None or read_schema(file).by_name().keys() != schema.by_name().keys():
             return False
         return not (self._table.shares_model and await _must_stay_private(file))
@@ -238,11 +241,11 @@ class _FinalEvaluation:
     async def _train_alone(self, output: Path) -> None:
         """Train from the initial model as the only member, and then restore the learner's weights."""
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
-        forget_model = ctx.learner.capabilities.forget_model
+        forget_model = ctx.site.learner.capabilities.forget_model
         if forget_model is None and not await ctx.models.has_model(ctx.config.genesis):
             await self._fetch(ctx.config.genesis, ctx.config.size)
 
-        plan = ctx.learner.plan_training() if ctx.learner.plan_training else None
+        plan = ctx.site.learner.plan_training() if ctx.site.learner.plan_training else None
         if plan is not None and plan.exposure is not None:
             plan = plan._replace(
                 exposure=plan.exposure._replace(kind="lent" if self._table.shares_model else "private")
@@ -252,7 +255,7 @@ class _FinalEvaluation:
             with ScratchFiles(ctx.content.scratch) as scratch:
 
                 def load(model: Path) -> None:
-                    form = require_matching_learner(ctx.learner, schema)
+                    form = require_matching_learner(ctx.site.learner, schema)
                     learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
 
                 try:
@@ -260,18 +263,18 @@ class _FinalEvaluation:
                         load(ctx.content.path(ctx.config.genesis))
                     else:
                         forget_model()
-                    if (use_plan := ctx.learner.capabilities.use_training_plan) and plan is not None:
+                    if (use_plan := ctx.site.learner.capabilities.use_training_plan) and plan is not None:
                         use_plan(plan)
                     for _ in range(min(ctx.manifest.max_rounds, MAX_ROUNDS_ALONE)):
                         learner.train(ctx.manifest.sync_interval)
                         save_learner_weights(learner, output, schema)
                         load(output)
-                        if ctx.learner.capabilities.has_finished() or not self.is_current():
+                        if ctx.site.learner.capabilities.has_finished() or not self.is_current():
                             break
                 finally:
                     load(ctx.content.path(self._view.head))
 
-        await ctx.learner.call(train_in_thread)
+        await ctx.site.learner.call(train_in_thread)
         headers = (await trio.to_thread.run_sync(read_weights, output)).get("sums.slots")
         if headers is not None and not has_training_site(headers):
             raise SwarmError("This site has too few patients to train a model, so there is none to compare with.")
@@ -301,10 +304,10 @@ class _FinalEvaluation:
         hashed = await trio.to_thread.run_sync(write)
         digest, path = hashed.digest, copy
         if self._table.shares_model:
-            ctx.pinned_digests |= {digest}
+            ctx.files.pinned_digests |= {digest}
             path = await trio.to_thread.run_sync(add_to_store)
         model = cid_text(digest, schema.size)
-        alone = ctx.disclosure.local_model is not None or ctx.learner.capabilities.manages_rounds
+        alone = ctx.site.disclosure.local_model is not None or ctx.site.learner.capabilities.manages_rounds
         return EvaluatedModel(
             model=model, round=self._view.round, trained_by=format_address_as_hex(ctx.store.me), alone=alone
         ), path
@@ -357,26 +360,26 @@ class _FinalEvaluation:
             if not self.is_current():
                 return {}, None, None
             with ScratchFiles(ctx.content.scratch) as scratch:
-                form = require_matching_learner(ctx.learner, schema)
+                form = require_matching_learner(ctx.site.learner, schema)
                 previous_weights = ctx.content.path(self._view.head)
                 if mixes_local_weights_into_merged(parse_model_adoption_rule(ctx.manifest.apply)):
                     save_learner_weights(learner, previous_weights := scratch.new_path(), schema)
-                ctx.learner.state.on_residual_share_gone()
+                ctx.site.learner.state.on_residual_share_gone()
                 try:
                     learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
                     returned = learner.evaluate()
                 finally:
                     learner.set_weights(load_model_as_arrays_or_file(form, previous_weights, schema, scratch.new_path))
             return (
-                parse_metrics(returned, ctx.manifest.metric.name, ctx.learner.warn),
+                parse_metrics(returned, ctx.manifest.metric.name, ctx.site.learner.warn),
                 extract_test_predictions(returned),
                 extract_shared_details(returned) if tested.trained_by is None else None,
             )
 
-        numbers, cases, details = await ctx.learner.call(evaluate_in_thread)
+        numbers, cases, details = await ctx.site.learner.call(evaluate_in_thread)
         if numbers:
             self._table.record(tested, numbers, cases, self._best_cases if tested.trained_by else None, details)
-        if cases is not None and not ctx.disclosure.sums_only and not self._table.keeps_shared_results:
+        if cases is not None and not ctx.site.disclosure.sums_only and not self._table.keeps_shared_results:
             await trio.to_thread.run_sync(
                 predictions.save_predictions, self._statement_sync.statement_store, tested, cases
             )
@@ -440,8 +443,8 @@ class _FinalEvaluation:
         async def fetch_and_evaluate() -> None:
             size = (await ctx.models.weights_schema()).size
             digest = parse_cid(shared_model.model, size)
-            is_new = digest not in ctx.pinned_digests and not ctx.content.has(digest)
-            ctx.pinned_digests |= {digest}
+            is_new = digest not in ctx.files.pinned_digests and not ctx.content.has(digest)
+            ctx.files.pinned_digests |= {digest}
             try:
                 await self._fetch(digest, size, owner)
                 await local_done.wait()
@@ -450,10 +453,12 @@ class _FinalEvaluation:
                 )
                 await self._evaluate(shared_model, ctx.content.path(digest))
             finally:
-                ctx.pinned_digests -= {digest} if is_new else set()
+                ctx.files.pinned_digests -= {digest} if is_new else set()
             if is_new and self.is_current():
-                async with ctx.own_update_lock:
-                    await ctx.run_in_thread(lambda: remove_file_from_store(ctx.content, digest, ctx.pinned_digests))
+                async with ctx.files.own_update_lock:
+                    await ctx.run_in_thread(
+                        lambda: remove_file_from_store(ctx.content, digest, ctx.files.pinned_digests)
+                    )
 
         await _run_and_log_failure(
             f"Could not evaluate the model shared by member {shared_model.trained_by}", fetch_and_evaluate
@@ -485,7 +490,7 @@ class _FinalEvaluation:
             [statement.member for statement in others]
         ):
             table.share = await trio.to_thread.run_sync(
-                masked_sums.mask_site_metric_counts, table.share, cases, ctx.key, others
+                masked_sums.mask_site_metric_counts, table.share, cases, ctx.site.key, others
             )
         elif not self.is_done:
             _log.warning(

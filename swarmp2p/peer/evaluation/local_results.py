@@ -40,7 +40,7 @@ class LocalEvaluationResults:
         self._ctx, self._statement_sync = context, statement_sync
         self.results: dict[str | int, EvaluationResult] = {}
         """The results for merged models by round, and for members' local models by account."""
-        self.shares_model = context.disclosure.shares_model
+        self.shares_model = context.site.disclosure.shares_model
         """Whether this member will share its local model for evaluation."""
         self.shared_model: EvaluatedModel | None = None
         """The local model that this member shares, once it can be fetched."""
@@ -77,7 +77,7 @@ class LocalEvaluationResults:
         """
         view = self._ctx.view
         is_finished = view.phase is Phase.STOPPED and view.head == self._contradicted_head
-        return is_finished and self._ctx.learner.capabilities.is_subprocess
+        return is_finished and self._ctx.site.learner.capabilities.is_subprocess
 
     def _compare_with_shared(self, result: EvaluationResult) -> None:
         """Warn once if a merged model's result contradicts the one that this member has shared, and restore that one if
@@ -141,7 +141,7 @@ class LocalEvaluationResults:
 
         The first table is empty and signals that results will follow.
         """
-        ctx, level = self._ctx, self._ctx.disclosure.level
+        ctx, level = self._ctx, self._ctx.site.disclosure.level
         if level is None:
             return
         head = ctx.view.head if final else None
@@ -164,7 +164,7 @@ class LocalEvaluationResults:
                     + timeouts.scale_for_latency(RESULTS_TABLE_SIGNING_INTERVAL)
                     * large_swarm_extra_peer_delay_factor(len(ctx.view.members)) ** 2
                 )
-                await trio.to_thread.run_sync(self._statement_sync.statement_store.sign_and_add, table, ctx.key)
+                await trio.to_thread.run_sync(self._statement_sync.statement_store.sign_and_add, table, ctx.site.key)
                 self._published_table = table
                 await self._statement_sync.refresh()
             self._published_inputs = inputs
@@ -174,7 +174,7 @@ class LocalEvaluationResults:
 
     def _packages(self) -> dict[str, str]:
         published = getattr(self._published_table, "packages", None)
-        return published or dict((self._ctx.learner.capabilities.packages_in_use or imported_package_versions)())
+        return published or dict((self._ctx.site.learner.capabilities.packages_in_use or imported_package_versions)())
 
 
 def _are_different(shared: EvaluationResult, new: EvaluationResult, metric: str) -> bool:

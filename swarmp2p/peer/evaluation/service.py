@@ -36,7 +36,7 @@ class EvaluationService:
         """The time at which the latest model was loaded, or at which the peer was about to exit."""
         self._finished_round: int | None = None
         """The final round, once `finish` has returned."""
-        if context.disclosure.level:
+        if context.site.disclosure.level:
             self._ensure_evaluator()
 
     def _ensure_evaluator(self) -> "Evaluator":
@@ -61,7 +61,7 @@ class EvaluationService:
         """Take note of the latest merged model (the head) for evaluation, after this member has loaded and validated it."""
         ctx, self._waiting_since = self._ctx, trio.current_time()
         # The cases are kept even if nothing is disclosed, because the member may be asked for them.
-        if self._evaluator is not None or (ctx.learner.cases is not None and not ctx.is_nested):
+        if self._evaluator is not None or (ctx.site.learner.cases is not None and not ctx.is_nested):
             self._ensure_evaluator().on_head_applied(round_, merged)
         if self.statement_sync.probes_members:
             self.statement_sync.wake()

@@ -74,12 +74,12 @@ class EvaluationResultsExchange:
 
     def __init__(self, context: Context) -> None:
         self._ctx = context
-        self._folder = shared_evaluations_folder(context.home.path, context.manifest.contract)
+        self._folder = shared_evaluations_folder(context.site.home.path, context.manifest.contract)
         self.statements: Sequence[Statement[Any]] = ()
         """The statements that were stored at the last `refresh`."""
         self.last_change_at = trio.current_time()
         """The trio time at which a new statement last appeared."""
-        self.probes_members = not context.trains
+        self.probes_members = not context.site.trains
         """Whether to ask members if they disclose results, even with nothing to offer.
 
         A swarm may stop before their first tables arrive.
@@ -96,7 +96,7 @@ class EvaluationResultsExchange:
         """The store of signed evaluation files (statements) in the peer's data directory, which is opened on first use."""
         from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore
 
-        return EvaluationStatementStore(self._ctx.home.path, self._ctx.manifest)
+        return EvaluationStatementStore(self._ctx.site.home.path, self._ctx.manifest)
 
     async def run(self) -> None:
         """Announce new signed evaluation files (statements) to the connected members and send those that they lack,
@@ -258,7 +258,9 @@ class EvaluationResultsExchange:
     def _answer_offer(self, offered: bytes) -> bytes:
         known_cids = {statement.cid for statement in self.statements} | self._seen.keys()
         wanted = (cid for cid in offered.split() if cid.decode("latin-1") not in known_cids)
-        return b" ".join([REPLY_DISCLOSES_RESULTS if self._ctx.disclosure.level else REPLY_WITHHOLDS_RESULTS, *wanted])
+        return b" ".join(
+            [REPLY_DISCLOSES_RESULTS if self._ctx.site.disclosure.level else REPLY_WITHHOLDS_RESULTS, *wanted]
+        )
 
     async def _receive_statement(self, data: bytes) -> bytes:
         from swarmp2p.peer.evaluation.signed_results import parse_and_verify_signed_statement
@@ -295,7 +297,7 @@ class EvaluationResultsExchange:
             else "",
         }[body.kind]
         ctx.emit("statement", ctx.view.round, member=author, cid=statement.cid, words=description)
-        if ctx.trains and body.kind != "table":
+        if ctx.site.trains and body.kind != "table":
             _log.warning("%s", description)
 
     async def _was_ever_member(self, account: Address) -> bool:

@@ -61,7 +61,7 @@ class MemberTicketServer(TicketServer):
         seats: Seats | None,
         report: Callable[[str], object],
     ) -> None:
-        super().__init__(manifest, ctx.home.path, ctx.key, ctx.manifest, report)
+        super().__init__(manifest, ctx.site.home.path, ctx.site.key, ctx.manifest, report)
         self._ctx = ctx
         self._records = records
         self._exchange = exchange
@@ -78,7 +78,7 @@ class MemberTicketServer(TicketServer):
         ctx = self._ctx
         with suppress(SwarmError, OSError):  # A status must not fail over a damaged file.
             if count_awaited_members(ctx.view, ctx.config):
-                return unused_ticket_names(self._home, ctx.view, ctx.roster)
+                return unused_ticket_names(self._home, ctx.view, ctx.site.roster)
         return []
 
     def _holds_open_ticket(self, address: Address) -> bool:
@@ -86,7 +86,7 @@ class MemberTicketServer(TicketServer):
 
     def _authenticate(self, caller: Address, presented_proof: str) -> IssuedInvitationTicket:
         presented = find_presented_ticket(self._tickets.all().values(), caller, presented_proof)
-        roster = self._ctx.roster.current
+        roster = self._ctx.site.roster.current
         if roster.standing(caller, None, self._now()) is Standing.REVOKED:
             raise TicketRefusal("This key has been revoked.", _NEW_TICKET_HINT)
         if (admission := roster.admissions.get(caller)) is not None:
@@ -114,7 +114,7 @@ class MemberTicketServer(TicketServer):
         if has_seat and not (has_roster or (request.revision and self._seats and self._seats.can_list(caller))):
             raise TicketRefusal("The holder of this ticket runs one of the swarm's validators.", "Upgrade swarmp2p.")
         member = await self._read_member(caller)
-        if issued.used and ctx.roster.current.standing(caller, member, self._now()) is Standing.EXPIRED:
+        if issued.used and ctx.site.roster.current.standing(caller, member, self._now()) is Standing.EXPIRED:
             raise TicketRefusal("Your membership has expired.", "Ask the founder to extend the memberships.")
         max_weight = 0 if request.observer else issued.max_weight
         offer = replace(
@@ -122,17 +122,17 @@ class MemberTicketServer(TicketServer):
             terms=render(self._shared_terms()),
             max_weight=member.max_weight if member.status.enrolled else max_weight,
             experiment=self._name_experiment(request.revision) if has_roster else "",
-            merges=ctx.origin.earlier_merges if has_roster else 0,
+            merges=ctx.experiment.origin.earlier_merges if has_roster else 0,
         )
         if request.yes:
             if not issued.used and not member.term and member.status is Status.NONE:
                 await trio.to_thread.run_sync(self._records.admit, issued)
                 self._exchange.apply()
-            if has_seat and caller not in ctx.roster.current.seated and self._invite(member, offer.max_weight):
+            if has_seat and caller not in ctx.site.roster.current.seated and self._invite(member, offer.max_weight):
                 await trio.to_thread.run_sync(self._records.give_seat, caller)
                 self._exchange.apply()
             invitations = [invitation.to_json() for invitation in self._invite(member, offer.max_weight)]
-            entries = ctx.roster.current.entries.values() if has_roster and invitations else ()
+            entries = ctx.site.roster.current.entries.values() if has_roster and invitations else ()
             offer = replace(offer, invitations=invitations, roster=[entry.to_json() for entry in entries])
         if self._seats is not None:
             if has_seat and offer.invitations:
@@ -143,19 +143,19 @@ class MemberTicketServer(TicketServer):
     def _has_seat(self, issued: IssuedInvitationTicket, caller: Address, request: StepRequest) -> bool:
         if self._seats is None:
             return False
-        roster = self._ctx.roster.current
+        roster = self._ctx.site.roster.current
         takes_offer = request.seat and caller in roster.offered_seats and len(self._seats.holders) < MAX_SEATS
         return issued.seat or caller in roster.seated or takes_offer
 
     def _name_experiment(self, revision: int) -> str:
         """Release 0.4.0 tells swarms apart by name, so it gets another one for each later part of an experiment."""
         name = current_experiment(self._home)
-        origin = self._ctx.origin
+        origin = self._ctx.experiment.origin
         is_later_part = origin.source and not origin.start_from
         return f"{name[:33]}-{origin.contract.hex()[:6]}" if is_later_part and revision < MOVE_REVISION else name
 
     async def _answer_standing(self, caller: Address, request: StandingRequest) -> StandingResponse:
-        standing = self._ctx.roster.refresh().standing(caller, None, self._now())
+        standing = self._ctx.site.roster.refresh().standing(caller, None, self._now())
         if standing is Standing.REVOKED:
             return StandingResponse(standing.value)
         if standing is not Standing.STRANGER:
@@ -177,7 +177,7 @@ class MemberTicketServer(TicketServer):
 
     def _point_to_experiment(self, caller: Address, request: StandingRequest, standing: Standing) -> StandingResponse:
         ctx = self._ctx
-        roster = ctx.roster.current
+        roster = ctx.site.roster.current
         name = self._name_experiment(request.revision)
         is_ordered = ctx.manifest.contract in roster.successors(bytes.fromhex(request.contract))
         if is_ordered and request.revision < MOVE_REVISION and caller not in self._told_to_upgrade:
@@ -198,8 +198,10 @@ class MemberTicketServer(TicketServer):
         if request.contract != ctx.manifest.contract.hex():
             return self._point_to_experiment(caller, request, standing)
         member = await self._read_member(caller)
-        standing = ctx.roster.current.standing(caller, member, self._now())
-        max_weight = member.max_weight if member.status.enrolled else ctx.roster.current.admissions[caller].max_weight
+        standing = ctx.site.roster.current.standing(caller, member, self._now())
+        max_weight = (
+            member.max_weight if member.status.enrolled else ctx.site.roster.current.admissions[caller].max_weight
+        )
         is_needed = standing is Standing.ADMITTED
         invitations = (
             self._invite(member, 0 if request.observer and not member.term else max_weight) if is_needed else []
@@ -216,7 +218,7 @@ class MemberTicketServer(TicketServer):
         return replace(member, status=Status.BARRED) if is_expelled else member
 
     def _invite(self, member: Member, max_weight: int) -> list[Invitation]:
-        roster = self._ctx.roster.current
+        roster = self._ctx.site.roster.current
         standing = roster.standing(member.owner, member, self._now())
         is_entitled = member.owner in roster.admissions and standing in (Standing.MEMBER, Standing.ADMITTED)
         return [sign_invitation(self._ctx, member, max_weight)] if is_entitled else []

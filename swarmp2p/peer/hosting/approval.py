@@ -49,26 +49,26 @@ async def review_further_rounds(ctx: Context, approve: Approve | None) -> None:
         changed = ctx.next_change_event()
         order = find_order_to_continue(ctx)
         rounds = max(ctx.view.max_rounds, 0 if order is None else order.arg)
-        if rounds != reviewed and not ctx.approves_rounds(rounds):
+        if rounds != reviewed and not ctx.experiment.approves_rounds(rounds):
             reviewed = rounds
             terms = _describe_terms(ctx, rounds)
             if approve is not None and await is_approved(approve, terms):
-                await trio.to_thread.run_sync(record_approval, ctx.home.path, ctx.manifest.contract, rounds)
-                ctx.approved_rounds = rounds
+                await trio.to_thread.run_sync(record_approval, ctx.site.home.path, ctx.manifest.contract, rounds)
+                ctx.experiment.approved_rounds = rounds
             else:
-                ctx.refused_rounds = rounds
-                _log.warning("%s", ctx.describe_approval_limit())
+                ctx.experiment.refused_rounds = rounds
+                _log.warning("%s", ctx.experiment.describe_approval_limit())
             ctx.notify_change()
         await changed.wait()
 
 
 def _describe_terms(ctx: Context, rounds: int) -> Terms:
     me = ctx.view.member(ctx.store.me)
-    admission = ctx.roster.current.admissions.get(ctx.store.me)
+    admission = ctx.site.roster.current.admissions.get(ctx.store.me)
     return Terms(
-        manifest=replace(ctx.manifest, max_rounds=ctx.total_merges(rounds)),
+        manifest=replace(ctx.manifest, max_rounds=ctx.experiment.total_merges(rounds)),
         name=f"0x{ctx.store.me.hex()}" if admission is None else admission.name,
         days=0 if me is None else max(0, round((me.expires - ctx.clock()) / SECONDS_PER_DAY)),
         max_weight=0 if me is None else me.max_weight,
-        seat=ctx.store.me in ctx.roster.current.seated,
+        seat=ctx.store.me in ctx.site.roster.current.seated,
     )

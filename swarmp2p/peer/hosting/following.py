@@ -111,14 +111,16 @@ class Follower:
         if contract in self._declined or self._stage_move is None:
             return
         try:
-            staged = await self._stage_move(self._home, name, None if self.context is None else self.context.learner)
+            staged = await self._stage_move(
+                self._home, name, None if self.context is None else self.context.site.learner
+            )
         except (ConfigError, InvitationRefused, SchemaMismatch) as error:
             if not isinstance(error, ConfigError):  # The founder can mend the others, as by renewing the membership.
                 self._declined.add(contract)
             self._warn(f"This member does not follow the founder's order for the experiment {name!r}: {error}")
             return
         if self.context is not None:
-            await self.context.prepare_to_restart()
+            await self.context.hooks.prepare_to_restart()
         origin = self._roster.current.origin_of(contract)
         merges = read_latest_merge(self._home.path, self._terms.contract).merges
         if origin.source == self._terms.contract and merges > origin.merges:

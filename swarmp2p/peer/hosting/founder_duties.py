@@ -28,9 +28,9 @@ _log = logging.getLogger(__name__)
 
 def sign_invitation(ctx: Context, member: Member, max_weight: int) -> Invitation:
     """Return the founder's invitation to the membership that the roster grants a key."""
-    until = max(ctx.roster.current.expiries[member.owner], member.expires)
+    until = max(ctx.site.roster.current.expiries[member.owner], member.expires)
     body = new_invitation_payload(member, ctx.config.purpose, max_weight, until, until)
-    return Invitation(ctx.manifest.chain_id, ctx.manifest.contract, body).signed(ctx.key, ctx.domain)
+    return Invitation(ctx.manifest.chain_id, ctx.manifest.contract, body).signed(ctx.site.key, ctx.domain)
 
 
 class FounderDuties:
@@ -92,13 +92,13 @@ class FounderDuties:
         enrolled = {member.owner for member in self._ctx.view.members if member.status.enrolled}
         if enrolled != self._enrolled:
             await trio.to_thread.run_sync(self._records.adopt_holders, enrolled)
-            roster = self._ctx.roster.current
+            roster = self._ctx.site.roster.current
             for key in (enrolled - (self._enrolled or enrolled) - roster.revoked) & roster.names.keys():
                 self._report(f"{roster.names[key]} has joined the swarm.")
             self._enrolled = enrolled
 
     def _find_renewals(self) -> Iterator[Fact]:
-        ctx, roster = self._ctx, self._ctx.roster.current
+        ctx, roster = self._ctx, self._ctx.site.roster.current
         now = int(ctx.clock())
         on_chain = {member.owner: member.expires for member in ctx.view.members if member.status.enrolled}
         for admission in roster.current_admissions:
@@ -112,7 +112,7 @@ class FounderDuties:
     async def _follow_expulsions(self) -> list[Fact]:
         ctx = self._ctx
         facts: list[Fact] = []
-        for key in ctx.roster.current.unexpelled:
+        for key in ctx.site.roster.current.unexpelled:
             ballot = ctx.view.ballot
             if self._checked_at_ballot.get(key) == ballot:
                 continue
@@ -124,7 +124,7 @@ class FounderDuties:
 
     async def _follow_order(self) -> list[Fact]:
         view = self._ctx.view
-        order = self._ctx.roster.current.open_order(self._ctx.manifest.contract)
+        order = self._ctx.site.roster.current.open_order(self._ctx.manifest.contract)
         if order is None or view.ballot < order.ballot:
             return []
         if order.action == STOP:
@@ -147,16 +147,16 @@ class FounderDuties:
 
     def _remind_of_open_orders(self) -> None:
         ctx = self._ctx
-        roster = ctx.roster.current
+        roster = ctx.site.roster.current
         open_ = roster.open_order(ctx.manifest.contract), roster.unexpelled
         if self._reminders.check(open_ if any(open_) else None, trio.current_time()) is not None:
-            for order in list_orders(roster, ctx.manifest, ctx.view, ctx.online_members() | {ctx.key.address}):
+            for order in list_orders(roster, ctx.manifest, ctx.view, ctx.online_members() | {ctx.site.key.address}):
                 if order.waits_for and order.action != "renew":
                     _log.warning("%s", order)
 
     def _message_for(self, address: Address) -> bytes:
         """Return a member's renewal, and the orders in the form that release 0.3.0 understands."""
-        ctx, roster = self._ctx, self._ctx.roster.current
+        ctx, roster = self._ctx, self._ctx.site.roster.current
         message: dict[str, Any] = {}
         if revoked := [
             item.owner for item in ctx.view.members if item.status.enrolled and item.owner in roster.revoked

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -48,6 +48,7 @@ from swarmp2p.peer.hosting.membership import (
     fetch_renewal,
     watch_slow_start,
 )
+from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
 from swarmp2p.peer.hosting.relay_changes import store_listed_relays
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 from swarmp2p.peer.hosting.seats import Seats
@@ -63,6 +64,7 @@ from swarmp2p.peer.startup import (
     open_network,
     open_resources,
 )
+from swarmp2p.peer.state.hooks import PeerHooks
 from swarmp2p.peer.status.status_file import read_last_phase
 from swarmp2p.peer.status.status_text import list_first_names
 
@@ -93,6 +95,7 @@ class MemberSetup:
         recovers: Whether a founder recovers as soon as its members prove it out of date.
         serves_chain: Whether the members can use the chain through this one. Without that, the embedded one stands still.
         stage_move: Prepares a ticket's holder for the founder's next swarm. It is set by a caller that handles `Restart`.
+        hooks: The peer's calls to the layers above it. Starting the member adds those that its home needs.
     """
 
     options: PeerOptions
@@ -104,6 +107,7 @@ class MemberSetup:
     recovers: bool = False
     serves_chain: bool = True
     stage_move: StageMove | None = None
+    hooks: PeerHooks = field(default_factory=PeerHooks)
 
     @classmethod
     def of(
@@ -124,17 +128,10 @@ class HostedMember:
     tickets: "MemberTicketServer | None" = None
     membership: Membership | None = None
 
-    def read_member_names(self) -> dict[Address, str]:
-        """Return the known names by owner. They are only for display, so a damaged file has none."""
-        names = self.context.roster.current.names
-        with suppress(ConfigError, OSError):
-            return names | read_names(names_file(self.description.manifest))
-        return names
-
     async def require_chain_survives_leaving(self) -> None:
         """Raise `ConfigError` if the other members would lose their chain with this one."""
         if self.description.settings.validator_port:
-            await require_replaceable(self.context.home.path)
+            await require_replaceable(self.context.site.home.path)
         if self.description.hosts_chain:
             raise ConfigError(
                 "This member cannot leave, because the swarm's blockchain would stop without it.",
@@ -251,8 +248,9 @@ async def start_member(
             resources.tls.relay.rpc_proxy = None
         if follower is not None:
             await follower.wait_for_own_history(resources.contract)
+        hooks = _add_hooks(setup.hooks, resources, description, follower, validator)
         context = await _with_renewal(
-            lambda renewed: stack.enter_async_context(open_context_from_resources(resources, renewed)),
+            lambda renewed: stack.enter_async_context(open_context_from_resources(resources, renewed, hooks)),
             resources,
             description,
             options,
@@ -276,6 +274,30 @@ async def start_member(
                 nursery.start_soon(_warn_of_unanswered_tickets, context)
             yield member
             nursery.cancel_scope.cancel()
+
+
+def _add_hooks(
+    hooks: PeerHooks,
+    resources: OpenedPeerResources,
+    description: HomeDescription,
+    follower: Follower | None,
+    validator: "MemberValidator | None",
+) -> PeerHooks:
+    """Return `hooks` with the members' names, and with the calls to the services that this home runs."""
+    hooks = replace(hooks, member_names=partial(_read_member_names, resources.roster, description.manifest))
+    if follower is not None and is_on_embedded_chain(resources.manifest):
+        hooks = replace(hooks, require_own_history=partial(follower.wait_for_own_history, resources.contract))
+    if validator is not None:
+        hooks = replace(hooks, departing_validators=partial(validator.find_departing, resources.roster))
+    return hooks
+
+
+def _read_member_names(roster: RosterFile, manifest: Path) -> dict[Address, str]:
+    """Return the known names by owner. They are only for display, so a damaged file has none."""
+    names = roster.current.names
+    with suppress(ConfigError, OSError):
+        return names | read_names(names_file(manifest))
+    return names
 
 
 async def _start_founder(member: HostedMember, nursery: trio.Nursery, setup: MemberSetup, seats: Seats | None) -> None:
@@ -390,7 +412,6 @@ def _answer_tickets(
         _log.warning("This founder cannot answer tickets, because they need the default network")
         return None
     server = MemberTicketServer(context, setup.manifest, records, exchange, seats, setup.report)
-    context.unused_tickets = server.awaited_names
     server.attach(context.tls.relay)
     return server
 
@@ -400,7 +421,7 @@ async def _warn_of_unanswered_tickets(context: Context) -> None:
     await trio.sleep(_TICKET_SERVER_DELAY)
     if context.tls is None or context.tls.relay.desk is None:
         with suppress(SwarmError, OSError):
-            if names := unused_ticket_names(context.home.path, context.view):
+            if names := unused_ticket_names(context.site.home.path, context.view):
                 _log.warning(
                     "The tickets of %s are answered only while `swarmp2p run` or `swarmp2p observe` runs this peer",
                     list_first_names(names),

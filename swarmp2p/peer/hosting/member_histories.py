@@ -79,10 +79,10 @@ class MemberHistories:
         self._exchange = exchange
         self._senders: dict[Address, _Sender] = {}
         self._swarms: dict[tuple[Address, bytes], ReportedSwarm] = {}
-        self._own = {terms.contract: terms for terms in (*other_experiments(ctx.home.path), ctx.manifest)}
+        self._own = {terms.contract: terms for terms in (*other_experiments(ctx.site.home.path), ctx.manifest)}
         self._audit_lock = trio.Lock()
         self._has_warned = False
-        self.folder = ctx.home.path / RECOVERY_FOLDER
+        self.folder = ctx.site.home.path / RECOVERY_FOLDER
         self.heard: set[Address] = set()
         self.last_upload_at = -math.inf
         shutil.rmtree(self.folder, ignore_errors=True)
@@ -90,7 +90,7 @@ class MemberHistories:
     @property
     def newest(self) -> ReportedSwarm | None:
         """The last of the swarms of which the founder provably lacks something."""
-        moves = self._ctx.roster.current.moves
+        moves = self._ctx.site.roster.current.moves
 
         def age(swarm: ReportedSwarm) -> tuple[bool, int, tuple[int, int]]:
             contract = swarm.terms.contract
@@ -103,7 +103,7 @@ class MemberHistories:
         return max((swarm for swarm in self._swarms.values() if swarm.is_ahead), key=age, default=None)
 
     def accepted_models(self, swarm: ReportedSwarm) -> list[Merge]:
-        claims = (claim for key, claim in swarm.claims.items() if key not in self._ctx.revoked)
+        claims = (claim for key, claim in swarm.claims.items() if key not in self._ctx.site.revoked)
         return list_accepted_models(swarm.terms, swarm.record, claims)
 
     def model_path(self, merge: Merge) -> Path:
@@ -126,16 +126,16 @@ class MemberHistories:
         if contract == ctx.manifest.contract:
             return is_on_embedded_chain(ctx.manifest) and await lacks_merge(ctx.contract, merge)
         if contract not in self._own:
-            return ctx.manifest.contract not in ctx.roster.current.successors(contract, only_ordered=False)
+            return ctx.manifest.contract not in ctx.site.roster.current.successors(contract, only_ordered=False)
         # A restored founder may have taken its own latest model for `start_from`, before any member could tell it.
-        origin = ctx.origin
+        origin = ctx.experiment.origin
         has_just_left = (
             contract == origin.source and origin.start_from.endswith(":latest") and not ctx.view.merged_rounds
         )
         return has_just_left and is_on_embedded_chain(self._own[contract]) and merge.merges > origin.merges
 
     def _require_sender(self, member: Address) -> _Sender:
-        if member not in self._senders or member in self._ctx.revoked:
+        if member not in self._senders or member in self._ctx.site.revoked:
             raise ValueError("the founder has not asked for this history")
         return self._senders[member]
 
@@ -191,7 +191,7 @@ class MemberHistories:
         if any(member in swarm.claims for other, swarm in self._swarms.items() if other != key):
             raise ValueError("this member has already reported on another swarm")
         is_own = terms.contract in self._own
-        name = current_experiment(ctx.home.path) if is_own else request.experiment or DEFAULT_EXPERIMENT
+        name = current_experiment(ctx.site.home.path) if is_own else request.experiment or DEFAULT_EXPERIMENT
         swarm = self._swarms.setdefault(key, ReportedSwarm(terms, name))
         swarm.claims[member] = Merge(request.round, request.merges, bytes.fromhex(request.model))
         return swarm
@@ -199,7 +199,7 @@ class MemberHistories:
     async def _verify(self, swarm: ReportedSwarm, name: str, upload: Path) -> None:
         if name == ROSTER_UPLOAD:
             entries = parse_untrusted_json(await trio.to_thread.run_sync(upload.read_bytes))
-            await self._exchange.add(await trio.to_thread.run_sync(verify_roster, entries, self._ctx.key.address))
+            await self._exchange.add(await trio.to_thread.run_sync(verify_roster, entries, self._ctx.site.key.address))
         elif name == RECORD_UPLOAD:
             async with self._audit_lock:
                 path = upload.replace(upload.with_suffix(".jsonl"))
@@ -226,16 +226,16 @@ class MemberHistories:
         last = max(models)
         # Anybody can deploy signed terms again, but nobody merges there without the founder's invitations.
         is_genuine = last.round > 0
-        if contract not in self._own and (move := ctx.roster.current.moves.get(contract)) is not None:
+        if contract not in self._own and (move := ctx.site.roster.current.moves.get(contract)) is not None:
             is_genuine = move.terms == swarm.terms.digest.hex()
             swarm.name = move.name
         swarm.is_ahead = is_genuine and await self._lacks(contract, last)
         if swarm.is_ahead and not self._has_warned:
             self._has_warned = True
-            _log.warning("%s", mark_outdated(ctx.home.path, ctx.manifest.contract, last))
+            _log.warning("%s", mark_outdated(ctx.site.home.path, ctx.manifest.contract, last))
 
     def _choose_file(self, swarm: ReportedSwarm, request: HistoryRequest, sender: _Sender) -> tuple[str, int]:
-        if ROSTER_UPLOAD not in sender.tried and request.roster_digest != self._ctx.roster.current.digest:
+        if ROSTER_UPLOAD not in sender.tried and request.roster_digest != self._ctx.site.roster.current.digest:
             return ROSTER_UPLOAD, MAX_ROSTER_MESSAGE_BYTES
         if RECORD_UPLOAD not in sender.tried and request.recorded and not _covers(swarm.record, request):
             return RECORD_UPLOAD, MAX_RECORD_BYTES

@@ -31,7 +31,7 @@ async def keep_founder_informed(ctx: Context) -> None:
     """Send this member's notice on each connection to the founder and whenever it changes, until cancelled."""
 
     def notice_for(member: Address) -> bytes:
-        if member != ctx.roster.founder:
+        if member != ctx.site.roster.founder:
             return b""
         return json.dumps({"has_budget": has_budget(ctx), "relays": confirmed_relays(ctx)}).encode()
 
@@ -43,7 +43,10 @@ async def keep_founder_informed(ctx: Context) -> None:
 
 
 def has_budget(ctx: Context) -> bool:
-    return ctx.manifest.epsilon is not None or find_recorded_budget(ctx.learner.capabilities, ctx.manifest) is not None
+    return (
+        ctx.manifest.epsilon is not None
+        or find_recorded_budget(ctx.site.learner.capabilities, ctx.manifest) is not None
+    )
 
 
 class MemberNotices:
@@ -72,7 +75,7 @@ class MemberNotices:
             ctx.notify_change()
         self.relays[sender] = notice.get("relays")
         self._clock_leads[sender] = time.time() - notice["time"]
-        leads = {ctx.name_of(key, ctx.roster.current.names): lead for key, lead in self._clock_leads.items()}
+        leads = {ctx.name_of(key, ctx.site.roster.current.names): lead for key, lead in self._clock_leads.items()}
         warning = describe_outvoted_clock(leads, len(ctx.view.members) - 1)
         if warning and not self._has_warned:
             _log.warning("%s", warning)

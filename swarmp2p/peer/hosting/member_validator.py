@@ -26,6 +26,7 @@ from swarmp2p.control.validator.messages import Account
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.routes import TunnelRoutes
 from swarmp2p.control.validator.seat import SeatConnection, hold_seat
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError, MessageRefused, NotAMember, PeerUnreachable
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
@@ -37,6 +38,7 @@ from swarmp2p.dataplane.relay.loopback import CONNECTION_ERRORS, LOOPBACK, copy_
 from swarmp2p.peer.chain.chain_watcher import update_network_allowlist
 from swarmp2p.peer.connections.transfers import TlsConnectionManager
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.seats import Seats
 
 _log = logging.getLogger(__name__)
@@ -124,15 +126,16 @@ class MemberValidator:
         self._deadlines: dict[Address, float] = {}
         self._is_revoked = False
 
-    def _find_departing(self, ctx: Context, members: frozenset[Address]) -> frozenset[Address]:
+    def find_departing(self, roster: RosterFile, view: View, members: frozenset[Address]) -> frozenset[Address]:
+        """Return the validators that stay connected although they are no longer or not yet among `members`."""
         now = trio.current_time()
-        awaited = self._seats.awaited(ctx.view)
+        awaited = self._seats.awaited(view)
         members |= awaited
         if status := self.node.status:
             for holder in self._members - members:
                 account = f"0x{holder.hex()}"
                 is_needed = assess_chain(self.node, {}, []).depends_on(account)
-                if account in status.keys and (is_needed or holder not in ctx.revoked):
+                if account in status.keys and (is_needed or holder not in roster.current.revoked):
                     self._deadlines[holder] = now + HANDOVER_TIMEOUT
             for holder, deadline in self._deadlines.items():
                 if not status.counts_on(f"0x{holder.hex()}"):
@@ -146,7 +149,6 @@ class MemberValidator:
 
     async def follow_departures(self, ctx: Context) -> None:
         """Stay connected to each former member until it has been voted out, which may need its own vote."""
-        ctx.departing_validators = partial(self._find_departing, ctx)
         while True:
             update_network_allowlist(ctx)
             while not self._deadlines:

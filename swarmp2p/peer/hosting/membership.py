@@ -55,17 +55,15 @@ class Membership:
         self.orders = OrderService(ctx, self.exchange)
         self.records: FounderRecords | None = None
         self._follower: Follower | None = None
-        ctx.expects_reopening = self._expects_reopening
-        ctx.pending_orders = self._describe_pending_orders
 
     async def start_as_founder(
         self, nursery: trio.Nursery, report: Callable[[str], object], rounds: int | None, *, can_restart: bool
     ) -> FounderRecords:
         """Start the services. `rounds` is the number of merged rounds that the founder's program asks for."""
         ctx = self._ctx
-        self.records = FounderRecords(ctx.home.path, ctx.key, ctx.roster, ctx.clock.read_in_any_thread)
+        self.records = FounderRecords(ctx.site.home.path, ctx.site.key, ctx.site.roster, ctx.clock.read_in_any_thread)
         if rounds is not None:
-            own_rounds = rounds - ctx.origin.earlier_merges
+            own_rounds = rounds - ctx.experiment.origin.earlier_merges
             await trio.to_thread.run_sync(self.records.ask_for_rounds, ctx.manifest.contract, ctx.view, own_rounds)
         more_rounds = MoreRounds(ctx, self.records, report, can_restart=can_restart)
         duties = FounderDuties(ctx, self.records, self.exchange, report, more_rounds)
@@ -83,15 +81,13 @@ class Membership:
         ctx = self._ctx
         self._follower = follower
         follower.context = ctx
-        if is_on_embedded_chain(ctx.manifest):
-            ctx.require_own_history = partial(follower.wait_for_own_history, ctx.contract)
-        ctx.approved_rounds = read_approved_rounds(ctx.home.path, ctx.manifest, approve)
+        ctx.experiment.approved_rounds = read_approved_rounds(ctx.site.home.path, ctx.manifest, approve)
         for service in (self.exchange, self.orders):
             await nursery.start(service.run)
         nursery.start_soon(keep_founder_informed, ctx)
         nursery.start_soon(follow_relays, ctx)
         nursery.start_soon(watch_standing, self._find_doubt, partial(self._inquire, ask_founder), self._expects_move)
-        if ctx.approved_rounds is not None:
+        if ctx.experiment.approved_rounds is not None:
             nursery.start_soon(review_further_rounds, ctx, approve)
         if ctx.view.phase is Phase.STOPPED:
             await self._wait_for_news(follower)
@@ -111,17 +107,19 @@ class Membership:
         with trio.move_on_after(timeouts.adapt(STOPPED_SWARM_NEWS_TIMEOUT)):
             await self.exchange.compared.wait()
 
-    def _describe_pending_orders(self) -> list[str]:
+    def describe_pending_orders(self) -> list[str]:
+        """Return a sentence for each of the founder's orders that has not taken effect."""
         ctx = self._ctx
-        orders = list_orders(ctx.roster.current, ctx.manifest, ctx.view, ctx.online_members() | {ctx.store.me})
+        orders = list_orders(ctx.site.roster.current, ctx.manifest, ctx.view, ctx.online_members() | {ctx.store.me})
         return [str(order) for order in orders if order.waits_for]
 
-    def _expects_reopening(self) -> bool:
+    def expects_reopening(self) -> bool:
+        """Return whether the swarm has stopped, but the founder has ordered it to continue."""
         ctx = self._ctx
         if self._follower is not None and self._follower.is_left_behind:
             return False
         if (order := find_order_to_continue(ctx)) is not None:
-            return order.arg != ctx.refused_rounds
+            return order.arg != ctx.experiment.refused_rounds
         return find_due_limit(ctx) is not None
 
     def _expects_move(self) -> bool:
@@ -135,12 +133,12 @@ class Membership:
         """Return what makes this member ask the founder, or None. A new error of the chain can mean that it is back."""
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
-        moves = ctx.roster.current.moves
+        moves = ctx.site.roster.current.moves
         last_move = max(moves.values(), key=lambda move: move.id, default=None)
         reasons = (
             me is not None and me.expires < ctx.clock(),
             ctx.manifest.founders[0] not in ctx.host.connected(),
-            ctx.chain_error,
+            ctx.chain.error,
             last_move is not None and last_move.contract != ctx.manifest.contract and last_move.id,
             self._expects_move(),
             self._follower is not None and self._follower.can_take_seat,

@@ -41,7 +41,7 @@ SignBallot: TypeAlias = Callable[[VoteKind, Address, int], Awaitable[object]]
 
 def find_order_to_continue(ctx: Context) -> VoteOrder | None:
     """Return the open order to continue the swarm from its present stop, if there is one."""
-    order = ctx.roster.current.open_order(ctx.manifest.contract)
+    order = ctx.site.roster.current.open_order(ctx.manifest.contract)
     is_current = order is not None and ctx.view.phase is Phase.STOPPED and order.round == ctx.view.round
     return order if order is not None and is_current and order.action == CONTINUE else None
 
@@ -49,8 +49,8 @@ def find_order_to_continue(ctx: Context) -> VoteOrder | None:
 def is_ordered(ctx: Context, vote: Vote) -> bool:
     """Return whether the founder has ordered a vote, so that the peer decides on it by itself."""
     if vote.kind is VoteKind.EXPEL:
-        return vote.target in ctx.revoked
-    order = ctx.roster.current.open_order(ctx.manifest.contract)
+        return vote.target in ctx.site.revoked
+    order = ctx.site.roster.current.open_order(ctx.manifest.contract)
     return order is not None and (_VOTE_KINDS.get(order.action), order.arg) == (vote.kind, vote.arg)
 
 
@@ -105,7 +105,9 @@ class OrderService:
             return
         message = parse_untrusted_json(await receive_until_eof(stream, _MAX_MESSAGE_BYTES))
         self._renewal = Invitation.from_json(message["invitation"]) if "invitation" in message else None
-        if not ctx.roster.current.entries:  # A founder with a roster sends these only for members on release 0.3.0.
+        if (
+            not ctx.site.roster.current.entries
+        ):  # A founder with a roster sends these only for members on release 0.3.0.
             self._is_told_to_stop = message.get("stop") is True
             await self._exchange.add(Roster(reported=map(parse_address, message.get("revoked", ()))))
         ctx.notify_change()
@@ -126,7 +128,7 @@ class OrderService:
     async def _sign_next_vote(self) -> None:
         """Sign one decision at a time, because each one that passes voids the signatures on the others."""
         ctx, view = self._ctx, self._ctx.view
-        if view.phase is Phase.STOPPED or ctx.roster.current.entries:
+        if view.phase is Phase.STOPPED or ctx.site.roster.current.entries:
             self._is_told_to_stop = False
         me = view.member(ctx.store.me)
         if self._vote is None or me is None or not view.voters >> me.index & 1:
@@ -139,7 +141,7 @@ class OrderService:
                 self._voted_at = {(view.ballot, decision): trio.current_time()}
 
     def _find_member_to_expel(self) -> Decision | None:
-        revoked = self._ctx.revoked
+        revoked = self._ctx.site.revoked
         owners = [item.owner for item in self._ctx.view.members if item.owner in revoked and item.status.enrolled]
         return (VoteKind.EXPEL, min(owners), 0) if owners else None
 
@@ -147,11 +149,11 @@ class OrderService:
         ctx = self._ctx
         if self._is_told_to_stop:
             return VoteKind.STOP, NO_ADDRESS, 0
-        order = ctx.roster.current.open_order(ctx.manifest.contract)
+        order = ctx.site.roster.current.open_order(ctx.manifest.contract)
         if order is None or order.ballot != ctx.view.ballot or order.action not in _VOTE_KINDS:
             return None
         if order.action == CONTINUE:
-            is_due = find_order_to_continue(ctx) is not None and ctx.approves_rounds(order.arg)
+            is_due = find_order_to_continue(ctx) is not None and ctx.experiment.approves_rounds(order.arg)
         else:
             is_due = ctx.view.phase is not Phase.STOPPED
         return (_VOTE_KINDS[order.action], NO_ADDRESS, order.arg) if is_due else None
@@ -159,7 +161,7 @@ class OrderService:
     async def _find_key_to_bar(self) -> Decision | None:
         """Return the expulsion of a revoked key that has not enrolled, but may hold an invitation."""
         ctx = self._ctx
-        for key in ctx.roster.current.unexpelled:
+        for key in ctx.site.roster.current.unexpelled:
             ballot = ctx.view.ballot, key
             if key in self._barred:
                 continue

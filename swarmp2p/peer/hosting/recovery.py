@@ -75,9 +75,9 @@ class Recovery:
 
     async def _drop_obsolete_finding(self) -> None:
         ctx = self._ctx
-        merge = read_missing_merge(ctx.home.path, ctx.manifest.contract)
+        merge = read_missing_merge(ctx.site.home.path, ctx.manifest.contract)
         if merge is None or (merge.round and not await lacks_merge(ctx.contract, merge)):
-            (ctx.home.path / OUTDATED_FILE).unlink(missing_ok=True)
+            (ctx.site.home.path / OUTDATED_FILE).unlink(missing_ok=True)
 
     async def _wait_for_reports(self) -> tuple[ReportedSwarm, Merge]:
         histories = self._histories
@@ -92,21 +92,21 @@ class Recovery:
             first_at = first_at or trio.current_time()
             deadline = min(histories.last_upload_at + timeouts.adapt(REPORT_TIMEOUT), first_at + MAX_COLLECTION_TIME)
             is_complete = not self._name_silent_members(swarm) or trio.current_time() >= deadline
-            if is_complete and (self._is_ordered or is_recovery_ordered(self._ctx.home.path)):
+            if is_complete and (self._is_ordered or is_recovery_ordered(self._ctx.site.home.path)):
                 return swarm, merge
 
     def _name_silent_members(self, swarm: ReportedSwarm) -> list[str]:
         """The first member to report may hide the others' admissions, but not those who signed the merges in its record."""
         ctx = self._ctx
-        keys = {*ctx.roster.current.admissions}
+        keys = {*ctx.site.roster.current.admissions}
         if swarm.record is not None:
             keys |= {member.address for member in swarm.record.history.view.members if member.status.enrolled}
-        return sorted(map(ctx.name_of, keys - self._histories.heard - ctx.revoked - {ctx.key.address}))
+        return sorted(map(ctx.name_of, keys - self._histories.heard - ctx.site.revoked - {ctx.site.key.address}))
 
     async def _recover(self, swarm: ReportedSwarm, merge: Merge) -> None:
         ctx = self._ctx
         source = swarm.terms.contract
-        earlier = ctx.roster.current.origin_of(source)
+        earlier = ctx.site.roster.current.origin_of(source)
         models = self._histories.accepted_models(swarm)
         if swarm.record is not None:
             self._records.revoke_expelled(_find_expelled(swarm.record))
@@ -115,9 +115,9 @@ class Recovery:
             _log.warning("These members have not reported, and may have a newer model: %s", list_first_names(silent))
         if merge != models[0]:
             _log.warning("No member has sent the newest model, of round %d", earlier.earlier_rounds + models[0].round)
-        if source == ctx.origin.source and ctx.origin.start_from:
+        if source == ctx.experiment.origin.source and ctx.experiment.origin.start_from:
             terms = ctx.manifest
-            origin = replace(ctx.origin, merges=models[0].merges)
+            origin = replace(ctx.experiment.origin, merges=models[0].merges)
         else:
             terms = replace(swarm.terms, max_rounds=remaining_rounds(self._find_limit(swarm, merge), merge.merges))
             is_recorded = swarm.record is not None and merge.digest in swarm.record.lineage
@@ -153,13 +153,13 @@ class Recovery:
             )
         view = ctx.view if swarm.record is None else swarm.record.history.view
         observers = {member.address for member in view.members if member.is_observer}
-        trainers = len(self._histories.heard - ctx.revoked - observers) + ctx.trains
+        trainers = len(self._histories.heard - ctx.site.revoked - observers) + ctx.site.trains
         model = self._histories.model_path(merge)
         await hand_over(ctx, self._records, swarm.name, waiting_for(terms, trainers), model, origin)
 
     def _find_limit(self, swarm: ReportedSwarm, merge: Merge) -> int:
         """Return the number of merges at which a swarm would have stopped."""
-        roster = self._ctx.roster.current
+        roster = self._ctx.site.roster.current
         contract = swarm.terms.contract
         view = None if swarm.record is None else swarm.record.history.view
         limit = swarm.terms.max_rounds if view is None else view.max_rounds
@@ -177,10 +177,10 @@ class Recovery:
         """Keep the lost history for `swarmp2p audit --offline`."""
         ctx = self._ctx
         if swarm.terms.contract == ctx.manifest.contract:
-            await ctx.close_record()
+            await ctx.hooks.close_record()
 
         def copy() -> None:
-            path = record_path(ctx.home.path, swarm.terms)
+            path = record_path(ctx.site.home.path, swarm.terms)
             path.parent.mkdir(exist_ok=True)
             with record.path.open("rb") as source, open_atomic_write(path) as file:
                 shutil.copyfileobj(source, file)
@@ -189,9 +189,9 @@ class Recovery:
 
     def _keep_final_model(self, swarm: ReportedSwarm, merge: Merge) -> None:
         model = self._histories.model_path(merge)
-        path = self._ctx.home.path / FINAL_MODEL_FILE
+        path = self._ctx.site.home.path / FINAL_MODEL_FILE
         write_exported_model(model, path, rule_from_id(swarm.terms.rule), partial(link_or_copy, model, path))
-        _log.warning("%s", mark_finished(self._ctx.home.path))
+        _log.warning("%s", mark_finished(self._ctx.site.home.path))
 
 
 def _find_expelled(record: Record) -> list[Address]:

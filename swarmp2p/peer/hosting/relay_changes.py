@@ -68,12 +68,12 @@ async def follow_relays(ctx: Context) -> None:
     """Store and use the roster's relays, until cancelled."""
     applied = None
     while ctx.tls is not None:
-        roster = ctx.roster.current
+        roster = ctx.site.roster.current
         if roster.relays == applied:
             await ctx.wait_for_change()
             continue
         try:
-            stored = await trio.to_thread.run_sync(store_listed_relays, ctx.home.path, roster)
+            stored = await trio.to_thread.run_sync(store_listed_relays, ctx.site.home.path, roster)
         except (SwarmError, OSError) as error:
             _log.warning("Could not store the swarm's new relays: %s (retrying)", error)
             await trio.sleep(_RETRY_DELAY)
@@ -84,7 +84,7 @@ async def follow_relays(ctx: Context) -> None:
 
 def confirmed_relays(ctx: Context) -> int:
     """Return the ID of a change for which this member no longer needs the old relays, or 0."""
-    fact = ctx.roster.current.relays
+    fact = ctx.site.roster.current.relays
     if fact is None or not fact.retiring or ctx.tls is None:
         return 0
     dialer = ctx.tls.dialer
@@ -95,12 +95,18 @@ def confirmed_relays(ctx: Context) -> int:
 async def retire_relays(ctx: Context, confirmed: Mapping[Address, object], report: Callable[[str], object]) -> None:
     """End the founder's pending change, if any. `confirmed` has each member's latest `confirmed_relays`."""
     reported: list[str] = []
-    while (fact := ctx.roster.current.relays) is not None and fact.retiring:
+    while (fact := ctx.site.roster.current.relays) is not None and fact.retiring:
         try:
-            names = [each.name for each in ctx.roster.current.current_admissions if confirmed.get(each.key) != fact.id]
-            names = names or await trio.to_thread.run_sync(unused_ticket_names, ctx.home.path, ctx.view, ctx.roster)
+            names = [
+                each.name for each in ctx.site.roster.current.current_admissions if confirmed.get(each.key) != fact.id
+            ]
+            names = names or await trio.to_thread.run_sync(
+                unused_ticket_names, ctx.site.home.path, ctx.view, ctx.site.roster
+            )
             if confirmed_relays(ctx) and (not names or time.time() > fact.id + RETIREMENT_SECONDS):
-                await trio.to_thread.run_sync(ctx.roster.sign, [replace(fact, id=fact.id + 1, retiring="")], ctx.key)
+                await trio.to_thread.run_sync(
+                    ctx.site.roster.sign, [replace(fact, id=fact.id + 1, retiring="")], ctx.site.key
+                )
                 report("The swarm no longer uses its earlier relays.")
             elif names and names != reported:
                 reported = names

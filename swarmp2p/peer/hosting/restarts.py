@@ -31,8 +31,8 @@ async def run_across_swarms(
                 return await run(member)
         except* Restart as group:
             restart = _find_restart(group)
-        if member is not None and member.context.trains:
-            await member.context.learner.call(lambda _: None)  # A cancelled call may still be using the learner.
+        if member is not None and member.context.site.trains:
+            await member.context.site.learner.call(lambda _: None)  # A cancelled call may still be using the learner.
         if restart.staged is not None:
             with Home.open(setup.options.home, create=False) as home:
                 enter_staged_experiment(home, setup.manifest, restart.staged, is_ordered=True)

@@ -38,7 +38,7 @@ class RosterExchange:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._applied = ctx.roster.current
+        self._applied = ctx.site.roster.current
         self._started_at = trio.current_time()
         self._had_others = any(member.address != ctx.store.me for member in ctx.view.members)
         self.compared = trio.Event()
@@ -59,8 +59,8 @@ class RosterExchange:
             while True:
                 await trio.sleep(CHECK_INTERVAL)
                 try:
-                    if ctx.roster.needs_refresh:
-                        await trio.to_thread.run_sync(ctx.roster.refresh)
+                    if ctx.site.roster.needs_refresh:
+                        await trio.to_thread.run_sync(ctx.site.roster.refresh)
                 except (SwarmError, OSError) as error:
                     _log.warning("Could not read or store the swarm's roster: %s (retrying)", error)
                     self.apply()
@@ -70,15 +70,15 @@ class RosterExchange:
     def apply(self) -> None:
         """Enforce whatever has been added to the roster."""
         ctx = self._ctx
-        if ctx.roster.current is not self._applied:
-            self._applied = ctx.roster.current
+        if ctx.site.roster.current is not self._applied:
+            self._applied = ctx.site.roster.current
             update_network_allowlist(ctx)
             ctx.notify_change()
 
     async def add(self, roster: Roster) -> None:
         """Store and enforce verified facts. They hold even if the disk is full, and `run` then stores them later."""
         try:
-            await trio.to_thread.run_sync(self._ctx.roster.add, roster)
+            await trio.to_thread.run_sync(self._ctx.site.roster.add, roster)
         except (SwarmError, OSError) as error:
             _log.info("Could not store the swarm's roster: %s", error)
         finally:
@@ -88,7 +88,7 @@ class RosterExchange:
         try:
             response = await self._ask(member, {"digest": digest.decode()})
             if "ids" in response:
-                theirs, ours = _read_ids(response["ids"]), self._ctx.roster.current.entries.keys()
+                theirs, ours = _read_ids(response["ids"]), self._ctx.site.roster.current.entries.keys()
                 request = {"entries": self._select(ours - theirs), "wanted": sorted(theirs - ours)}
                 await self._receive(await self._ask(member, request))
         except (SwarmError, ValueError, *CONNECTION_ERRORS) as error:  # It is starting, or runs release 0.3.0.
@@ -106,7 +106,7 @@ class RosterExchange:
 
     async def _answer(self, stream: Stream, _: Address) -> None:
         request = _parse(await receive_until_eof(stream, MAX_ROSTER_MESSAGE_BYTES))
-        roster = self._ctx.roster.current
+        roster = self._ctx.site.roster.current
         response: dict[str, Any] = {}
         if "digest" not in request:
             await self._receive(request)
@@ -118,11 +118,13 @@ class RosterExchange:
         await send_with_eof(stream, json.dumps(response).encode())
 
     def _select(self, ids: Collection[str]) -> list[dict[str, Any]]:
-        return [entry.to_json() for id_, entry in self._ctx.roster.current.entries.items() if id_ in ids]
+        return [entry.to_json() for id_, entry in self._ctx.site.roster.current.entries.items() if id_ in ids]
 
     async def _receive(self, message: dict[str, Any]) -> None:
         if message.get("entries"):
-            await self.add(await trio.to_thread.run_sync(verify_roster, message["entries"], self._ctx.roster.founder))
+            await self.add(
+                await trio.to_thread.run_sync(verify_roster, message["entries"], self._ctx.site.roster.founder)
+            )
 
 
 def verify_roster(entries: object, founder: Address) -> Roster:

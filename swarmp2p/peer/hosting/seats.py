@@ -163,7 +163,7 @@ class Seats:
         ctx.host.handle(SEATS_PROTOCOL_ID, partial(self._receive, ctx))
         refreshed = None
         async with trio.open_nursery() as nursery:
-            if ctx.key.address in self.signed.holders:
+            if ctx.site.key.address in self.signed.holders:
                 send = partial(deliver, ctx.host, SEATS_PROTOCOL_ID)
                 nursery.start_soon(keep_members_informed, ctx.host, lambda _: str(self.signed).encode(), send)
             while True:

@@ -24,7 +24,11 @@ async def keep_spending_recorded(
     """Run until cancelled. Raise `ConfigError` at the start if the founder's own ledgers are incomplete."""
     await _sign(ctx, await trio.to_thread.run_sync(_count_in_other_experiments, ctx))
     await trio.to_thread.run_sync(
-        require_earlier_spending_recorded, ctx.learner.capabilities, ctx.manifest, ctx.roster.current, ctx.store.me
+        require_earlier_spending_recorded,
+        ctx.site.learner.capabilities,
+        ctx.manifest,
+        ctx.site.roster.current,
+        ctx.store.me,
     )
     task_status.started()
     while True:
@@ -39,10 +43,10 @@ async def keep_spending_recorded(
 def _count_in_other_experiments(ctx: Context) -> list[PrivateUpdates]:
     """Count the merged updates in the local records, because the experiments' chains may be gone."""
     facts = []
-    for manifest in other_experiments(ctx.home.path):
-        known = {key for contract, key in ctx.roster.current.private_updates if contract == manifest.contract}
+    for manifest in other_experiments(ctx.site.home.path):
+        known = {key for contract, key in ctx.site.roster.current.private_updates if contract == manifest.contract}
         if known or manifest.epsilon is not None:
-            for member in RecordTally(ctx.home.path, manifest).read_stored().members.values():
+            for member in RecordTally(ctx.site.home.path, manifest).read_stored().members.values():
                 key = bytes.fromhex(member.key)
                 if key in known or manifest.epsilon is not None:
                     facts.append(PrivateUpdates(manifest.contract, key, member.merges))
@@ -50,9 +54,9 @@ def _count_in_other_experiments(ctx: Context) -> list[PrivateUpdates]:
 
 
 async def _sign(ctx: Context, facts: list[PrivateUpdates]) -> None:
-    known = ctx.roster.current.private_updates
+    known = ctx.site.roster.current.private_updates
     if new := [fact for fact in facts if fact.count > known.get((fact.contract, fact.key), 0)]:
         try:
-            await trio.to_thread.run_sync(ctx.roster.sign, new, ctx.key)
+            await trio.to_thread.run_sync(ctx.site.roster.sign, new, ctx.site.key)
         except (SwarmError, OSError) as error:  # The facts hold anyway, and `RosterExchange` stores them later.
             _log.info("Could not store the swarm's roster: %s", error)

@@ -188,7 +188,7 @@ async def _fetch_and_save(ctx: Context, kind: ModelKind) -> None:
     digest = _model_in(ctx.view, kind)
 
     def save() -> None:
-        files = SavedModels(ctx.home.path, ctx.manifest.contract, ctx.rule, keeps_fallback=True)
+        files = SavedModels(ctx.site.home.path, ctx.manifest.contract, ctx.rule, keeps_fallback=True)
         files.save(kind, digest, ctx.content.path(digest))
 
     if not await ctx.models.has_model(digest):

@@ -117,7 +117,7 @@ async def hand_over(
         model: Its initial model, including any state of the merge rule.
         origin: The source of that model. Its `contract` is replaced.
     """
-    home = ctx.home
+    home = ctx.site.home
     assert isinstance(ctx.contract, SwarmContract)
     await keep_expulsions(records, ctx.contract, ctx.manifest, home.path)
     folder = prepare_staging(home.path, name)
@@ -136,7 +136,7 @@ async def hand_over(
     await invite_founder(records, founded, folder, Invitation.load(home.path / INVITATION_FILE).invite.max_weight)
     NodeSettings.load(home.path).save_chain(folder)
     write_file_readable_by_others(folder / MANIFEST_FILE, render(founded))
-    await ctx.prepare_to_restart()
+    await ctx.hooks.prepare_to_restart()
     raise Restart(name)
 
 

@@ -36,6 +36,7 @@ from swarmp2p.peer.nested.speaker_state import (
     owes_update_to_outer_swarm,
 )
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner
 from swarmp2p.peer.status.status_text import LogReminderSchedule
 from swarmp2p.peer.votes.completion import EXIT_GRACE_PERIOD
@@ -118,12 +119,12 @@ class NestedSwarmCoordinator:
         self._failed_speakers = 0
         """The number of speakers that have been replaced since the last outer model arrived."""
         self._delivery: MessageDelivery | None = None
+        self._line: ModelLine | None = None
         self._load_lock, self._read_lock = trio.Lock(), trio.Lock()
         self._changed, self._refresh_requested = trio.Event(), trio.Event()
         self._update_pins()
-        context.action_wrapper = self.wrap_action
 
-    async def run(self, delivery: MessageDelivery, on_applied: OuterModelAppliedCallback) -> None:
+    async def run(self, delivery: MessageDelivery, line: ModelLine, on_applied: OuterModelAppliedCallback) -> None:
         """Follow the outer swarm, in which this member's swarm is one member, until cancelled, and call `on_applied`
         for each of its merged models that this member loads.
 
@@ -133,6 +134,7 @@ class NestedSwarmCoordinator:
             ConfigError: If the two swarms' models have different schemas.
         """
         self._delivery = delivery
+        self._line = line
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.forward_changes, self.ctx)
             nursery.start_soon(delivery.subscribe, OUTER_MEMBERSHIP_STATE_TOPIC, self._is_valid, self._on_seat_message)
@@ -224,7 +226,7 @@ class NestedSwarmCoordinator:
 
     def _update_pins(self) -> None:
         final_models = () if self.final_state is None else (self.final_state.head, self.final_state.best)
-        self.ctx.pinned_digests = self._pinned_as_speaker | {self.seat.model, self.seat.best, *final_models}
+        self.ctx.files.pinned_digests = self._pinned_as_speaker | {self.seat.model, self.seat.best, *final_models}
 
     # The delegate's state
 
@@ -414,7 +416,7 @@ class NestedSwarmCoordinator:
                 if (
                     self._is_first_inner_round()
                     and untrained != model
-                    and not await ctx.learner.batches_trained_from(action.base)
+                    and not await ctx.site.learner.batches_trained_from(action.base)
                 ):
                     await self._load(model, validate=False)
         await execute()
@@ -469,9 +471,10 @@ class NestedSwarmCoordinator:
             )
         async with self._load_lock:
             in_time = model.is_final or self._is_first_inner_round()
-            if in_time and ctx.trains:
+            if in_time and ctx.site.trains:
                 if model.round < self._loaded_outer_round:
-                    await ctx.end_line()
+                    assert self._line is not None  # Models are loaded only while `run` does.
+                    await self._line.end()
                 self._loaded_outer_round = model.round
                 metrics = await self._load(model.digest, validate=model.round > 0)
                 self._untrained_model = model.digest
@@ -490,7 +493,7 @@ class NestedSwarmCoordinator:
         await self.ctx.fetcher.fetch_file(model, self.outer.size, prefer=prefer)
 
     async def _load(self, model: Digest, *, validate: bool) -> dict[str, float]:
-        ctx, learner_thread, path = self.ctx, self.ctx.learner, self.ctx.content.path(model)
+        ctx, learner_thread, path = self.ctx, self.ctx.site.learner, self.ctx.content.path(model)
         schema = await trio.to_thread.run_sync(lambda: self.rule.weights_schema(read_schema(path)))
         if schema.digest != ctx.config.schema:
             raise schema_mismatch_error(ctx.manifest, self.outer)

@@ -15,6 +15,7 @@ from swarmp2p.control.chain.enrollment import verify_deployed_swarm_contracts
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.core.actions import Action
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.model_judgment import is_best_judged
 from swarmp2p.core.types import Phase
@@ -34,6 +35,7 @@ from swarmp2p.peer.options import LearnerAndOpenKeywords, PeerOptions
 from swarmp2p.peer.record.merged_models import MergedModels, ModelVersion
 from swarmp2p.peer.runtime.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
 from swarmp2p.peer.runtime.round_stream import CompletedRoundIterator, CompletedRoundStream
+from swarmp2p.peer.state.hooks import ActionHandler, PeerHooks
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 
@@ -119,7 +121,11 @@ class NestedPeer(SwarmPeer):
         require_nestable_swarms(inner, outer_manifest, 1)  # Check compatibility before this member joins anything.
         reject_speculative_training_options(setup.options.settings or inner.settings)
         invitation = _load_outer_invitation(outer_manifest, expand_user(outer.invitation))
-        async with open_member(setup) as member:
+
+        async def wrap_action(action: Action, handler: ActionHandler) -> None:
+            await inner_member.wrap_action(action, handler)
+
+        async with open_member(replace(setup, hooks=PeerHooks(wrap_action=wrap_action))) as member:
             context = member.context
             inner_member = await retry_until_chain_reachable(
                 lambda: _create_nested_swarm_coordinator(context, outer_manifest, invitation, outer.patience)
@@ -127,9 +133,10 @@ class NestedPeer(SwarmPeer):
             async with cls._run_member(member) as running, trio.open_nursery() as nursery:
                 peer = cast("NestedPeer", running)
                 peer._inner_member = inner_member
-                peer._models = _OuterModels(inner_member)
+                peer._participation.models = _OuterModels(inner_member)
                 nursery.start_soon(peer._models.keep_saving)
-                nursery.start_soon(inner_member.run, peer._driver.delivery, peer._on_outer_model_applied)
+                main_loop = peer._participation.main_loop
+                nursery.start_soon(inner_member.run, main_loop.delivery, main_loop.line, peer._on_outer_model_applied)
                 nursery.start_soon(OuterSwarmRepresentative(inner_member, outer).run)
                 nursery.start_soon(peer._end_rounds)
                 try:
@@ -145,11 +152,11 @@ class NestedPeer(SwarmPeer):
         if model.round <= self._last_outer_round:
             return
         ctx, now = self._ctx, trio.current_time()
-        seconds, training = now - self._outer_applied_at, ctx.learner.training_seconds - self._trained_before_outer
+        seconds, training = now - self._outer_applied_at, ctx.site.learner.training_seconds - self._trained_before_outer
         self._last_outer_round, self._outer_applied_at, self._trained_before_outer = (
             model.round,
             now,
-            ctx.learner.training_seconds,
+            ctx.site.learner.training_seconds,
         )
         self._outer_rounds.add(
             Round(
@@ -276,7 +283,7 @@ async def _create_nested_swarm_coordinator(
     inner peer's RPC nodes and key. Return the coordinator that keeps the peer in step with the outer swarm.
     """
     inner_contract = cast(SwarmContract, context.contract)
-    contract = SwarmContract(inner_contract.rpc, outer.contract, context.key)
+    contract = SwarmContract(inner_contract.rpc, outer.contract, context.site.key)
     await verify_deployed_swarm_contracts(inner_contract.rpc, outer, contract)
     delegate = OuterMembershipContractClient(inner_contract.rpc, invitation.invite.invitee, inner_contract.sender)
     seat = await delegate.check(context.manifest, outer)

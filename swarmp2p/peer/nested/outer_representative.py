@@ -8,7 +8,6 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.founder_agreement import Consent
 from swarmp2p.control.terms.invitation import verify_invitation
 from swarmp2p.core import actions as act
+from swarmp2p.core.actions import Action
 from swarmp2p.core.errors import ContentUnavailable, SwarmError, TransactionFailed
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.ml.merge.genesis import initial_model_file
@@ -33,6 +33,7 @@ from swarmp2p.peer.nested.inner_member import ActionRunner, NestedSwarmCoordinat
 from swarmp2p.peer.nested.outer_swarm import Outer
 from swarmp2p.peer.nested.speaker_state import awaits_outer_model, total_aggregation_weight
 from swarmp2p.peer.options import PeerOptions
+from swarmp2p.peer.state.hooks import ActionHandler, PeerHooks
 from swarmp2p.peer.swarm_peer import SwarmPeer
 
 OUTER_PEER_DATA_SUBDIR = "outer"
@@ -101,7 +102,7 @@ class InnerSwarmAsLearnerAdapter:
         """Return how much differential privacy budget the member that represents this swarm has spent on its own data,
         or None if it has no budget.
         """
-        return self._inner_member.ctx.learner.privacy_spent()
+        return self._inner_member.ctx.site.learner.privacy_spent()
 
 
 class OuterSwarmRepresentative:
@@ -112,7 +113,7 @@ class OuterSwarmRepresentative:
     def __init__(self, inner_member: NestedSwarmCoordinator, outer: Outer) -> None:
         self._inner_member, self._outer_settings = inner_member, outer
         self._inner_ctx, self._rpc = inner_member.ctx, inner_member.delegate.rpc
-        self._home = inner_member.ctx.home.path / OUTER_PEER_DATA_SUBDIR
+        self._home = inner_member.ctx.site.home.path / OUTER_PEER_DATA_SUBDIR
         self._learner = InnerSwarmAsLearnerAdapter(inner_member)
 
     async def run(self) -> None:
@@ -156,7 +157,7 @@ class OuterSwarmRepresentative:
         inner_member.is_serving = True
         await self._enroll_delegate()
         key = await self._get_outer_key()
-        await fund_representative_account(self._rpc, self._inner_ctx.key, key.address)
+        await fund_representative_account(self._rpc, self._inner_ctx.site.key, key.address)
         if inner_member.seat.key != key.address:
             outer, domain = inner_member.outer, await inner_member.contract.domain()
             consent = Consent.by(key, inner_member.delegate.address, outer.chain_id, outer.contract, domain)
@@ -168,9 +169,14 @@ class OuterSwarmRepresentative:
             settings=replace(inner_member.outer.settings, speculative=False, overlap=False),
         )  # fmt: skip
         _mark_logs_as_outer_swarm()
-        async with open_member(MemberSetup.of(options, settings.manifest)) as member:
+
+        async def wrap_action(action: Action, handler: ActionHandler) -> None:
+            await self._wrap_action(context, action, handler)
+
+        setup = replace(MemberSetup.of(options, settings.manifest), hooks=PeerHooks(wrap_action=wrap_action))
+        async with open_member(setup) as member:
             context = member.context
-            context.action_wrapper, context.learner.weights_form = partial(self._wrap_action, context), Path()
+            context.site.learner.weights_form = Path()
             async with SwarmPeer.running(context) as peer, trio.open_nursery() as nursery:
                 nursery.start_soon(inner_member.forward_changes, context)
                 nursery.start_soon(self._announce_outer_stop, context)
@@ -210,7 +216,7 @@ class OuterSwarmRepresentative:
             key = key_of(self._home)
             if key.address == inner_member.seat.key or await inner_member.contract.owner_of(key.address) == key.address:
                 return key
-            await sweep_representative_account(self._rpc, key, self._inner_ctx.key.address)
+            await sweep_representative_account(self._rpc, key, self._inner_ctx.site.key.address)
             # The key file is deleted last.
             for stale_file in (*self._home.glob("journal.sqlite*"), *self._home.glob("residual*"), key_file):
                 stale_file.unlink()
@@ -271,7 +277,7 @@ class OuterSwarmRepresentative:
         for digest in {model, best}:
             if not inner_store.has(digest) and outer.content.has(digest):
                 await trio.to_thread.run_sync(inner_store.put, outer.content.path(digest))
-        await fund_representative_account(self._rpc, self._inner_ctx.key, outer.store.me)
+        await fund_representative_account(self._rpc, self._inner_ctx.site.key, outer.store.me)
 
         def needs_no_begin() -> bool:
             return inner_member.final_state is not None or inner_member.seat.model == model

@@ -210,7 +210,7 @@ class CapacityExchange:
             # One lost acknowledgment can halve the rate, so such a drop must repeat before a hub steps down.
             self._has_dipped = outpaces_others and not self._has_dipped and rate_class + 1 == capacity.rate_class
             # An observer serves stored files only to latecomers, whose downlinks say little about its uplink.
-            if self._has_dipped or not ctx.trains:
+            if self._has_dipped or not ctx.site.trains:
                 rate_class = max(rate_class, capacity.rate_class or 0)
             capacity = replace(capacity, rate_class=rate_class)
         return self._with_relayed_paths(capacity)

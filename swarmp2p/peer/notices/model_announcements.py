@@ -65,7 +65,7 @@ class ModelAnnouncer:
     async def _announce(self, round_: int, model: _MergedModel) -> None:
         """Announce a model unless another member does so first. The leader may have crashed, or run an old release."""
         ctx = self._ctx
-        leader = (ctx.leaders_by_round.get(round_) or (NO_ADDRESS,))[0]
+        leader = (ctx.chain.leaders_by_round.get(round_) or (NO_ADDRESS,))[0]
         line = [leader, *(member.address for member in ctx.view.members if member.address != leader)]
         if ctx.store.me not in line:
             return

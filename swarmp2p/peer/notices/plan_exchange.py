@@ -123,7 +123,9 @@ class PlanExchange:
             capacities = self._with_assumed_paths(capacities, me.index)
         if known is None and {*capacities.values()} <= {Capacity()} and not self._is_sparse_across_hosts():
             return None
-        poor, hub = advise(capacities, ctx.expected_roster(), ctx.config.q, me.index if self._may_be_hub() else None)
+        poor, hub = advise(
+            capacities, ctx.plan.expected_roster(), ctx.config.q, me.index if self._may_be_hub() else None
+        )
         advice = PlanAdvice(view.round, followers, poor, hub)
         if view.phase is Phase.MERGING and known and known.round == view.round:
             return advice if known.hub is None and hub is not None else known
@@ -145,6 +147,6 @@ class PlanExchange:
 
     def _may_be_hub(self) -> bool:
         ctx = self._ctx
-        sees_updates = ctx.trains or ctx.roster.current.has_helping_founder(ctx.manifest.contract)
-        has_room = ctx.max_storage_mb is None or bytes_for_rounds(ctx) <= ctx.max_storage_mb * 1_000_000
+        sees_updates = ctx.site.trains or ctx.site.roster.current.has_helping_founder(ctx.manifest.contract)
+        has_room = ctx.site.max_storage_mb is None or bytes_for_rounds(ctx) <= ctx.site.max_storage_mb * 1_000_000
         return sees_updates and has_room and ctx.settings.merge and ctx.tls is not None

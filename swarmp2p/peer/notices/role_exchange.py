@@ -44,7 +44,7 @@ class RoleExchange:
     def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
         self._delivery = delivery
-        self.known = KnownRoles.read(context.home.path, context.manifest.contract)
+        self.known = KnownRoles.read(context.site.home.path, context.manifest.contract)
         self._saved = deepcopy(self.known)
         me = context.view.member(context.store.me)
         own = None if me is None else self.known.notices.get(me.owner)
@@ -60,7 +60,7 @@ class RoleExchange:
                 await self._delivery.subscribe(ROLE_TOPIC, self._is_valid, self._on_message, wakes=False)
         finally:
             if self.known != self._saved:
-                self.known.save(self._ctx.home.path, self._ctx.manifest.contract)
+                self.known.save(self._ctx.site.home.path, self._ctx.manifest.contract)
 
     def note_finished(self, key: Address) -> None:
         """Record a member's "finished" message, which is all that release 0.4.0 sends, unless a notice says more."""
@@ -105,9 +105,9 @@ class RoleExchange:
         me = ctx.store.me
         update = ctx.store.draft or ctx.store.update
         detector = ctx.unchanged_training
-        if not ctx.trains:
+        if not ctx.site.trains:
             self._note_role(me, "observes")
-        elif ctx.learner.capabilities.only_evaluates:
+        elif ctx.site.learner.capabilities.only_evaluates:
             self._note_role(me, "evaluates")
         elif ctx.store.sits_out_until is not None:
             if not ctx.store.pace:  # With a pace, this is normal, and would cost each device a message per round.
@@ -144,6 +144,6 @@ class RoleExchange:
             while self.known == self._saved:
                 await ctx.wait_for_change()
             snapshot = deepcopy(self.known)
-            await trio.to_thread.run_sync(snapshot.save, ctx.home.path, ctx.manifest.contract)
+            await trio.to_thread.run_sync(snapshot.save, ctx.site.home.path, ctx.manifest.contract)
             self._saved = snapshot
             await trio.sleep(MIN_SAVE_INTERVAL)

@@ -24,7 +24,7 @@ class ContributionTracker:
     def __init__(self, context: Context, roles: KnownRoles) -> None:
         self._ctx = context
         self._roles = roles
-        self._record = RecordTally(context.home.path, context.manifest, saves=True)
+        self._record = RecordTally(context.site.home.path, context.manifest, saves=True)
         self._lock = trio.Lock()
         self._counted_events = 0
         self._completed_round = 0
@@ -39,7 +39,7 @@ class ContributionTracker:
         tally = self.tally
         if tally is None or tally.head_round != ctx.view.head_round:
             return ()
-        return self._roles.list_contributions(tally, ctx.manifest, ctx.member_names())
+        return self._roles.list_contributions(tally, ctx.manifest, ctx.hooks.member_names())
 
     async def run(self) -> None:
         """Count each new merge, until cancelled."""
@@ -81,7 +81,7 @@ class ContributionTracker:
     def _log_shortfalls(self) -> None:
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
-        for each in self._roles.list_contributions(self.tally, ctx.manifest, ctx.member_names()):
+        for each in self._roles.list_contributions(self.tally, ctx.manifest, ctx.hooks.member_names()):
             if not each.describe_role() or (each.address, each.role) in self._logged:
                 continue
             if each.role == "finished" and self.tally and self.tally.head_round <= self._head_round_at_start:
@@ -93,7 +93,7 @@ class ContributionTracker:
             elif warning := describe_shortfall(each):
                 shares = each.is_mostly_missing and each.describe_shares()
                 _log.warning("%s%s Check that member's log.", warning, f" It has {shares}." if shares else "")
-            elif each.role == "finished" and not is_own and not ctx.learner.capabilities.shares_statistics:
+            elif each.role == "finished" and not is_own and not ctx.site.learner.capabilities.shares_statistics:
                 _log.warning(
                     "%s has finished training, so the rounds from %d on learn nothing new from its data. If it "
                     "trains for a number of epochs, let it train until the swarm stops instead.",

@@ -67,13 +67,15 @@ class HistoryRecorder:
         ctx = self._ctx
         if not isinstance(ctx.contract, SwarmContract):
             return
-        writer = RecordWriter(record_path(ctx.home.path, ctx.manifest), ctx.manifest, ctx.view.salt, ctx.contract.rpc)
+        writer = RecordWriter(
+            record_path(ctx.site.home.path, ctx.manifest), ctx.manifest, ctx.view.salt, ctx.contract.rpc
+        )
         try:
             await trio.to_thread.run_sync(writer.open)
         except (SwarmError, OSError) as error:
             _log.warning("This peer will not keep a local record of the swarm's history: %s", error)
             return
-        writer.keeps_merges = ctx.require_own_history is not None
+        writer.keeps_merges = ctx.hooks.require_own_history is not None
         self._writer = writer
         ctx.record.keep_heads(writer.head)
         ctx.record.on_recorded(0)
@@ -199,7 +201,7 @@ class HistoryRecorder:
         _log.warning(
             "The local record of the swarm's history ends here, because the home is limited to %d MB and the rounds may "
             "need %.0f MB. Training continues. With a higher max_storage_mb, the record catches up at the next start",
-            ctx.max_storage_mb,
+            ctx.site.max_storage_mb,
             bytes_for_rounds(ctx) / 1e6,
         )
 

@@ -72,11 +72,13 @@ class MergedModels:
 
     def is_trained(self, model: ModelVersion) -> bool:
         """Return whether a model was merged, in this swarm or in the one from which it started."""
-        return bool(model.round or self._ctx.origin.source)
+        return bool(model.round or self._ctx.experiment.origin.source)
 
     def has_arrived(self, model: ModelVersion) -> bool:
         """Return False while the round itself is still fetching a model, so that it is not fetched twice."""
-        if self._ctx.trains and self._ctx.learner.weights_form is None:  # `read` needs the learner's array type.
+        if (
+            self._ctx.site.trains and self._ctx.site.learner.weights_form is None
+        ):  # `read` needs the learner's array type.
             return False
         return model.digest != self._ctx.view.head or model.digest in self._ctx.store.held
 
@@ -94,7 +96,7 @@ class MergedModels:
     def explain_worse_model(self, used: Digest | None = None) -> str:
         """Say which model is clearly worse for this member than the other, or return "". With `used`, it must be that one."""
         return explain_worse_model(
-            self._ctx.home.path, self.current("latest").digest, self.current("best").digest, used
+            self._ctx.site.home.path, self.current("latest").digest, self.current("best").digest, used
         )
 
     def export(self, destination: Path, model: ModelVersion) -> BestModel:
@@ -108,14 +110,14 @@ class MergedModels:
         if (warning := self.explain_worse_model(model.digest)) and warning != self._last_warning:
             self._last_warning = warning
             _log.warning("%s", warning)
-        return BestModel(self.cid(model), self._ctx.origin.earlier_rounds + model.round, destination)
+        return BestModel(self.cid(model), self._ctx.experiment.origin.earlier_rounds + model.round, destination)
 
     def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:
         """Read a stored model into memory. This call blocks."""
-        if framework is None and isinstance(form := self._ctx.learner.weights_form, str):
+        if framework is None and isinstance(form := self._ctx.site.learner.weights_form, str):
             framework = form
         weights = read_model(self._ctx.content.path(model.digest), self._rule, framework)
-        return MergedModel(self.cid(model), self._ctx.origin.earlier_rounds + model.round, weights)
+        return MergedModel(self.cid(model), self._ctx.experiment.origin.earlier_rounds + model.round, weights)
 
     # For `load_weights`
 
@@ -179,7 +181,7 @@ class MergedModels:
     def _write(self, models: dict[ModelKind, ModelVersion], merges: int) -> None:
         content = self._ctx.content
         self._files = self._files or SavedModels(
-            self._ctx.home.path,
+            self._ctx.site.home.path,
             self._manifest.contract,
             self._rule,
             keeps_fallback=self._manifest.size < LARGE_MODEL_BYTES,

@@ -14,8 +14,9 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import MAX_FULLY_CONNECTED_MEMBERS, PeerSettings
+from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.swarm_size import is_sparse_size
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
 from swarmp2p.peer.chain.chain_watcher import CHAIN_RETRY_DELAY, retry_until_chain_reachable
 from swarmp2p.peer.connections.relay_access import compute_relay_limits_for_bandwidth, enable_rpc_proxy
@@ -108,7 +109,7 @@ async def open_relay(
                 _update_host_member_allowlist(host, view, rpc.now())
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_track_membership, host, contract, view, rpc)
-                    with timeouts.assume_queues(lambda: len(host.notices.sessions) > MAX_FULLY_CONNECTED_MEMBERS):
+                    with timeouts.assume_queues(lambda: is_sparse_size(len(host.notices.sessions))):
                         yield StandaloneRelay(host, tls)
                     nursery.cancel_scope.cancel()
 

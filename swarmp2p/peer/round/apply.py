@@ -79,7 +79,7 @@ class DuringMergeTrainer:
         """
         ctx = self._ctx
         if self._is_automatic and not ctx.is_nested:
-            ctx.settings = replace(ctx.settings, overlap=ctx.slow_links)
+            ctx.settings = replace(ctx.settings, overlap=ctx.downloads.slow_links)
         return (
             bool(ctx.settings.overlap)
             and not ctx.rule.wire.masked
@@ -90,7 +90,7 @@ class DuringMergeTrainer:
         """Train some of the next round's batches while the current round is being merged, and then wait to be cancelled
         when the merged model arrives or the swarm stops.
         """
-        learner, max_batches = self._ctx.learner, int(self._ctx.interval * MAX_TRAINING_PROGRESS_DURING_MERGE)
+        learner, max_batches = self._ctx.site.learner, int(self._ctx.interval * MAX_TRAINING_PROGRESS_DURING_MERGE)
 
         def next_part_size(trained: int) -> int:
             part_limit = (
@@ -100,7 +100,7 @@ class DuringMergeTrainer:
             )
             return min(part_limit, max(0, max_batches - trained))
 
-        weight = self._ctx.weight
+        weight = self._ctx.site.weight
         if not weight.is_read_first or await learner.call(lambda _: weight.has_new_data()):
             await learner.train_in_parts(action.update, next_part_size)
         await trio.sleep_forever()
@@ -126,7 +126,11 @@ class DuringMergeTrainer:
             weights itself.
         """
         ctx, update = self._ctx, self._ctx.store.update
-        if update is None or ctx.learner.state.unpublished_base != update.digest or ctx.view.phase is Phase.STOPPED:
+        if (
+            update is None
+            or ctx.site.learner.state.unpublished_base != update.digest
+            or ctx.view.phase is Phase.STOPPED
+        ):
             return None
         return (
             None
@@ -195,10 +199,10 @@ class ModelLoader:
             merges = ctx.view.merged_rounds
             if action.digest != ctx.view.head and action.round != ctx.view.head_round:
                 merges += 1 if action.round > ctx.view.head_round else -1
-            ctx.learner.state.on_model_chosen(action.digest, merges)
+            ctx.site.learner.state.on_model_chosen(action.digest, merges)
             validate = action.round > 0 and action.digest != store.applied
             peer_action_outcomes.record_model_loading_started(ctx.store)  # This change does not require a new decision.
-            self._metric = await self._load(action.digest, validate=validate) if ctx.trains else None
+            self._metric = await self._load(action.digest, validate=validate) if ctx.site.trains else None
         while action.digest == ctx.view.head and ctx.is_waiting_for_record:
             await ctx.wait_for_change()
         if action.digest == ctx.view.head and action.digest != store.applied:
@@ -214,8 +218,14 @@ class ModelLoader:
         ctx = self._ctx
         view = ctx.view
         has_voted = ctx.store.report is not None and ctx.store.report.head == model
-        learner = ctx.learner.capabilities
-        if has_voted or ctx.is_nested or not ctx.trains or learner.has_stateful_evaluation or learner.manages_rounds:
+        learner = ctx.site.learner.capabilities
+        if (
+            has_voted
+            or ctx.is_nested
+            or not ctx.site.trains
+            or learner.has_stateful_evaluation
+            or learner.manages_rounds
+        ):
             return None
         return view.best if view.judged_round and view.best_round and view.best != model else None
 
@@ -238,16 +248,18 @@ class ModelLoader:
         kept = None if self._is_over() else carried.find_trained_weights(digest)
         extrapolation = await self._extrapolation_steps(digest, kept)
         residual = await self._step_ahead_residual() if self._step_ahead_residual and not self._is_over() else None
-        mixes_own = ctx.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
-        self._merge_count += ctx.learner.state.has_trained_weights and validate
-        saves_local_model = ctx.learner.state.has_trained_weights and ctx.disclosure.evaluates_last_update
-        saves_local_model &= not (ctx.learner.state.has_linked_local_model or ctx.learner.capabilities.manages_rounds)
+        mixes_own = ctx.site.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
+        self._merge_count += ctx.site.learner.state.has_trained_weights and validate
+        saves_local_model = ctx.site.learner.state.has_trained_weights and ctx.site.disclosure.evaluates_last_update
+        saves_local_model &= not (
+            ctx.site.learner.state.has_linked_local_model or ctx.site.learner.capabilities.manages_rounds
+        )
         compare = (
-            ctx.learner.state.has_trained_weights
+            ctx.site.learner.state.has_trained_weights
             and validate
             and self._merge_count == MERGES_BEFORE_LOCAL_MODEL_EVALUATION
         )
-        ctx.learner.state.on_load_started()
+        ctx.site.learner.state.on_load_started()
         with ScratchFiles(ctx.content.scratch) as scratch:
 
             def load_in_thread(learner: Learner) -> float | None:
@@ -261,32 +273,32 @@ class ModelLoader:
                     mixes.append((self._apply_rule.mix, kept))
                 if keeps_trained:
                     carried.keep_trained_weights(learner, digest, schema)
-                ctx.learner.state.on_residual_share_gone()
+                ctx.site.learner.state.on_residual_share_gone()
                 if residual is not None and is_usable_residual(residual, schema) and not has_finished_training(learner):
-                    ctx.learner.state.on_stepped_ahead()
+                    ctx.site.learner.state.on_stepped_ahead()
                     mixes.append((add_residual_share, residual))
                 try:
                     if saves_local_model:
                         self._save_local_model(learner, schema)
                     metric_spec = ctx.manifest.metric
                     local_metric = (
-                        parse_metrics(learner.evaluate(), metric_spec.name, ctx.learner.warn).get(metric_spec.name)
+                        parse_metrics(learner.evaluate(), metric_spec.name, ctx.site.learner.warn).get(metric_spec.name)
                         if compare
                         else None
                     )
                     metric = self._load_and_evaluate(learner, digest, schema, scratch, mixes, validate=validate)
                     warn_if_merged_model_much_worse(local_metric, metric, metric_spec)
                     if rebase is not None:
-                        ctx.learner.state.on_batches_rebased(digest)
+                        ctx.site.learner.state.on_batches_rebased(digest)
                     return metric
                 finally:
                     scratch.remove_if_closed()
 
-            return await ctx.learner.call(load_in_thread)
+            return await ctx.site.learner.call(load_in_thread)
 
     def _save_local_model(self, learner: Learner, schema: ModelFileSchema) -> None:
         """Save the local model for the final evaluation. This happens each round, since any round may be the last."""
-        folder = shared_evaluations_folder(self._ctx.home.path, self._ctx.manifest.contract)
+        folder = shared_evaluations_folder(self._ctx.site.home.path, self._ctx.manifest.contract)
         try:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             save_learner_weights(learner, folder / LOCAL_MODEL_FILE, schema, flush=True)
@@ -310,7 +322,9 @@ class ModelLoader:
         if self._is_over() or not rule.heads:
             return []
         ancestors = [] if digest == view.head else [view.head]  # A model can be loaded before it is final.
-        ancestors += await ctx.models.ancestors(view.head_round, rule.heads - len(ancestors), ctx.models_before_genesis)
+        ancestors += await ctx.models.ancestors(
+            view.head_round, rule.heads - len(ancestors), ctx.experiment.models_before_genesis
+        )
         if ancestors[0] == digest:
             return []
         paths = await ctx.run_in_thread(lambda: [*map(ctx.content.path, takewhile(ctx.content.has, ancestors))])
@@ -318,7 +332,7 @@ class ModelLoader:
         if paths:
             rows = sum(member.weight for member in view.members if member.status.enrolled)
             steps.append((lambda _, merged, out: rule.extrapolate(paths, merged, out, rows=rows), paths[0]))
-        state = ctx.learner.state
+        state = ctx.site.learner.state
         # After an absence or a rollback, the member's weights say nothing about this model.
         if corrects_drift(rule, ctx.rule) and (
             kept or (state.has_trained_weights and state.update_base == ancestors[0])
@@ -343,9 +357,9 @@ class ModelLoader:
         Training then continues from the result of applying `mixes`, each of which blends in other weights, to that
         model in order.
         """
-        state = self._ctx.learner
+        state = self._ctx.site.learner
         head = self._ctx.content.path(digest)
-        self._ctx.learner.state.on_batches_consumed()
+        self._ctx.site.learner.state.on_batches_consumed()
         form = require_matching_learner(state, schema)
         local_weights = scratch.new_path()
         if any(other is None for _, other in mixes):
@@ -395,7 +409,7 @@ class ModelLoader:
         def rescore_best(metric: float | None) -> bool:
             weight = None if ctx.is_nested else ctx.store.weight  # An inner swarm's varies with turnout.
             # Members reopen a swarm, which raises its round limit, when they have new data.
-            line.best_score.set_data_version((weight, view.max_rounds, ctx.learner.capabilities.data_version()))
+            line.best_score.set_data_version((weight, view.max_rounds, ctx.site.learner.capabilities.data_version()))
             # New data can look like a collapse of the model.
             must_be_right = is_decisive or (metric is not None and line.monitor.is_collapse(metric))
             if best is None or not line.best_score.needs_rescoring(best, metric, is_decisive=must_be_right):
@@ -424,7 +438,7 @@ class ModelLoader:
             return ModelValidationReport(head, 0, ValidationReportFlag(0))
         ctx = self._ctx
         view = ctx.view
-        if ctx.learner.capabilities.manages_rounds:  # Such a learner selects its own model.
+        if ctx.site.learner.capabilities.manages_rounds:  # Such a learner selects its own model.
             improved = True
         else:
             line = self._line.state
@@ -440,14 +454,14 @@ class ModelLoader:
         flags |= ValidationReportFlag.IMPROVED if improved else ValidationReportFlag(0)
         flags |= ValidationReportFlag.REACHED if reached else ValidationReportFlag(0)
         report = ModelValidationReport(head, 0 if ctx.manifest.only_votes else to_millionths(metric), flags)
-        await trio.to_thread.run_sync(ctx.home.journal.set_report, report)
+        await trio.to_thread.run_sync(ctx.site.home.journal.set_report, report)
         return report
 
     async def _save_comparison(self, comparison: ModelComparison | None) -> None:
         if comparison is None and not self._may_have_comparison:
             return
         try:
-            await trio.to_thread.run_sync(save_comparison, self._ctx.home.path, comparison)
+            await trio.to_thread.run_sync(save_comparison, self._ctx.site.home.path, comparison)
             self._may_have_comparison = comparison is not None
         except (SwarmError, OSError) as error:
             _log.info("Could not store the comparison of the best model with the latest one: %s", error)

@@ -185,10 +185,10 @@ class ModelAssembler:
         A further request asks any member, because a sparse swarm's neighbors may all lack the model.
         """
         ctx, current = self._ctx, self._ctx.store.round
-        hub = [*filter(None, [ctx.other_hub()])]
+        hub = [*filter(None, [ctx.plan.other_hub()])]
         is_repeated = digest == self._last_requested and ctx.view.sealed_rounds
         self._last_requested = digest
-        if not ctx.avoids_probing() or (hub and not is_repeated):
+        if not ctx.downloads.avoids_probing() or (hub and not is_repeated):
             return hub
         holders = ctx.online_members() - {ctx.store.me}
         if digest == ctx.config.genesis and not ctx.view.sealed_rounds:
@@ -264,13 +264,13 @@ class ModelAssembler:
         poor = self._poorly_connected()
         claimants = {*current.claims(excluded, slice_).get(digest, ())} - {self._ctx.store.me}
         return [
-            *filter(None, [self._ctx.other_hub()]),
+            *filter(None, [self._ctx.plan.other_hub()]),
             *sorted(claimants, key=lambda address: (address in poor, address)),
         ]
 
     def _poorly_connected(self) -> tuple[Address, ...]:
         ctx = self._ctx
-        return ctx.addresses(iter_bits(ctx.forwarded_members()))
+        return ctx.plan.addresses(iter_bits(ctx.plan.forwarded_members()))
 
     def forget_dropped(self) -> None:
         """Forget how a partly downloaded model is divided into slices (ranges of chunks), for each such model that the

@@ -33,8 +33,9 @@ from swarmp2p.dataplane.network.messages import (
     send_round_messages_response,
 )
 from swarmp2p.money.misconduct_proofs import save_proof_if_equivocating
-from swarmp2p.peer.context import Context, PeerState
+from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
+from swarmp2p.peer.state.peer_state import PeerState
 
 _log = logging.getLogger(__name__)
 
@@ -167,14 +168,17 @@ class RoundMessenger:
         self._delivery = delivery
         self._count_at_last_sync = 0
         self.inbox = RoundMessageInbox(
-            context, context.home.journal, self._has_leaf_list, context.contract.look, self._record_contradiction
+            context, context.site.home.journal, self._has_leaf_list, context.contract.look, self._record_contradiction
         )
 
     def _has_leaf_list(self, digest: Digest) -> bool:
         return self._ctx.content.leaf_list(digest) is not None
 
     def _record_contradiction(self, current: RoundMergeState, message: Signed) -> bool:
-        if save_proof_if_equivocating(current, message, self._ctx.home.path / EQUIVOCATION_EVIDENCE_FOLDER) is None:
+        if (
+            save_proof_if_equivocating(current, message, self._ctx.site.home.path / EQUIVOCATION_EVIDENCE_FOLDER)
+            is None
+        ):
             return False
         self._ctx.emit("contradiction", message.body.round, signer=f"0x{message.signer.hex()}")
         return True
@@ -185,9 +189,9 @@ class RoundMessenger:
         """Sign a message and send it. The signature is written to the journal before it leaves the process."""
         ctx, body = self._ctx, action.body
         ctx.report_step(ROUND_STEP_BY_MESSAGE_TYPE[type(body).__name__], body.round)
-        signature = ctx.key.sign(signing_digest(body, ctx.domain, keccak256))
-        await trio.to_thread.run_sync(ctx.home.journal.record_signature, body, signature)
-        message = Signed(body, ctx.key.address, signature)
+        signature = ctx.site.key.sign(signing_digest(body, ctx.domain, keccak256))
+        await trio.to_thread.run_sync(ctx.site.home.journal.record_signature, body, signature)
+        message = Signed(body, ctx.site.key.address, signature)
         if ctx.store.round is not None:
             ctx.store.round.add(message, own=True)
         self._send(message, self._finalizers() if isinstance(body, Attestation) else ())
@@ -214,7 +218,7 @@ class RoundMessenger:
         """Return the member that will submit the round's merged model to the contract, and its backup. No one else
         urgently needs the members' signatures on that model (attestations).
         """
-        return {*self._ctx.addresses(self._ctx.worker_order()[:ATTESTATION_PRIORITY_RECIPIENT_COUNT])} - {
+        return {*self._ctx.plan.addresses(self._ctx.plan.worker_order()[:ATTESTATION_PRIORITY_RECIPIENT_COUNT])} - {
             self._ctx.store.me
         }
 

@@ -118,7 +118,7 @@ class TransferReceiptExchange:
         while True:
             try:
                 return await trio.to_thread.run_sync(
-                    TransferReceiptStore, self._ctx.home.path / DOWNLOAD_RECEIPTS_DB_FILE
+                    TransferReceiptStore, self._ctx.site.home.path / DOWNLOAD_RECEIPTS_DB_FILE
                 )
             except QuotaExceeded as error:
                 _log.warning(
@@ -191,7 +191,7 @@ class TransferReceiptExchange:
             size = total - self._received_before_round.get(server, 0)
             if size > self._signed_bytes.get(server, 0) and ctx.view.member(server) is not None:
                 self._signed_bytes[server] = size
-                new.append(sign_transfer_receipt(Receipt(self._round, server, size), ctx.key, ctx.domain))
+                new.append(sign_transfer_receipt(Receipt(self._round, server, size), ctx.site.key, ctx.domain))
         if new:
             await self._write(store, new)
         if ctx.is_large_swarm:

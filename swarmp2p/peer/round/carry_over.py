@@ -23,17 +23,17 @@ class CarryOver:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._kept = {*ctx.home.path.glob("trained-*.safetensors")}
+        self._kept = {*ctx.site.home.path.glob("trained-*.safetensors")}
         self._has_added_momentum = False
 
     def _path(self, model: Digest) -> Path:
-        return self._ctx.home.path / f"trained-{model.hex()}.safetensors"
+        return self._ctx.site.home.path / f"trained-{model.hex()}.safetensors"
 
     async def needs_trained_weights(self, model: Digest) -> bool:
         """Return whether a round after `model` would start from a mix of it and the learner's present weights."""
         ctx = self._ctx
-        state = ctx.learner.state
-        if not state.has_trained_weights or not ctx.roster.current.entries or ctx.rule.wire.masked:
+        state = ctx.site.learner.state
+        if not state.has_trained_weights or not ctx.site.roster.current.entries or ctx.rule.wire.masked:
             return False  # Unmasked weights are never stored.
         rule = await ctx.apply_rule()
         if corrects_drift(rule, ctx.rule):
@@ -68,7 +68,11 @@ class CarryOver:
         """
         ctx = self._ctx
         rule = ctx.rule
-        if not isinstance(rule, FedAvgM) or base != ctx.config.genesis or not (earlier := ctx.models_before_genesis):
+        if (
+            not isinstance(rule, FedAvgM)
+            or base != ctx.config.genesis
+            or not (earlier := ctx.experiment.models_before_genesis)
+        ):
             return
         schema = await ctx.models.weights_schema()
         share = rule.number("momentum") / rule.number("rate")
@@ -77,7 +81,7 @@ class CarryOver:
             if self._has_added_momentum or not ctx.content.has(earlier[0]):
                 return
             with ScratchFiles(ctx.content.scratch) as scratch:
-                form = require_matching_learner(ctx.learner, schema)
+                form = require_matching_learner(ctx.site.learner, schema)
                 save_learner_weights(learner, own := scratch.new_path(), schema)
                 models = own, own, ctx.content.path(base), ctx.content.path(earlier[0])
                 untrained = non_trainable_tensor_names(schema) if rule.TRAINED_ONLY else ()
@@ -86,4 +90,4 @@ class CarryOver:
                 learner.set_weights(load_model_as_arrays_or_file(form, moved, schema, scratch.new_path))
             self._has_added_momentum = True
 
-        await ctx.learner.call(add)
+        await ctx.site.learner.call(add)

@@ -103,7 +103,7 @@ class ModelUpdateFetcher:
         if not missing:
             return
         count = sum(end - first for first, end in missing)
-        async with ctx.transfer_turn(member.index, count, first_chunk=missing[-1][0]):
+        async with ctx.downloads.transfer_turn(member.index, count, first_chunk=missing[-1][0]):
             on_start()
             for first, end in missing:
                 await self._fetch_range(current, member, target, first, end)
@@ -111,7 +111,10 @@ class ModelUpdateFetcher:
     async def _fetch_range(
         self, current: RoundMergeState, member: Member, target: Target, first: int, end: int
     ) -> None:
-        missing_before, share = len(target.missing(first, end)), partial(self._ctx.direct_fetch_chunks, member.index)
+        missing_before, share = (
+            len(target.missing(first, end)),
+            partial(self._ctx.downloads.direct_fetch_chunks, member.index),
+        )
         try:
             with self._track_availability(current, member), self._update_deadline(current):
                 await self._ctx.fetcher.fetch_chunks(
@@ -146,7 +149,7 @@ class ModelUpdateFetcher:
         ctx = self._ctx
         timeout = MERGE_TIMEOUT_SHARE_FOR_TRANSFERS * ctx.config.merge_timeout
         # An author must not pay for a leader's delay, even if that leader has gone since.
-        if ctx.forwarded_members() or self._last_forwarded_round == current.round:
+        if ctx.plan.forwarded_members() or self._last_forwarded_round == current.round:
             timeout += longest_wait_for_planned_transfers(ctx.config)
         with trio.move_on_after(max(0.0, current.seal_seen_at + timeout - ctx.monotonic_time())) as scope:
             yield

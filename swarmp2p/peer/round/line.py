@@ -63,10 +63,10 @@ class LineState:
     """The peer's own state of one line. The learner holds the rest."""
 
     def __init__(self, ctx: Context) -> None:
-        self.residual = CompressionResidualStore(ctx.home.path)
+        self.residual = CompressionResidualStore(ctx.site.home.path)
         self.carried = CarryOver(ctx)
         self.best_score = BestScore(ctx.manifest.metric)
-        self.monitor = ScoreMonitor(ctx.manifest.metric, is_project=ctx.learner.capabilities.is_subprocess)
+        self.monitor = ScoreMonitor(ctx.manifest.metric, is_project=ctx.site.learner.capabilities.is_subprocess)
         self.guard = create_update_guard(ctx)
         self.drift = DriftDetector(ctx.rule, parse_model_adoption_rule(ctx.manifest.apply))
 
@@ -76,16 +76,15 @@ class ModelLine:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._position = LinePosition.load(ctx.home.path)
+        self._position = LinePosition.load(ctx.site.home.path)
         self.state = LineState(ctx)
-        ctx.end_line = self.end
 
     async def follow(self) -> None:
         """Advance to the head, and end the line unless the head continues it. Call this before loading a model."""
         ctx = self._ctx
         view = ctx.view
         position = LinePosition.of(view)
-        if position == self._position or not ctx.trains:  # Without its learner, a member cannot reset everything.
+        if position == self._position or not ctx.site.trains:  # Without its learner, a member cannot reset everything.
             return
         has_ended = not await self._is_continued_by(view)
         if has_ended:
@@ -93,7 +92,7 @@ class ModelLine:
             await self.end()
         try:
             await ctx.run_in_thread(
-                partial(save_command_state, ctx.home.path / LINE_FILE, asdict(position), flush=has_ended)
+                partial(save_command_state, ctx.site.home.path / LINE_FILE, asdict(position), flush=has_ended)
             )
         except (SwarmError, OSError) as error:  # An older position causes at most a needless reset.
             _log.info("Could not record the latest model in %s: %s", LINE_FILE, error)
@@ -103,7 +102,7 @@ class ModelLine:
         ctx = self._ctx
         last = self._position
         if last is None:
-            return not ctx.learner.has_earlier_training
+            return not ctx.site.learner.has_earlier_training
         if last.salt != view.salt.hex():
             if last.head != ctx.config.genesis.hex():
                 return False
@@ -133,9 +132,9 @@ class ModelLine:
             self.state.carried.discard()
             self.state = LineState(ctx)
             if ctx.store.update is None:
-                ctx.home.journal.forget_update()
-            ctx.learner.reset_training_state()
+                ctx.site.home.journal.forget_update()
+            ctx.site.learner.reset_training_state()
 
-        async with ctx.own_update_lock:  # An update that is being published is about to replace the residual.
+        async with ctx.files.own_update_lock:  # An update that is being published is about to replace the residual.
             pass
-        await ctx.learner.call(discard)  # It waits for training whose caller was cancelled.
+        await ctx.site.learner.call(discard)  # It waits for training whose caller was cancelled.

@@ -107,14 +107,14 @@ class SecureAggregationMasker:
             or sum(not each.is_observer for each in ctx.view.members) <= ctx.config.min_updates
         ):
             return
-        partners = read_masking_partners(ctx.home.path, ctx.manifest.contract, ctx.roster.current)
+        partners = read_masking_partners(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
         reminders = LogReminderSchedule()
         while absent := partners - self._find_expected_owners():
             me = ctx.view.member(ctx.store.me)
             if me is None or not ctx.view.wait_for >> me.index & 1:  # The others wait for this member to go first.
                 return
             if reminders.check(absent, trio.current_time()):
-                names = ctx.member_names()
+                names = ctx.hooks.member_names()
                 listed = list_first_names([ctx.name_of(owner, names) for owner in sorted(absent)])
                 _log.warning("Training waits for %s, because secure aggregation needs every site", listed)
             with trio.move_on_after(PARTNER_POLL_INTERVAL):
@@ -145,9 +145,9 @@ class SecureAggregationMasker:
         if ctx.config.mask_group == 1 and ROLL_TENSOR in (await ctx.models.weights_schema()).by_name():
             await trio.to_thread.run_sync(
                 keep_masking_partners,
-                ctx.home.path,
+                ctx.site.home.path,
                 ctx.manifest.contract,
-                ctx.roster.current,
+                ctx.site.roster.current,
                 {owners[address] for address in roster.keys() & owners.keys() - {ctx.store.me}},
             )
         if held is None or held is not self._held_draft or ctx.view.round != action.round:
@@ -177,14 +177,14 @@ class SecureAggregationMasker:
                 )
             stored = ctx.content.put_unflushed(path)
             update = PublishedModelUpdate(head, stored.digest, weight, held.draft.trained, action.round)
-            ctx.home.journal.set_update(update)  # This lets the update be submitted and served after a restart.
+            ctx.site.home.journal.set_update(update)  # This lets the update be submitted and served after a restart.
             return update
 
         me, clip_range = ctx.store.me, self._codec().clip_range
         schemas = await ctx.models.weights_schema(), await ctx.models.schema()
         try:
             with ScratchFiles(ctx.content.scratch) as scratch:
-                async with ctx.own_update_lock:
+                async with ctx.files.own_update_lock:
                     update = await trio.to_thread.run_sync(write_update, scratch.new_path())
                     ctx.record_outcome(peer_action_outcomes.record_update_published, ctx.store, update)
         except BaseException:
@@ -221,7 +221,7 @@ class SecureAggregationMasker:
             ephemeral_secret = held.key.exchange(X25519PublicKey.from_public_bytes(roster[other]))
         except ValueError:
             ephemeral_secret = FALLBACK_X25519_SHARED_SECRET
-        secrets = self._ctx.key.exchange(public_keys[other]), ephemeral_secret
+        secrets = self._ctx.site.key.exchange(public_keys[other]), ephemeral_secret
         return PairwiseMask(
             derive_pairwise_mask_seed(secrets, *round_identity, roster.items()), self._ctx.store.me < other
         )

@@ -310,10 +310,12 @@ class ModelSliceMerger:
         async def fetch(member: Member) -> None:
             with queued[member.index]:
                 is_planned = ctx.store.round is current and current.matches_view(ctx.view)
-                forwarder = ctx.forwarder(ctx.merge_plan(), member.index, action.slice) if is_planned else None
+                forwarder = (
+                    ctx.plan.forwarder(ctx.plan.merge_plan(), member.index, action.slice) if is_planned else None
+                )
                 await self._updates.fetch_chunks(current, member, wanted, partial(queued.pop, member.index), forwarder)
 
-        write_lock = ctx.slice_write_locks[action.slice]
+        write_lock = ctx.files.slice_write_locks[action.slice]
 
         def work() -> None:
             merge_chunks(ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged, write_lock)

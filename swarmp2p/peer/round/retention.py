@@ -50,7 +50,7 @@ class ContentGarbageCollector:
         head = ctx.view.head if ctx.view.head in ctx.store.held else None
         previously_needed = self._needed
         has_only_grown = previously_needed is not None and action.digests >= previously_needed
-        if has_only_grown and head in (None, ctx.last_gc_head) and not self.has_large_unpinned_model():
+        if has_only_grown and head in (None, ctx.files.last_gc_head) and not self.has_large_unpinned_model():
             self._needed = action.digests
             self._wanted |= action.digests  # The set of files to keep only grew, so there is nothing to delete.
             return
@@ -80,7 +80,7 @@ class ContentGarbageCollector:
         ancestors = await self._needed_ancestors()
 
         def collect() -> tuple[set[Digest], set[Digest]]:
-            journal, wanted = ctx.home.journal, {*action.digests, *ancestors, *self._extra_digests()}
+            journal, wanted = ctx.site.home.journal, {*action.digests, *ancestors, *self._extra_digests()}
             self._kept_for_record = ctx.record.heads - wanted
             wanted |= self._kept_for_record
             journal.set_retained_files(wanted - self._others_updates())
@@ -97,10 +97,10 @@ class ContentGarbageCollector:
             journal.forget_before(ctx.view.head_round - SIGNATURE_RETENTION_ROUNDS)
             return wanted, unwanted
 
-        async with ctx.own_update_lock:
+        async with ctx.files.own_update_lock:
             self._wanted, self._unwanted = await ctx.run_in_thread(collect)
         if head is not None:
-            ctx.last_gc_head = head
+            ctx.files.last_gc_head = head
         ctx.record_outcome(peer_action_outcomes.record_garbage_collected, ctx.store, action.digests | {ctx.view.head})
         self._needed = action.digests
         self._on_collected()
@@ -126,12 +126,12 @@ class ContentGarbageCollector:
         """
         ctx = self._ctx
         digests = {ctx.config.purpose}  # The swarm's terms, if they are a document that this home has.
-        digests |= ctx.pinned_digests
-        if ctx.publishes_models:
+        digests |= ctx.files.pinned_digests
+        if ctx.files.publishes_models:
             digests |= ctx.public_digests()
         if ctx.view.phase is not Phase.STOPPED or ctx.view.head not in ctx.store.held:
             # Updates that were announced but not yet submitted.
-            digests |= {hint.digest for hint in ctx.announcements.values() if hint.round == ctx.view.round}
+            digests |= {hint.digest for hint in ctx.plan.announcements.values() if hint.round == ctx.view.round}
         # While a round is merging, the learner may already have the model that will result from it.
         expected = ctx.store.loaded if ctx.view.phase is Phase.MERGING else ctx.view.head
         if ctx.store.update and ctx.store.update.base in (ctx.view.head, expected):
@@ -152,13 +152,15 @@ class ContentGarbageCollector:
         These are the predecessors of the latest merged model, including one extra so that it can be merged again if it
         is lost, and the predecessors of the best model, because a vote can roll back to it.
         """
-        if self._ctx.trains and self._ctx.view.head in self._ctx.store.held:
+        if self._ctx.site.trains and self._ctx.view.head in self._ctx.store.held:
             with suppress(SwarmError, OSError):  # Loading the model reports the error.
                 self._history_length = max(self._history_length, (await self._ctx.apply_rule()).heads)
         view, count = self._ctx.view, self._history_length
         if not count:
             return []
-        before_head = await self._ctx.models.ancestors(view.head_round, count, self._ctx.models_before_genesis)
+        before_head = await self._ctx.models.ancestors(
+            view.head_round, count, self._ctx.experiment.models_before_genesis
+        )
         return [*before_head, *await self._ctx.models.ancestors(view.best_round, count - 1)]
 
     def _retained_files(self, wanted: frozenset[Digest], unwanted: set[Digest]) -> set[Digest]:

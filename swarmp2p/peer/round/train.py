@@ -43,13 +43,14 @@ from swarmp2p.ml.merge.tensors import (
     write_weights_with_chunk_callback,
 )
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
-from swarmp2p.peer.context import Context, PeerState
+from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.update_limit import UpdateSizeCheck
 from swarmp2p.peer.state.model_files import ScratchFiles, detect_weights_form
+from swarmp2p.peer.state.peer_state import PeerState
 from swarmp2p.peer.training.earlier_spending import require_earlier_spending_recorded
 from swarmp2p.peer.training.learner_capabilities import StreamingLearner
 
@@ -246,29 +247,29 @@ class LocalUpdateTrainer:
             max_weight = self._max_weight()
 
             def write_own(weights: Weights) -> _UnpublishedUpdateFile | IO[bytes]:
-                ctx.learner.weights_form = detect_weights_form(weights)
+                ctx.site.learner.weights_form = detect_weights_form(weights)
                 return write(weights, scratch)
 
             def write_in_thread(learner: Learner) -> tuple[_UnpublishedUpdateFile | IO[bytes] | None, int]:
                 # A finished learner passes the model on, so that the members can agree to stop.
-                if not (weight := ctx.weight.next_weight(max_weight, has_trained=trained > 0) or int(not trained)):
+                if not (weight := ctx.site.weight.next_weight(max_weight, has_trained=trained > 0) or int(not trained)):
                     return None, ctx.store.weight
-                if note_update := ctx.learner.capabilities.note_update:
+                if note_update := ctx.site.learner.capabilities.note_update:
                     note_update(round_)
                 try:
-                    if (streaming := ctx.learner.capabilities.streaming) is not None:
+                    if (streaming := ctx.site.learner.capabilities.streaming) is not None:
                         return write(streaming, scratch), weight
-                    return ctx.learner.capabilities.read_weights(write_own), weight
+                    return ctx.site.learner.capabilities.read_weights(write_own), weight
                 finally:
                     scratch.remove_if_closed()
 
             with self._discard_if_invalid():
-                written, ctx.store.weight = await ctx.learner.call(write_in_thread)
+                written, ctx.store.weight = await ctx.site.learner.call(write_in_thread)
             if written is None:
                 self._sit_out()
                 return
             # The learner's own weights are still oversized, so they must not be mixed into the next model.
-            ctx.learner.state.on_update_written(0 if size_check.is_limited else trained)
+            ctx.site.learner.state.on_update_written(0 if size_check.is_limited else trained)
             ctx.report_step("publish", round_)
             weight = ctx.store.weight
             if size_check.is_limited and not ctx.rule.wire.masked:  # In a masked sum, it helps to hide the others.
@@ -278,9 +279,9 @@ class LocalUpdateTrainer:
     async def _check_earlier_spending(self) -> None:
         """Repeat the check of the peer's start, because a restored home learns the latest roster only from others."""
         ctx = self._ctx
-        roster = ctx.roster.current
+        roster = ctx.site.roster.current
         if roster.private_updates and roster is not self._checked_roster:
-            learner = ctx.learner.capabilities
+            learner = ctx.site.learner.capabilities
             await trio.to_thread.run_sync(
                 require_earlier_spending_recorded, learner, ctx.manifest, roster, ctx.store.me
             )
@@ -288,16 +289,18 @@ class LocalUpdateTrainer:
 
     async def _has_data_for(self, base: Digest) -> bool:
         ctx = self._ctx
-        is_under_way = ctx.store.sits_out_until is None and ctx.learner.state.unpublished_base == base
-        if not ctx.weight.is_read_first or is_under_way:
+        is_under_way = ctx.store.sits_out_until is None and ctx.site.learner.state.unpublished_base == base
+        if not ctx.site.weight.is_read_first or is_under_way:
             return True
-        return await ctx.learner.call(lambda learner: ctx.weight.has_new_data() or has_finished_training(learner))
+        return await ctx.site.learner.call(
+            lambda learner: ctx.site.weight.has_new_data() or has_finished_training(learner)
+        )
 
     def _sit_out(self) -> None:
         ctx = self._ctx
         if ctx.store.sits_out_until is None:
             _log.info("This member has no new data, so it sits out until its weight is positive")
-        ctx.learner.state.on_batches_consumed()
+        ctx.site.learner.state.on_batches_consumed()
         ctx.store.sits_out_until = ctx.monotonic_time() + max(NEW_DATA_POLL_INTERVAL, ctx.store.pace / 60)
 
     async def step_ahead_residual(self) -> Path | None:
@@ -306,7 +309,7 @@ class LocalUpdateTrainer:
         # The members of a nested swarm load the outer model themselves, without their speaker's residual.
         if ctx.is_nested or not uses_step_ahead(ctx.rule, await ctx.apply_rule()):
             return None
-        async with ctx.own_update_lock:  # An update that is being published is about to replace the residual.
+        async with ctx.files.own_update_lock:  # An update that is being published is about to replace the residual.
             pass
         return self._line.state.residual.resolved_path(await self._recent_heads())
 
@@ -325,9 +328,11 @@ class LocalUpdateTrainer:
 
     async def _train_interval(self, base: Digest, round_: int) -> int:
         """Train from the model `base` and return the number of batches, which is 0 if the learner has finished."""
-        ctx, learner, interval = self._ctx, self._ctx.learner, self._interval
+        ctx, learner, interval = self._ctx, self._ctx.site.learner, self._interval
         ctx.interval = interval.batches = await learner.call(
-            lambda _: ctx.local_interval.batches_for_round(ctx.origin.earlier_rounds + round_, ctx.store.report)
+            lambda _: ctx.site.local_interval.batches_for_round(
+                ctx.experiment.origin.earlier_rounds + round_, ctx.store.report
+            )
         )
         trained = await learner.train_in_parts(
             base, lambda trained: interval.next_part_size(trained, learner.seconds_per_batch)
@@ -351,7 +356,7 @@ class LocalUpdateTrainer:
             trained,
             batches,
             self._cut_count,
-            batches * (self._ctx.learner.seconds_per_batch or 0),
+            batches * (self._ctx.site.learner.seconds_per_batch or 0),
         )
 
     @contextlib.contextmanager
@@ -361,7 +366,7 @@ class LocalUpdateTrainer:
             yield
         except InvalidUpdate as error:
             ctx = self._ctx
-            ctx.learner.state.on_batches_consumed()
+            ctx.site.learner.state.on_batches_consumed()
             ctx.record_outcome(peer_action_outcomes.record_learner_weights_unusable, ctx.store)
             raise InvalidUpdate(
                 f"The locally trained weights cannot be published: {error.args[0]}",
@@ -385,7 +390,7 @@ class LocalUpdateTrainer:
 
         def review_change(weights: TensorElementReader) -> None:
             if trained:
-                ctx.unchanged_training.review(weights, round_, ctx.learner.capabilities.trained_tensors)
+                ctx.unchanged_training.review(weights, round_, ctx.site.learner.capabilities.trained_tensors)
                 self._watch_drift(weights)
 
         def write_plain(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
@@ -396,10 +401,10 @@ class LocalUpdateTrainer:
                 size_check.limit(file, schema)
             if size_check.is_limited:
                 hashed = _validate_and_hash_file(weights, schema, max_abs) if codec.plain else None
-                ctx.learner.state.on_residual_share_gone()
+                ctx.site.learner.state.on_residual_share_gone()
             self._overlap_trainer.set_update_weights(weights if overlaps and not size_check.is_limited else None)
             is_local_model = trained and speculative_base is None and isinstance(learner_weights, StreamingLearner)
-            ctx.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(weights))
+            ctx.site.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(weights))
             return _UnpublishedUpdateFile(weights, hashed)
 
         def write_for_masking(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> IO[bytes]:
@@ -411,7 +416,7 @@ class LocalUpdateTrainer:
                 size_check.limit(file, schema)
                 return file
             finally:
-                if delete := ctx.learner.capabilities.delete_weight_files:
+                if delete := ctx.site.learner.capabilities.delete_weight_files:
                     delete()
 
         def write_encoded(learner_weights: Weights | StreamingLearner, scratch: ScratchFiles) -> _UnpublishedUpdateFile:
@@ -430,7 +435,7 @@ class LocalUpdateTrainer:
             update, next_residual = scratch.new_path(), scratch.remove_later(self._line.state.residual.new_path())
             self._line.state.residual.resolve_speculation(heads)
             residual = self._line.state.residual.check_out(next_residual, speculative_base)
-            encoder = STEP_AHEAD_ENCODER if ctx.learner.state.has_stepped_ahead else codec
+            encoder = STEP_AHEAD_ENCODER if ctx.site.learner.state.has_stepped_ahead else codec
             encode = partial(encoder.encode, weights, ctx.content.path(base), again=self._keeps_own or not trained)
             try:
                 encode(residual, update, next_residual)
@@ -447,8 +452,12 @@ class LocalUpdateTrainer:
 
     def _watch_drift(self, weights: TensorElementReader) -> None:
         ctx = self._ctx
-        if ctx.learner.capabilities.trains_plain_network and not ctx.is_nested and ctx.learner.state.loaded_model:
-            base, merges = ctx.learner.state.loaded_model
+        if (
+            ctx.site.learner.capabilities.trains_plain_network
+            and not ctx.is_nested
+            and ctx.site.learner.state.loaded_model
+        ):
+            base, merges = ctx.site.learner.state.loaded_model
             with contextlib.suppress(SwarmError, OSError):  # The model may have been superseded.
                 if self._line.state.drift.pulls_apart(weights, ctx.content.path(base), merges):
                     suggest_auto("this member")
@@ -459,10 +468,10 @@ class LocalUpdateTrainer:
         Returns:
             Whether the file was linked. If not, the learner's weights are saved before the next merged model is loaded.
         """
-        if not self._ctx.disclosure.evaluates_last_update or self._ctx.learner.capabilities.manages_rounds:
+        if not self._ctx.site.disclosure.evaluates_last_update or self._ctx.site.learner.capabilities.manages_rounds:
             return False
         folder, link = (
-            shared_evaluations_folder(self._ctx.home.path, self._ctx.manifest.contract),
+            shared_evaluations_folder(self._ctx.site.home.path, self._ctx.manifest.contract),
             self._ctx.content.scratch(),
         )
         try:
@@ -482,22 +491,22 @@ class LocalUpdateTrainer:
         ctx = self._ctx
         if not isinstance(written, _UnpublishedUpdateFile):
             await self._masking.hold_draft(written, update)
-            ctx.learner.state.on_batches_consumed()
+            ctx.site.learner.state.on_batches_consumed()
             return
 
         def store_update() -> Hashed:
             stored = ctx.content.put_unflushed(written.path, written.hashed)  # There is no need to wait for the disk.
-            ctx.home.journal.set_update(replace(update, digest=stored.digest))
+            ctx.site.home.journal.set_update(replace(update, digest=stored.digest))
             if written.next_residual is not None:
                 self._line.state.residual.commit(written.next_residual, written.speculative_base)
-                ctx.learner.state.on_residual_share_gone()
+                ctx.site.learner.state.on_residual_share_gone()
             return stored
 
-        async with ctx.own_update_lock:
+        async with ctx.files.own_update_lock:
             stored = await trio.to_thread.run_sync(store_update)
             if update.base == ctx.view.head:  # An update from any other base may never be submitted.
                 self._announce(Hint(ctx.view.round, stored.digest, stored.leaf_list))
             ctx.record_outcome(
                 peer_action_outcomes.record_update_published, ctx.store, replace(update, digest=stored.digest)
             )
-            ctx.learner.state.on_batches_consumed()
+            ctx.site.learner.state.on_batches_consumed()

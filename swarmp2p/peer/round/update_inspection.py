@@ -36,7 +36,7 @@ def inspect_merged_updates(
         schema: The schema of the swarm's models.
         chunks: The indices of the model's chunks that this peer has merged.
     """
-    if ctx.rule.wire.masked or ctx.learner.capabilities.shares_statistics:
+    if ctx.rule.wire.masked or ctx.site.learner.capabilities.shares_statistics:
         return
     if isinstance(ctx.rule, NormClipping):  # No update can ruin the model.
         return

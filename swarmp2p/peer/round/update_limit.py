@@ -50,7 +50,7 @@ class UpdateSizeCheck:
         """Measure the update, and log it if it is oversized. Only the first call has an effect."""
         ctx = self._ctx
         # In a nested swarm, members start from the outer model, and a speaker passes on many members' training.
-        if self._is_reviewed or ctx.is_nested or ctx.learner.capabilities.shares_statistics:
+        if self._is_reviewed or ctx.is_nested or ctx.site.learner.capabilities.shares_statistics:
             return
         self._is_reviewed = True
         try:

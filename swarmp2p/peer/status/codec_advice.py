@@ -110,10 +110,12 @@ class CodecAdvisor:
         is_founder = me is not None and not {me.address, me.owner}.isdisjoint(ctx.manifest.founders)
         has_real_links = ctx.tls is not None and ctx.tls.server.has_remote_client
         # Sums, counts and trees must arrive exactly, and a nested swarm restricts the codecs of both of its levels.
-        return is_founder and has_real_links and not ctx.learner.capabilities.shares_statistics and not ctx.is_nested
+        return (
+            is_founder and has_real_links and not ctx.site.learner.capabilities.shares_statistics and not ctx.is_nested
+        )
 
     def _warn_unless_told(self, advice: str) -> None:
-        path = self._ctx.home.path / CODEC_ADVICE_FILE
+        path = self._ctx.site.home.path / CODEC_ADVICE_FILE
         contract = f"0x{self._ctx.contract.address.hex()}"
         told = {}
         with suppress(SwarmError, OSError):

@@ -61,7 +61,7 @@ class PaceMonitor:
         if ctx.view.phase is not Phase.STOPPED and not ctx.view.closed:
             notices = ctx.store.wait.notices.items()
             self._seconds |= {author: notice.seconds for author, notice in notices if notice.round == self._round}
-            if ctx.trains:
+            if ctx.site.trains:
                 self._seconds[ctx.store.me] = self._timer.seconds
         self._warn_of_overdue_members()
 

@@ -252,7 +252,7 @@ def lack_of_mergers_message(ctx: Context) -> str | None:
     """Return an error message if too many of the round's members only train, or else None."""
     if ctx.view.phase is not Phase.MERGING or not ctx.store.capacities:
         return None
-    return describe_lack_of_mergers(ctx.view, ctx.merge_plan()) or None
+    return describe_lack_of_mergers(ctx.view, ctx.plan.merge_plan()) or None
 
 
 async def log_round_outcomes(

@@ -141,10 +141,12 @@ class RoundTimer:
     def _sample(self) -> None:
         ctx = self._ctx
         is_merging = ctx.view.phase is Phase.MERGING
-        max_gap = ctx.stall_timeout if is_merging else min(ctx.stall_timeout, MAX_GAP_WHILE_COLLECTING)
+        max_gap = (
+            ctx.downloads.stall_timeout if is_merging else min(ctx.downloads.stall_timeout, MAX_GAP_WHILE_COLLECTING)
+        )
         self._ledger.add(self._read(), max_gap)
 
     def _read(self) -> Reading:
         ctx = self._ctx
         moved = ctx.live.bytes_sent + ctx.fetcher.arrivals.bytes_transferred
-        return Reading(trio.current_time(), ctx.learner.busy_seconds(), moved, ctx.view.phase)
+        return Reading(trio.current_time(), ctx.site.learner.busy_seconds(), moved, ctx.view.phase)

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
@@ -50,11 +50,14 @@ def best_global_model_cid(context: Context) -> CID:
 
 def build_status(
     ctx: Context,
+    *,
     running: Iterable[Action],
     last_error: SwarmError | None,
     isolation_reasons: tuple[str, ...],
     last_round: RoundTimes | None,
     pace_setter: Mapping[str, Any] | None,
+    unused_tickets: Sequence[str],
+    pending_orders: Sequence[str],
 ) -> Status:
     """Return a snapshot of what a peer is doing and which members the round is waiting for.
 
@@ -80,7 +83,7 @@ def build_status(
         trouble=_current_peer_error_message(ctx, last_error),
         merged_rounds=view.merged_rounds,
         max_rounds=view.max_rounds,
-        trained=ctx.learner.progress(),
+        trained=ctx.site.learner.progress(),
         interval=ctx.interval,
         received=sum(ctx.fetcher.received.values()),
         sent=ctx.live.bytes_sent,
@@ -90,10 +93,10 @@ def build_status(
         relayed_members=tuple(
             f"0x{a.hex()}" for a in sorted(_members_with_known_path(ctx)) if ctx.tls and ctx.tls.path_to(a) == "relayed"
         ),
-        unused_tickets=tuple(ctx.unused_tickets()),
+        unused_tickets=tuple(unused_tickets),
         round_seconds=None if last_round is None else last_round.to_dict(),
-        wait_reason=describe_wait(ctx) or None,
-        pending_orders=tuple(ctx.pending_orders()),
+        wait_reason=describe_wait(ctx, unused_tickets) or None,
+        pending_orders=tuple(pending_orders),
         pace_setter=pace_setter,
     )
 
@@ -105,17 +108,17 @@ def _members_with_known_path(ctx: Context) -> frozenset[Address]:
     }
 
 
-def describe_wait(ctx: Context) -> str:
+def describe_wait(ctx: Context, tickets: Sequence[str]) -> str:
     """Describe whom the round waits for, or return "" if it waits for nobody, for the pace or for this member's training."""
     if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
         return ""  # Members that are off or have no new data are normal in such a swarm.
     busy = {address: phase for address, phase in phases_of_members(ctx).items() if phase in BUSY_PHASES}
     if busy and ctx.store.me not in busy and not count_awaited_members(ctx.view, ctx.config):
-        names = ctx.member_names()
+        names = ctx.hooks.member_names()
         return list_first_names([f"{ctx.name_of(key, names)} ({phase.name.lower()})" for key, phase in busy.items()])
     ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
     view = replace(ctx.view, submitted=ready, count=ready.bit_count())
-    connected, tickets = ctx.online_members(), ctx.unused_tickets()
+    connected = ctx.online_members()
     return describe_awaited_members(view, ctx.config, ctx.store.me, connected, tickets, trains=ctx.may_train)
 
 
@@ -123,7 +126,7 @@ def _current_peer_error_message(ctx: Context, last_error: SwarmError | None) -> 
     expiry_message = membership_expiry_message(ctx.view.member(ctx.store.me), ctx.clock())
     return (
         expiry_message
-        or ctx.describe_approval_limit()
+        or ctx.experiment.describe_approval_limit()
         or lack_of_mergers_message(ctx)
         or (str(last_error) if last_error else None)
     )
@@ -158,17 +161,17 @@ def status_to_json(status: Status, contract: Address, me: Address, round_: Round
 
 async def maintain_status_file(context: Context, status: Callable[[], Status]) -> None:
     """Keep the status file up to date while it has readers, and mark the home as running, until cancelled."""
-    with mark_running(context.home.path):
+    with mark_running(context.site.home.path):
         await _write_status_on_request(context, status)
 
 
 async def _write_status_on_request(context: Context, status: Callable[[], Status]) -> None:
-    home, contract, me = context.home.path, context.contract.address, context.store.me
+    home, contract, me = context.site.home.path, context.contract.address, context.store.me
     versions = MemberVersions(context.host)
 
     def snapshot(privacy: Mapping[str, Any] | None) -> dict[str, Any]:
         extra: dict[str, Any] = {
-            "metrics": dict(context.learner.metrics),
+            "metrics": dict(context.site.learner.metrics),
             "privacy": privacy,
             "listens": context.host.multiaddrs(),
             "versions": versions.to_json(),
@@ -176,7 +179,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
             "work": {f"0x{address.hex()}": phase.name.lower() for address, phase in phases_of_members(context).items()},
         }
         if context.view.phase is Phase.MERGING:
-            plan = context.merge_plan()
+            plan = context.plan.merge_plan()
             extra["mergers"] = [[*plan.mergers(slice_)] for slice_ in range(len(plan.lines))]
         if context.tls is not None:
             extra["relays"] = context.tls.dialer.describe_relay_states()
@@ -198,7 +201,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
                 if not last_text or is_requested:
                     if last_text:
                         await versions.refresh(nursery)
-                    document = snapshot(await trio.to_thread.run_sync(context.learner.privacy_spent))
+                    document = snapshot(await trio.to_thread.run_sync(context.site.learner.privacy_spent))
                     text = json.dumps(document)
                     if text != last_text or trio.current_time() >= heartbeat_at:
                         await trio.to_thread.run_sync(write_status_file, home, document, True)
@@ -207,7 +210,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
                     heartbeat_at = -math.inf  # The next reader waits for a new file.
                 await trio.sleep(STATUS_POLL_INTERVAL)
     finally:
-        write_status_file(home, snapshot(context.learner.privacy_spent()), False)
+        write_status_file(home, snapshot(context.site.learner.privacy_spent()), False)
 
 
 async def read_fresh_status(home: Path, contract: Address) -> dict[str, Any] | None:

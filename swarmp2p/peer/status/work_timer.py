@@ -59,9 +59,9 @@ class WorkTimer:
         if self._stage != current_stage(ctx.view):
             self._start_stage(now)
         phase = own_work_phase(ctx.view, ctx.store)
-        if phase is WorkPhase.VALIDATING and ctx.learner.is_training:  # The model must wait for earlier batches.
+        if phase is WorkPhase.VALIDATING and ctx.site.learner.is_training:  # The model must wait for earlier batches.
             phase = WorkPhase.TRAINING
-        is_hung = self._hung_call is not None and self._hung_call == ctx.learner.call_started_at
+        is_hung = self._hung_call is not None and self._hung_call == ctx.site.learner.call_started_at
         takes_part = ctx.may_train or ctx.view.phase is Phase.STOPPED
         if phase in BUSY_PHASES and (is_hung or self._failing or not takes_part):
             phase = WorkPhase.UNAVAILABLE
@@ -72,7 +72,7 @@ class WorkTimer:
         wait = ctx.store.wait
         # The others have given up on this member. They measure the limit on their own clocks, hence the margin.
         if wait.limit and wait.own_phase in BUSY_PHASES and sum(self._seconds.values()) > wait.limit / 2:
-            self._hung_call = ctx.learner.call_started_at
+            self._hung_call = ctx.site.learner.call_started_at
         self._stage = current_stage(ctx.view)
         self.stage_started_at = now
         self._seconds = dict.fromkeys(BUSY_PHASES, 0.0)

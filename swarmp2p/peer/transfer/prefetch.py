@@ -110,7 +110,7 @@ class ModelSliceStreamer:
                 if previous is not None:  # A late announcement has changed the plan.
                     previous.scope.cancel()
                 self._downloads[key] = _ModelSliceDownload(
-                    leader, latest_by_leader.get(leader), is_from_helper=self._ctx.merge_plan().helper is not None
+                    leader, latest_by_leader.get(leader), is_from_helper=self._ctx.plan.merge_plan().helper is not None
                 )
                 nursery.start_soon(self._stream_slice, key, current, self._downloads[key])
             latest_by_leader[leader] = self._downloads[key]
@@ -153,7 +153,7 @@ class ModelSliceStreamer:
         if view.phase is not Phase.MERGING or current is None or current.inputs != view.inputs or me is None:
             return {}
         excluded, own_slices = excluded_updates_bitmap(view, current, config), self._assigned_slices(current)
-        plan, leader_by_slice = self._ctx.merge_plan(), {}
+        plan, leader_by_slice = self._ctx.plan.merge_plan(), {}
         for slice_ in range(view.k):
             index = plan.leader(slice_)
             leader = None if index is None else view.member_at(index)
@@ -184,7 +184,7 @@ class ModelSliceStreamer:
                 missing = part.missing(chunks.start, chunks.stop)
                 received = missing[0] - chunks.start if missing else len(chunks)
                 stream_name = in_progress_merge_slice_id(*key)
-                write_lock = ctx.slice_write_locks[slice_]
+                write_lock = ctx.files.slice_write_locks[slice_]
 
                 def write_chunks(first: int, data: memoryview) -> None:
                     start, count = chunks.start + first, chunk_count(len(data))
@@ -199,7 +199,7 @@ class ModelSliceStreamer:
 
                 await self._wait_for_own_slices(current, excluded)
                 member = ctx.view.member(leader)
-                async with ctx.transfer_turn(
+                async with ctx.downloads.transfer_turn(
                     None if member is None else member.index, len(chunks) - received, low_priority=True
                 ):
                     empty_attempts = 0
@@ -228,8 +228,8 @@ class ModelSliceStreamer:
         """
         arrived = self._ctx.fetcher.arrivals
         while (
-            self._ctx.transfers.links_fast
-            and self._ctx.hub() is None
+            self._ctx.downloads.scheduler.links_fast
+            and self._ctx.plan.hub() is None
             and any((excluded, slice_) not in current.computed for slice_ in self._assigned_slices(current))
         ):
             count_before = arrived.chunks_received
@@ -240,7 +240,7 @@ class ModelSliceStreamer:
 
     def _assigned_slices(self, current: RoundMergeState) -> list[int]:
         ctx = self._ctx
-        return ctx.assigned_slices(current.round, ctx.merge_plan()) if current.matches_view(ctx.view) else []
+        return ctx.plan.assigned_slices(current.round, ctx.plan.merge_plan()) if current.matches_view(ctx.view) else []
 
     async def wait_until_idle(self, key: MergedModelSliceKey) -> None:
         """Wait until the download of the slice `key` has ended, has stalled, or has trickled for too long."""
@@ -248,7 +248,7 @@ class ModelSliceStreamer:
         deadline = trio.current_time() + longest_wait_for_planned_transfers(self._ctx.config)
         while download is not None and not download.ended.is_set() and trio.current_time() < deadline:
             before = self._chunks_received(download.leader)
-            with trio.move_on_after(max(DOWNLOAD_STALL_TIMEOUT, self._ctx.stall_timeout)):
+            with trio.move_on_after(max(DOWNLOAD_STALL_TIMEOUT, self._ctx.downloads.stall_timeout)):
                 await download.ended.wait()
             if self._chunks_received(download.leader) == before:
                 return
@@ -321,7 +321,7 @@ class ModelUpdatePrefetcher:
         """Start fetching each update that is not being fetched yet."""
         ctx = self._ctx
         collecting = ctx.view.round if ctx.view.phase is Phase.COLLECTING else None
-        if (forwarded := ctx.forwarded_members()) != self._forwarded:  # The running downloads follow another plan.
+        if (forwarded := ctx.plan.forwarded_members()) != self._forwarded:  # The running downloads follow another plan.
             for scope in self._downloads.values():
                 scope.cancel()
         if (collecting, forwarded) != (self._collecting_round, self._forwarded):
@@ -332,15 +332,20 @@ class ModelUpdatePrefetcher:
                 self._quota.clear()
         # The previous round's updates must be deleted first. The updates of two rounds would exceed the required disk
         # space.
-        if collecting is None or self._nursery is None or ctx.is_mask_setup_round or ctx.last_gc_head != ctx.view.head:
+        if (
+            collecting is None
+            or self._nursery is None
+            or ctx.is_mask_setup_round
+            or ctx.files.last_gc_head != ctx.view.head
+        ):
             return
         if count_awaited_members(ctx.view, ctx.config):  # Each member that joins changes who merges what.
             return
         if ctx.is_sparse_swarm and not ctx.view.sealed_rounds and ctx.store.advice is None:  # There may be a hub.
             return
-        if ctx.avoids_probing() and ctx.store.me not in ctx.workers(ctx.expected_roster()):
+        if ctx.downloads.avoids_probing() and ctx.store.me not in ctx.plan.workers(ctx.plan.expected_roster()):
             return
-        for member, digest in ctx.known_updates():
+        for member, digest in ctx.plan.known_updates():
             if digest not in self._downloads and member.address != ctx.store.me:
                 self._downloads[digest] = trio.CancelScope()
                 self._nursery.start_soon(self._prefetch_update, member.address, digest, self._downloads[digest])
@@ -355,9 +360,9 @@ class ModelUpdatePrefetcher:
         if hint == self._last_announcement:
             return
         self._last_announcement = hint
-        recipients = self._ctx.workers(self._ctx.expected_roster()) if self._ctx.is_sparse_swarm else None
-        is_gossip_cheaper = self._ctx.is_sparse_swarm and self._ctx.most_members_merge()
-        if (hub := self._ctx.other_hub()) is not None and not is_gossip_cheaper:
+        recipients = self._ctx.plan.workers(self._ctx.plan.expected_roster()) if self._ctx.is_sparse_swarm else None
+        is_gossip_cheaper = self._ctx.is_sparse_swarm and self._ctx.plan.most_members_merge()
+        if (hub := self._ctx.plan.other_hub()) is not None and not is_gossip_cheaper:
             recipients = (hub,)
         self._delivery.send_direct(MODEL_UPDATE_ANNOUNCEMENT_TOPIC, encode_change_notification(hint), recipients)
 
@@ -372,7 +377,7 @@ class ModelUpdatePrefetcher:
         hint = decode_change_notification(data)
         # Earlier releases also send an announcement without a digest when they start writing an update.
         if hint.digest != NO_DIGEST:
-            self._ctx.announcements[author] = hint
+            self._ctx.plan.announcements[author] = hint
             self._start_new_fetches()  # Only the prefetcher needs to react, so no other task is woken.
 
     async def get_leaf_list(self, member: Address, digest: Digest) -> bytes:
@@ -382,7 +387,7 @@ class ModelUpdatePrefetcher:
         Raises:
             ContentUnavailable: If the leaf list cannot be fetched.
         """
-        hint = self._ctx.announcements.get(member)
+        hint = self._ctx.plan.announcements.get(member)
         if hint is not None and hint.digest == digest and hint.leaves:
             return hint.leaves
         return await self._ctx.fetcher.fetch_leaf_list(
@@ -394,10 +399,10 @@ class ModelUpdatePrefetcher:
         try:
             with scope, unwrapped():
                 leaf_list = await self.get_leaf_list(member, digest)
-                schema, roster = await ctx.models.schema(), ctx.expected_roster()
+                schema, roster = await ctx.models.schema(), ctx.plan.expected_roster()
                 author = ctx.view.member(member)
                 index = None if author is None else author.index
-                likely_chunks = self._likely_chunks_by_forwarder(ctx.merge_plan(roster), index)
+                likely_chunks = self._likely_chunks_by_forwarder(ctx.plan.merge_plan(roster), index)
 
                 def prepare() -> tuple[Target, dict[Address | None, set[int]]]:
                     part = ctx.content.begin(digest, size, leaf_list)
@@ -407,13 +412,13 @@ class ModelUpdatePrefetcher:
                 target, needed = await trio.to_thread.run_sync(prepare)
                 granted = {*self._quota.grant(member, set().union(*needed.values()), self.max_chunks())}
                 direct = needed.get(None, set()) & granted
-                share = None if index is None else partial(ctx.direct_fetch_chunks, index, roster)
+                share = None if index is None else partial(ctx.downloads.direct_fetch_chunks, index, roster)
                 async with trio.open_nursery() as nursery:
                     for forwarder in filter(None, needed):
                         chunks = needed[forwarder] & granted - direct
                         nursery.start_soon(fetch_from_forwarder, ctx, target, chunks, forwarder, ctx.monotonic_time())
                     if direct:
-                        async with ctx.transfer_turn(index, len(direct), roster):
+                        async with ctx.downloads.transfer_turn(index, len(direct), roster):
                             for first, end in contiguous_ranges(direct):
                                 await ctx.fetcher.fetch_chunks(
                                     target, first, end, prefer=[member], get_share=share, padded=ctx.rule.wire.padded
@@ -432,14 +437,14 @@ class ModelUpdatePrefetcher:
         """
         view, config = self._ctx.view, self._ctx.config
         me = view.member(self._ctx.store.me)
-        others = self._ctx.expected_roster().bit_count() - (me is None or not me.is_observer)
+        others = self._ctx.plan.expected_roster().bit_count() - (me is None or not me.is_observer)
         return (others + 1 - len({view.head, view.best})) * config.update_size // CHUNK_SIZE
 
     def _likely_chunks_by_forwarder(self, plan: MergePlan, author: int | None) -> dict[Address | None, list[int]]:
         """Return the merged model's chunks that this member will probably merge, by the forwarder of an author's update."""
         ctx = self._ctx
         chunks: dict[Address | None, list[int]] = {}
-        for slice_ in ctx.assigned_slices(ctx.view.round, plan):
-            forwarder = None if author is None else ctx.forwarder(plan, author, slice_)
+        for slice_ in ctx.plan.assigned_slices(ctx.view.round, plan):
+            forwarder = None if author is None else ctx.plan.forwarder(plan, author, slice_)
             chunks.setdefault(forwarder, []).extend(chunk_range_of_slice(slice_, len(plan.lines), ctx.config.chunks))
         return chunks

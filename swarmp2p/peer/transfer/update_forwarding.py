@@ -31,8 +31,10 @@ async def forward_updates(ctx: Context) -> None:
 
 
 def _find_forwarded_updates(ctx: Context) -> set[Digest]:
-    forwarded = 0 if ctx.is_mask_setup_round else ctx.forwarded_members()
-    return {digest for member, digest in ctx.known_updates() if forwarded >> member.index & 1} if forwarded else set()
+    forwarded = 0 if ctx.is_mask_setup_round else ctx.plan.forwarded_members()
+    return (
+        {digest for member, digest in ctx.plan.known_updates() if forwarded >> member.index & 1} if forwarded else set()
+    )
 
 
 async def fetch_from_forwarder(

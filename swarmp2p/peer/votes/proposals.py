@@ -256,7 +256,7 @@ class ProposalService:
     def __init__(self, context: Context) -> None:
         self._ctx = context
         swarm_id = context.manifest.chain_id, context.manifest.contract
-        self._document_store = BallotAndInvitationStore(context.home.papers)
+        self._document_store = BallotAndInvitationStore(context.site.home.papers)
         self._topic = topic_name(*swarm_id, "decisions")
         self._pool = ProposalPool(self._owner(context.store.me), swarm_id, context.config, context.domain)
         self._lock = trio.Lock()
@@ -403,7 +403,7 @@ class ProposalService:
         """Co-sign another founder's invitation if the local setting `sign_invitations` allows it."""
         ctx, invite = self._ctx, invitation.invite
         # An observer has no weight but still receives all models, so a setting of 0 admits no one.
-        if ctx.key.address != self._pool.me or max(1, invite.max_weight) > ctx.settings.sign_invitations:
+        if ctx.site.key.address != self._pool.me or max(1, invite.max_weight) > ctx.settings.sign_invitations:
             return
         founders = self._pool.founders_to_cosign(invitation, ctx.view, ctx.clock())
         if (
@@ -416,7 +416,7 @@ class ProposalService:
         entry.checked_signatures = len(invitation.signatures)
         if all(status is Status.BARRED for status in statuses):  # An expelled founder cannot invite anyone.
             return
-        await self.add(invitation.signed(ctx.key, ctx.domain))
+        await self.add(invitation.signed(ctx.site.key, ctx.domain))
         _log.warning(
             "Automatically signed invitation %s from another founder, as allowed by the `sign_invitations` "
             "setting in swarm.toml: %s",

@@ -315,7 +315,9 @@ async def test_reopened_swarm_is_evaluated_again(tmp_path: Path) -> None:
                     await peer.wait_for_round(99)
                 before = tables(swarm, "alice")["bob"]
                 ballot = await alice.propose(VoteKind.REOPEN, arg=3)
-                await bob._driver.proposals.add(ballot.signed(bob.context.key, bob.context.domain))
+                await bob._participation.main_loop.proposals.add(
+                    ballot.signed(bob.context.site.key, bob.context.domain)
+                )
                 for peer in (alice, bob):
                     while peer.status().merged_rounds < 3:
                         await peer.context.wait_for_new_view()

@@ -20,7 +20,6 @@ def answer_tickets_in_memory(patch, reaches_founder):
     def answer_tickets(context, setup, records, exchange, seats):
         nonlocal server
         server = MemberTicketServer(context, setup.manifest, records, exchange, seats, setup.report)
-        context.unused_tickets = server.awaited_names
         return server
 
     class Client(TicketClient):
@@ -36,7 +35,9 @@ def answer_tickets_in_memory(patch, reaches_founder):
             return Response(status, httpx.Headers(headers), body)
 
     def format_with_an_address(peer, issued):
-        return format_ticket(issued, "fleet", peer.context.key, ["/ip4/192.0.2.1/tcp/4001"], peer.context.home.path)
+        return format_ticket(
+            issued, "fleet", peer.context.site.key, ["/ip4/192.0.2.1/tcp/4001"], peer.context.site.home.path
+        )
 
     patch.setattr(hosted_member, "_answer_tickets", answer_tickets)
     patch.setattr(joining, "TicketClient", Client)

@@ -46,7 +46,7 @@ async def test_a_replacement_needs_the_ledger_or_new_data(tmp_path, virtual_time
     new = Spender(tmp_path / "new-ledgers")
     async with open_fleet(tmp_path, "drill", "lathe") as fleet:
         await fleet.join("press", learner=old)
-        await fleet.until(lambda: fleet.founder.context.roster.current.private_updates)
+        await fleet.until(lambda: fleet.founder.context.site.roster.current.private_updates)
         await fleet.stop("press")
         assert not await fleet.start("spare", fleet.founder.replace("press"), learner=new)
         assert "press has submitted" in str(fleet.errors["spare"])
@@ -62,8 +62,8 @@ async def test_a_replacement_needs_the_ledger_or_new_data(tmp_path, virtual_time
 async def test_the_roster_alone_tells_another_chain_which_members_have_spent(tmp_path, virtual_time):
     async with open_fleet(tmp_path, "drill") as fleet:
         await fleet.join("press", learner=Spender(tmp_path / "ledgers"))
-        await fleet.until(lambda: fleet.peers["drill"].context.roster.current.private_updates)
-        roster = fleet.peers["drill"].context.roster.current
+        await fleet.until(lambda: fleet.peers["drill"].context.site.roster.current.private_updates)
+        roster = fleet.peers["drill"].context.site.roster.current
     learner = LearnerCapabilities(Spender(tmp_path / "empty"))
     terms = SimpleNamespace(contract=b"n" * 20, epsilon=3)
     require_earlier_spending_recorded(learner, terms, roster, fleet.address("drill"))

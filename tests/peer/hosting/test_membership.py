@@ -2,6 +2,7 @@
 
 import logging
 import time
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -101,7 +102,8 @@ async def test_a_revocation_passes_between_members_and_survives_their_restart(tm
 async def test_a_revoked_validator_that_the_chain_still_needs_gets_no_model(tmp_path, virtual_time):
     async with open_fleet(tmp_path, "lathe") as fleet:
         lathe = fleet.peers["lathe"].context
-        fleet.founder.context.departing_validators = lambda members: frozenset([lathe.store.me])
+        founder = fleet.founder.context
+        founder.hooks = replace(founder.hooks, departing_validators=lambda *_: frozenset([lathe.store.me]))
         files = [fleet.founder.context.content.put(data) for data in (b"before", b"after")]
         await lathe.fetcher.fetch_file(files[0].digest, files[0].size)
         fleet.founder.revoke("lathe")

@@ -159,12 +159,14 @@ def test_a_later_roster_refutes_a_report_with_the_terms_of_another_swarm(tmp_pat
     async def report(member, contract):
         assert await histories.asks(member, StandingRequest(contract.hex(), False, MOVE_REVISION))
         text = render(replace(terms, contract=contract))
-        await histories.answer(member, HistoryRequest(text, "lost", ctx.roster.current.digest, [], [], 9, "6" * 64, 9))
+        await histories.answer(
+            member, HistoryRequest(text, "lost", ctx.site.roster.current.digest, [], [], 9, "6" * 64, 9)
+        )
 
     trio.run(report, b"a" * 20, lost)
     trio.run(report, b"b" * 20, lost)
     assert histories.newest.terms.contract == lost
-    ctx.roster.sign([Move(1, terms.contract, lost, "lost", "7" * 64, is_ordered=True)], key_of(home))
+    ctx.site.roster.sign([Move(1, terms.contract, lost, "lost", "7" * 64, is_ordered=True)], key_of(home))
     trio.run(report, b"c" * 20, b"n" * 20)
     assert histories.newest is None
 

@@ -131,7 +131,7 @@ async def test_a_new_plan_replaces_the_running_downloads(nursery):
     peer.fetcher.fetch_leaf_list = download
     nursery.start_soon(peer.prefetch.run)
     await peer.collect()
-    peer.context.forwarded_members = lambda: 0b10
+    peer.context.plan.forwarded_members = lambda: 0b10
     peer.wake()
     await wait_all_tasks_blocked()
     assert (started, running) == ([update_of(1)] * 2, {2})
@@ -154,7 +154,7 @@ async def test_own_update_is_deleted_after_its_round_before_the_new_model_is_loa
 async def test_announced_leaf_list_is_not_fetched() -> None:
     content = MemoryStore()
     peer = Peer(collecting(), a_store(), content)
-    peer.context.announcements[address(1)] = Hint(3, update_of(1), bytes(64))
+    peer.context.plan.announcements[address(1)] = Hint(3, update_of(1), bytes(64))
     assert await peer.prefetch.get_leaf_list(address(1), update_of(1)) == bytes(64)
     assert peer.fetcher.asked == []
     with pytest.raises(ContentUnavailable):  # that was of another update

@@ -241,7 +241,7 @@ async def test_swarm_finishes_after_its_hub_dies_in_mid_merge(tmp_path: Path) ->
     def hub_dies(name: str, step: str, round_: int) -> bool:
         if (name, step, round_) != ("bob", "claim", 2):
             return False
-        plan = run.peers[name]._ctx.merge_plan()
+        plan = run.peers[name]._ctx.plan.merge_plan()
         assert len({plan.leader(slice_) for slice_ in range(len(NAMES))}) == 1
         return True
 

@@ -156,7 +156,7 @@ async def test_founders_automatically_cosign_only_eligible_invitations(tmp_path:
         )
         of_a_member = replace(expelled, body=replace(invite, expires=now + 1), signatures=())
         for paper in (expelled, of_a_member.signed(swarm.keys["dave"], swarm.chain.domain)):
-            await bob._driver.proposals.add(paper)
+            await bob._participation.main_loop.proposals.add(paper)
         heavy = await alice.invite(b"\2" * 20, max_weight=11)
         await members.until(lambda: ballot_or_invitation_id(heavy) in bob.proposals())
         light = await alice.invite(b"\3" * 20, max_weight=10)
@@ -303,7 +303,7 @@ async def test_rollback_to_a_deleted_model_is_not_executed(tmp_path: Path, caplo
         for key in swarm.keys.values():
             ballot = ballot.signed(key, swarm.chain.domain)
         ballots = model.ballot
-        await alice._driver.proposals.add(ballot)
+        await alice._participation.main_loop.proposals.add(ballot)
         await members.until(lambda: "was approved, but this peer does not have the model of round 1" in caplog.text)
         merged = model.merged_rounds
         await members.until(lambda: model.merged_rounds > merged + 1)

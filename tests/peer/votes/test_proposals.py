@@ -63,7 +63,7 @@ def new_service(directory: Path) -> ProposalService:
     """Return a service without a network, which stores its proposals in `directory`."""
     context = Mock(view=ALL, config=CONFIG, domain=DOMAIN, clock=lambda: NOW)
     context.manifest = Mock(chain_id=31415, contract=CONTRACT)
-    context.home.papers = directory
+    context.site.home.papers = directory
     context.store.me = ME.address
     return ProposalService(context)
 

@@ -1,0 +1,25 @@
+"""What keeps the files in a peer's content store from being deleted or overwritten."""
+
+import threading
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+import trio
+
+from swarmp2p.core.types import Digest
+
+
+@dataclass
+class KeptFiles:
+    """The pins and locks that the garbage collector and the merge respect."""
+
+    publishes_models: bool = False
+    """Whether the store publishes `Context.public_digests` to an IPFS node, so that it has to keep all of them."""
+    pinned_digests: frozenset[Digest] = frozenset()
+    """Files that stay in the store although no round needs them."""
+    last_gc_head: Digest | None = None
+    """The latest head that was stored locally during a garbage collection. Its merge inputs have been deleted."""
+    own_update_lock: trio.Lock = field(default_factory=trio.Lock)
+    """A lock that blocks garbage collection from when this peer's update is stored until `store.update` names it."""
+    slice_write_locks: defaultdict[int, threading.Lock] = field(default_factory=lambda: defaultdict(threading.Lock))
+    """For each slice, the lock that keeps a leader's unverified chunks from replacing those that this peer merges."""
