@@ -121,7 +121,7 @@ def through_local_swarm(values, **arguments):
 
 
 def through_simulate(values, **arguments):
-    with patch("swarmp2p.simulation.swarm._create_swarm", side_effect=EOFError) as start, suppress(EOFError):
+    with patch("swarmp2p.simulation.swarm.create_swarm", side_effect=EOFError) as start, suppress(EOFError):
         simulate(object, **as_draft(values) | arguments)
     _, manifest, model, *_ = start.call_args.args
     return replace(manifest, genesis_file=str(model))

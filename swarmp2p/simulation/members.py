@@ -1,7 +1,7 @@
 """The members of a simulated swarm: their share of the data, their learners, and their steps in each round."""
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -13,6 +13,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.auto_method.advice import DriftDetector
 from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
+from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.detailed_results import SiteResults
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.merge.apply_rules import LocalTrainingDeltaRebaser, mixes_local_weights_into_merged
@@ -77,6 +78,19 @@ class MemberModelEvaluation:
     """Whether the learner selects its own model, and therefore votes for every merged one."""
     first_metric: str | None = None
     """The name of the first metric that the member's `evaluate` returned, even if its value is not in `metrics`."""
+
+
+def summarize_evaluations(evaluations: Sequence[MemberModelEvaluation]) -> Mapping[str, Any]:
+    """Return the detailed results of the global evaluator if it gives any, or else those of the members.
+
+    Members with identical results have evaluated on the same test set, which must not count more than once.
+    """
+    sites = [item.global_results for item in evaluations if item.global_results is not None]
+    if len(sites) != 1:  # With FedBN, the global evaluator tests a different model at each member.
+        sites = [item.results for item in evaluations if item.results is not None]
+    if len(sites) > 1 and len({(site.scores, site.details) for site in sites}) == 1:
+        sites = [sites[0]._replace(name="all members")]
+    return summarize_details(sites) if sites else {}
 
 
 def _extract_site_results(name: str, returned: Any) -> SiteResults | None:

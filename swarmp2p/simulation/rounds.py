@@ -1,0 +1,302 @@
+"""The rounds of a simulated swarm, in which the members evaluate and train, and their updates are merged."""
+
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from swarmp2p.control.terms.manifest import colluders_by_default
+from swarmp2p.core.errors import InvalidUpdate
+from swarmp2p.ml.auto_method.advice import suggest_auto
+from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod
+from swarmp2p.peer.learner import make_deduplicating_warner
+from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
+from swarmp2p.simulation.data import (
+    MergedModelSequence,
+    Metrics,
+    ModelMergeSettings,
+    SimulatedModelUpdate,
+)
+from swarmp2p.simulation.executor import SimulatedMemberExecutor
+from swarmp2p.simulation.history import SimulatedRound
+from swarmp2p.simulation.inner_swarms import (
+    InnerSwarms,
+)
+from swarmp2p.simulation.members import (
+    MemberModelEvaluation,
+    SimulatedMember,
+)
+from swarmp2p.simulation.simulated_swarm import SimulatedSwarm
+
+INVALID_UPDATE_HINT = "Check the training for exploding gradients or a learning rate that is too high."
+_log = logging.getLogger(__name__)
+
+
+def run_rounds(
+    pool: SimulatedMemberExecutor,
+    models: MergedModelSequence,
+    rounds: int,
+    batches: int,
+    on_turn: Callable[[int, str], object] | None = None,
+    *,
+    overlap: bool = False,
+    inner: InnerSwarms | None = None,
+    on_evaluated: Callable[[Sequence[MemberModelEvaluation]], object] | None = None,
+    suggests_auto: bool = False,
+) -> Iterator[SimulatedRound]:
+    """Run the swarm's rounds, and yield each one after all members have evaluated its merged model.
+
+    Training starts from the latest model in `models`, with `batches` batches between merges. `rounds`, `on_turn` and
+    `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model. With
+    `suggests_auto`, members that pull apart cause one hint.
+    """
+    swarm = pool.swarm
+    merger = _RoundMerger(pool, models, batches, inner)
+    # In a single turn, a member evaluates the model of round `number` and trains for the next round. The first turn
+    # therefore has nothing to evaluate, and the last one does not train.
+    for number in range(rounds + 1):
+        is_last_turn = number == rounds
+        trains_ahead = overlap and number + 1 < rounds
+        turn = partial(
+            run_member_round,
+            head=models.head,
+            start=None if is_last_turn else models.start,
+            validate=number > 0,
+            batches=0 if is_last_turn else batches,
+            ahead=int(batches * MAX_TRAINING_PROGRESS_DURING_MERGE) if trains_ahead else 0,
+            inner=inner.heads if inner else (),
+        )
+        evaluations, updates = _run_turns(pool, turn, number + 1, None if is_last_turn else on_turn)
+        if suggests_auto and (drifting := _find_drifting_member(swarm, updates)):
+            suggests_auto = False
+            suggest_auto(f"member {drifting.name}")
+        if number > 0:
+            round_ = merger.describe_round(number, evaluations)
+            if number == 1:
+                _warn_if_no_metrics(swarm.method, round_.metrics, evaluations)
+            if on_evaluated is not None:
+                on_evaluated(evaluations)
+            yield round_
+        if is_last_turn or not merger.merge_round(number + 1, updates):
+            return
+
+
+def _run_turns(
+    pool: SimulatedMemberExecutor,
+    turn: Callable[[SimulatedSwarm, int], tuple[MemberModelEvaluation, SimulatedModelUpdate | None]],
+    number: int,
+    on_turn: Callable[[int, str], object] | None,
+) -> tuple[list[MemberModelEvaluation], list[SimulatedModelUpdate | None]]:
+    """Run every member's `turn` for round `number`, and return the evaluations and the updates in member order."""
+    evaluations = []
+    updates = []
+    results = pool.map_members(turn)
+    for member in pool.swarm.members:
+        # Without workers, a member runs only when its result is requested, so `on_turn` has to come first.
+        if on_turn is not None:
+            on_turn(number, member.name)
+        evaluation, update = next(results)
+        evaluations.append(evaluation)
+        updates.append(update)
+    return evaluations, updates
+
+
+def run_member_round(
+    swarm: SimulatedSwarm, index: int, *, head: Path, start: Path | None, validate: bool, batches: int, ahead: int,
+    inner: Sequence[Path] = (),
+) -> tuple[MemberModelEvaluation, SimulatedModelUpdate | None]:  # fmt: skip
+    """Perform one member's part of a round: load the last merged model, evaluate it, and train.
+
+    These steps run together, so one model in memory is enough for all members if their learners share it.
+
+    Args:
+        swarm: The simulated swarm.
+        index: The member's position in the swarm.
+        head: The last merged model.
+        start: The model from which to train, if that is neither `head` nor a mix with the member's own weights.
+        validate: Whether to evaluate `head`.
+        batches: The number of batches to train.
+        ahead: The number of the next round's batches to train right after the update.
+        inner: The latest merged model of each inner (lower-level) swarm in a hierarchical simulation. The update is
+            encoded against that of the member's own inner swarm.
+
+    Returns:
+        The member's evaluation and its update. The update is None if `batches` is 0, or if real peers would reject it
+        and finish the round without it.
+    """
+    member = swarm.members[index]
+    with member.learner() as learner:
+        evaluation = member.apply_model(
+            learner,
+            head,
+            start,
+            swarm.terms,
+            swarm.evaluator_for(index),
+            validate=validate,
+            may_step_ahead=batches > 0 and swarm.nesting is None,
+        )
+        if not batches:
+            return evaluation, None
+        terms = swarm.terms
+        if swarm.nesting is not None:
+            head = inner[index // swarm.nesting.size]
+            terms = swarm.nesting.terms
+        try:
+            return evaluation, member.train(learner, head, terms, batches, ahead)
+        except InvalidUpdate as error:
+            _log.warning(
+                "Discarding the update of member %s, because its weights cannot be aggregated. The member "
+                "restarts from the global model. Details: %s",
+                member.name,
+                error,
+            )
+            return evaluation, None
+
+
+def _train_member_for_inner_swarm_round(
+    swarm: SimulatedSwarm, index: int, *, starts: Sequence[Path], inner: Sequence[Path], batches: int
+) -> SimulatedModelUpdate | None:
+    """Train a member for one round of its inner (lower-level) swarm, starting from that swarm's model. Such rounds take
+    place between two merges of the outer (top-level) swarm.
+    """
+    assert swarm.nesting is not None
+    start = starts[index // swarm.nesting.size]
+    _, update = run_member_round(
+        swarm, index, head=start, start=None, validate=False, batches=batches, ahead=0, inner=inner
+    )
+    return update
+
+
+class _RoundMerger:
+    """The step that merges each round's updates as real peers would, and keeps the statistics of the latest merge."""
+
+    def __init__(
+        self, pool: SimulatedMemberExecutor, models: MergedModelSequence, batches: int, inner: InnerSwarms | None
+    ) -> None:
+        self._pool = pool
+        self._swarm = swarm = pool.swarm
+        self._models = models
+        self._batches = batches
+        self._inner = inner
+        self._min_updates = 1 if swarm.nesting else min(swarm.manifest.min_updates, len(swarm.members))
+        self._warn_once = make_deduplicating_warner()
+        self._started_at = time.monotonic()
+        self._seconds_until_merge = 0.0
+        self._merged_update_count = 0
+        self._received_bytes = self._count_received_bytes()
+
+    def merge_round(self, number: int, member_updates: Sequence[SimulatedModelUpdate | None]) -> bool:
+        """Merge the updates of round `number`. Return False without merging if real members would stop instead."""
+        if self._inner is None:
+            updates = [update for update in member_updates if update is not None]
+        else:
+            updates = self._inner.run_inner_rounds(self._models.head, member_updates, self._train_inner_round)
+        if not updates:
+            raise InvalidUpdate(f"No member produced a valid update in round {number}.", INVALID_UPDATE_HINT)
+        if number > 1:  # The first round always merges, so that the simulation has a model to return.
+            updates = self._select_updates(updates)
+            if not updates:
+                return False
+        if len(updates) < self._min_updates:
+            self._warn_once(
+                f"A round has fewer valid updates than `min_updates` = {self._min_updates}. The simulation merges them, "
+                "but a real swarm would wait for more."
+            )
+        self._models.merge(updates)
+        self._merged_update_count = len(updates)
+        self._seconds_until_merge = time.monotonic() - self._started_at
+        if self._models.sparse_delta_bytes is not None:
+            self._received_bytes = self._count_received_bytes(
+                self._models.sparse_delta_bytes, self._models.sparse_update_bytes
+            )
+        return True
+
+    def describe_round(self, number: int, evaluations: Sequence[MemberModelEvaluation]) -> SimulatedRound:
+        """Return the record of the latest merge, whose model the members have now evaluated."""
+        member_metrics = {
+            member.name: evaluation.metrics for member, evaluation in zip(self._swarm.members, evaluations, strict=True)
+        }
+        return SimulatedRound(
+            number,
+            self._models.cid,
+            self._merged_update_count,
+            self._swarm.aggregate_metrics(evaluations),
+            member_metrics,
+            self._seconds_until_merge,
+            self._received_bytes,
+        )
+
+    def _select_updates(self, updates: list[SimulatedModelUpdate]) -> list[SimulatedModelUpdate]:
+        """Return the updates to merge if some members may have finished training, or none if the swarm stops."""
+        trained = [update for update in updates if update.trained]
+        if not trained:  # Real members would vote to stop here.
+            return []
+        if len(trained) == len(updates) or not self._swarm.terms.rule.wire.masked:
+            return updates
+        # Finished members stay out of a masked sum, and the swarm stops once too few others are left to hide an update.
+        colluders = colluders_by_default(len(updates)) if self._swarm.nesting else self._swarm.manifest.f
+        return trained if len(trained) >= max(colluders + 2, self._min_updates) else []
+
+    def _train_inner_round(self, starts: Sequence[Path]) -> Iterator[SimulatedModelUpdate | None]:
+        assert self._inner is not None
+        return self._pool.map_members(
+            partial(_train_member_for_inner_swarm_round, starts=starts, inner=self._inner.heads, batches=self._batches)
+        )
+
+    def _count_received_bytes(self, model_bytes: int | None = None, update_bytes: int | None = None) -> int:
+        swarm = self._swarm
+        members = len(swarm.members)
+        if swarm.nesting is None:
+            return _bytes_received_per_round(
+                swarm.terms, members, model_bytes, update_bytes, colluders=swarm.manifest.f
+            )
+        # A member that is not a speaker takes part in the inner rounds, and then receives the outer swarm's model.
+        inner_round_bytes = _bytes_received_per_round(swarm.nesting.terms, min(swarm.nesting.size, members))
+        return swarm.nesting.rounds * inner_round_bytes + swarm.terms.schema.size
+
+
+def _bytes_received_per_round(
+    terms: ModelMergeSettings,
+    members: int,
+    model_bytes: int | None = None,
+    update_bytes: int | None = None,
+    *,
+    colluders: int | None = None,
+) -> int:
+    """Return the average number of bytes that a member of a real swarm receives in a round.
+
+    It receives the others' updates for the parts of the model (slices) that it merges, and the merged model for all
+    other parts. `model_bytes` and `update_bytes` are their transmitted sizes, if those depend on the round.
+    """
+    if colluders is None:
+        colluders = colluders_by_default(members)
+    mergers = min(colluders + 1, members)
+    update = update_bytes or terms.rule.wire.sent(terms.update_schema)
+    steps = terms.rule.steps(terms.schema)
+    model = model_bytes or (terms.schema.size if steps is None else sum(map(steps.length, range(steps.chunks))))
+    return round((mergers * (members - 1) * update + (members - mergers) * model) / members)
+
+
+def _find_drifting_member(
+    swarm: SimulatedSwarm, updates: Sequence[SimulatedModelUpdate | None]
+) -> SimulatedMember | None:
+    for member, update in zip(swarm.members, updates, strict=True):
+        if update is not None and update.pulls_apart:
+            return member
+    return None
+
+
+def _warn_if_no_metrics(
+    method: TrainingMethod, overall_metrics: Metrics, evaluations: Sequence[MemberModelEvaluation]
+) -> None:
+    has_personalized_metrics = any(
+        name.startswith(PERSONALIZED_MODEL_METRIC_PREFIX) for evaluation in evaluations for name in evaluation.metrics
+    )
+    if not overall_metrics:
+        _log.warning("No evaluation metrics were reported. Pass `evaluate=` to the learners or to `simulate`.")
+    elif method.name == "ditto" and not has_personalized_metrics:
+        _log.warning(
+            "No metrics were reported for the personalized (Ditto) models. Make `evaluate` return a dict of "
+            'metrics, such as {"accuracy": 0.9}.'
+        )
