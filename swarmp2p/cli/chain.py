@@ -15,6 +15,7 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.lazy_imports import LAZY_CHAIN_MODULES, install_lazy_modules
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url
 from swarmp2p.common.extras import require_package_extra_installed
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.types import Address
 
@@ -172,4 +173,4 @@ def _serve_builtin_blockchain(
 
     sys.setswitchinterval(GIL_SWITCH_INTERVAL)
     with unwrapped():
-        trio.run(serve)
+        run_with_safe_interrupts(serve)

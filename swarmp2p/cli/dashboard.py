@@ -16,6 +16,7 @@ from swarmp2p.cli.dashboard_state import create_empty_dashboard_state, dashboard
 from swarmp2p.cli.home_chain import add_home_hint, probe_members
 from swarmp2p.cli.signing import check_optional_home_directory, print_result
 from swarmp2p.cli.study_results import find_site_page
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.project_dir import read_dashboard_status_messages
 from swarmp2p.core.errors import ChainUnreachable
 
@@ -128,7 +129,7 @@ def dashboard_command(
                     nursery.cancel_scope.cancel()
 
     with unwrapped():
-        trio.run(serve)
+        run_with_safe_interrupts(serve)
 
 
 async def _check_chain(state: "DashboardState", outage: "ChainOutageHandler") -> None:

@@ -14,6 +14,7 @@ from swarmp2p.cli.home_chain import use_chain
 from swarmp2p.cli.run import exit_for_restart_on_error, open_peer_and_train_until_stopped
 from swarmp2p.cli.run_output import create_run_output
 from swarmp2p.cli.swarm_selection import choose_manifest
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.project_dir import MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ConfigError, HomeLocked
@@ -189,7 +190,9 @@ def fleet_command(
             return
         raise_open_file_limit()
         create = partial(SwarmPeer.create, learner=None)
-        trio.run(open_peer_and_train_until_stopped, output, manifest, arguments, None, None, node, create)
+        run_with_safe_interrupts(
+            open_peer_and_train_until_stopped, output, manifest, arguments, None, None, node, create
+        )
 
 
 def _refuse_node_options() -> None:

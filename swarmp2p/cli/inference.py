@@ -17,6 +17,7 @@ from swarmp2p.cli.signing import print_result, print_table
 from swarmp2p.common.csv_output import format_csv
 from swarmp2p.common.files import read_text
 from swarmp2p.common.identity import parse_address
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 
@@ -116,7 +117,7 @@ def answer_command(
     from swarmp2p.apps.private_inference.model_file import private_model
 
     model = private_model(file, output, **{name: kwargs.pop(name) for name in ("activation", "fill_missing", "scaled")})
-    trio.run(partial(_serve_predictions, manifest, model, as_json, askers=dict(allow), **kwargs))
+    run_with_safe_interrupts(partial(_serve_predictions, manifest, model, as_json, askers=dict(allow), **kwargs))
 
 
 async def _serve_predictions(

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-import trio
 from click.core import ParameterSource
 
 from swarmp2p.apps.demo.options import AGGREGATOR_CRASH_POINTS, SIMULATED_CRASH_ROUND, DemoOptions
@@ -24,6 +23,7 @@ from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import write_text
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.identity import Key, save_key
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.project_dir import (
     DATA_DIR,
     PEER_HOME_DIR,
@@ -195,7 +195,7 @@ def demo_command(**kwargs: Any) -> int:
 
     from swarmp2p.apps.demo.run import run_demo
 
-    if (code := trio.run(run_demo, demo_options)) == 0:
+    if (code := run_with_safe_interrupts(run_demo, demo_options)) == 0:
         echo("To use your own data and model, run `swarmp2p new FOLDER --for sklearn` (or torch, keras, …).")
     return code
 

@@ -11,6 +11,7 @@ from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.run import exit_for_restart_on_error, run_peer_for_home
 from swarmp2p.common.home import key_of
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import HomeLocked
@@ -107,7 +108,7 @@ def deliver_prediction_response(manifest: Path, home: Path, answer_cid: str, rea
 
     try:
         with unwrapped():
-            trio.run(deliver)
+            run_with_safe_interrupts(deliver)
     except HomeLocked:
         echo("Encrypted your predictions. Your running peer will deliver them to the request's recipients.")
     else:

@@ -17,6 +17,7 @@ from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.run import exit_for_restart_on_error
 from swarmp2p.cli.signing import print_result
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.open_file_limit import raise_open_file_limit
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.config import PeerSettings
@@ -115,7 +116,9 @@ def relay_command(
     raise_open_file_limit()
     with unwrapped():
         if serves_one_swarm:
-            trio.run(_serve_one_swarm, options.require_manifest(manifest), home, listen, announce, rate, as_json)
+            run_with_safe_interrupts(
+                _serve_one_swarm, options.require_manifest(manifest), home, listen, announce, rate, as_json
+            )
         else:
             from swarmp2p.peer.relay.standalone_relay import open_standalone_relay
 
@@ -123,7 +126,7 @@ def relay_command(
             opening = open_standalone_relay(
                 home, listen=listen, announce=announce, mbit=rate, total_mbit=total_rate, metrics=metrics
             )
-            trio.run(_serve_standalone, opening, home, hide_string or _prints_to_journal(), as_json)
+            run_with_safe_interrupts(_serve_standalone, opening, home, hide_string or _prints_to_journal(), as_json)
 
 
 def _change_access(home: Path, new_secret: bool, drop: Address | None, allow: Address | None, as_json: bool) -> None:

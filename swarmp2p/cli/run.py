@@ -24,6 +24,7 @@ from swarmp2p.cli.stdin_watcher import stop_when_stdin_closes
 from swarmp2p.common.experiment_names import EXPERIMENT_FILE
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import key_of
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.invalid_hostnames import InvalidHostnameResolver
 from swarmp2p.common.liveness import mark_running
 from swarmp2p.common.loopback_only import refuse_remote_connections
@@ -444,9 +445,9 @@ def run_peer_for_home(
     if home.holds_consortium_seat:
         from swarmp2p.cli.run_validator import train_behind_service
 
-        trio.run(train_behind_service, home.manifest.parent, run_peer, peer_options, report)
+        run_with_safe_interrupts(train_behind_service, home.manifest.parent, run_peer, peer_options, report)
     else:
-        trio.run(run_peer, peer_options)
+        run_with_safe_interrupts(run_peer, peer_options)
 
 
 @contextmanager
@@ -461,7 +462,7 @@ def _keep_validating_after_failure(manifest: Path, home: Path, peer_options: Map
             from swarmp2p.cli.run_validator import validate_without_training
 
             with unwrapped():
-                trio.run(validate_without_training, description, peer_options, error)
+                run_with_safe_interrupts(validate_without_training, description, peer_options, error)
         raise
 
 

@@ -11,6 +11,7 @@ import trio
 from trio import TaskStatus  # type: ignore[attr-defined,unused-ignore]
 
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI
 from swarmp2p.control.devchain.legacy.cometbft import CometNetwork, run_cometbft
@@ -109,7 +110,7 @@ def _serve_validator_network(run: Callable[..., Awaitable[None]], announce: Call
             sys.stdout.flush()
 
     with unwrapped():
-        trio.run(serve)
+        run_with_safe_interrupts(serve)
 
 
 async def _cancel_on_signal(

@@ -14,6 +14,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import (
     COMPLIANCE_REVIEW_FILE,
@@ -104,7 +105,7 @@ class ScriptChangeVoteCommand:
             trio.run(work, True)
             return
         with MemberNodeServices(self.runner, self.manifest, self.reviewer.say, None) as node:
-            trio.run(self._run_with_temporary_peer, node, work)
+            run_with_safe_interrupts(self._run_with_temporary_peer, node, work)
 
     async def _run_with_temporary_peer(
         self, node: MemberNodeServices, work: Callable[[bool], Awaitable[TrainingScriptChangeProposal | None]]

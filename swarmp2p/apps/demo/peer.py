@@ -16,6 +16,7 @@ import trio
 from swarmp2p import SwarmError, SwarmPeer, load_weights
 from swarmp2p.apps.demo.data import DigitImageDataset, held_out_dataset_path, split_off_validation, training_data_path
 from swarmp2p.apps.demo.learner import MemberLearner
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.terminal import print_lines
 from swarmp2p.ml.merge.tensors import detect_array_framework
 
@@ -78,7 +79,7 @@ def main() -> None:
     """
     logging.basicConfig(level=os.environ.get("SWARMP2P_LOG", "WARNING"), format="%(asctime)s %(name)s: %(message)s")
     try:
-        trio.run(run_peer, json.loads(sys.argv[1]))
+        run_with_safe_interrupts(run_peer, json.loads(sys.argv[1]))
     except SwarmError as error:
         print_event("error", message=str(error))
         sys.exit(1)

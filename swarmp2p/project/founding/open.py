@@ -14,6 +14,7 @@ import trio
 from multiaddr import Multiaddr
 
 from swarmp2p.common.home import Home
+from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import (
@@ -162,7 +163,7 @@ def found_swarm_and_invite_partners(
         stack.callback(notices.end, command_terminated_message("open"))
         if keep_chain is not None:
             keep_chain.enter_context(run_embedded_chain(home.path))
-        trio.run(_SwarmFoundingSession(runner, home, settings, terms, notices, report).run)
+        run_with_safe_interrupts(_SwarmFoundingSession(runner, home, settings, terms, notices, report).run)
 
 
 def apply_founding_options(
