@@ -17,7 +17,7 @@ from interop.peer_suite.swarm import MERGER_COUNT, PATIENT_SETTINGS, PEER_SHARE
 from interop.peer_suite.task import TaskLearner, expected_update, overwrite_in_each_chunk, overwrite_last_value
 from swarmp2p.common.identity import Key
 from swarmp2p.core import actions as act
-from swarmp2p.core.next_peer_actions import members_without_final_model
+from swarmp2p.core.decisions.ending import members_without_final_model
 from swarmp2p.core.types import CHUNK_SIZE, UpdateObjectionReason
 from swarmp2p.dataplane.network.interface import topic_name
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket

@@ -9,7 +9,7 @@ import trio
 from interop.member import python_member
 from interop.support.programs import NODE, ROOT
 from swarmp2p.core import actions as act
-from swarmp2p.core import next_peer_actions
+from swarmp2p.core.decisions import merging
 from swarmp2p.core.messages import Claim
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 
@@ -62,8 +62,8 @@ def never_gossip(peer):
 
 
 def never_take_over(peer):
-    next_peer_actions.aggregator_count_per_slice = lambda quorum, *_: quorum
-    next_peer_actions._skipped_members = lambda *_: 0
+    merging.aggregator_count_per_slice = lambda quorum, *_: quorum
+    merging.skipped_members = lambda *_: 0
 
 
 def copy_claims(peer):

@@ -15,9 +15,9 @@ from swarmp2p.common.retries import add_jitter
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
+from swarmp2p.core.decisions.timers import MIN_TIMER_INTERVAL
 from swarmp2p.core.errors import LearnerFailed, NotAMember, SchemaMismatch, SwarmError
 from swarmp2p.core.messages import Hint
-from swarmp2p.core.next_peer_actions import MIN_TIMER_INTERVAL
 from swarmp2p.core.types import Digest
 from swarmp2p.peer.chain.chain_watcher import ChainWatcher, keep_verifying_invitations, update_network_allowlist
 from swarmp2p.peer.chain.idling import idle_between_rounds

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 import trio
 
+from swarmp2p.core.decisions.ending import members_without_final_model
 from swarmp2p.core.model_judgment import is_best_judged
-from swarmp2p.core.next_peer_actions import members_without_final_model
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.chain.chain_watcher import publish_own_multiaddr_changes

@@ -8,11 +8,11 @@ import pytest
 
 from swarmp2p.core.actions import Action, Keep, MaskDraft, SendAdvance, SendFinalize, SendUpdate, Train, Wake
 from swarmp2p.core.chain_view import View
+from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
 from swarmp2p.core.local_state import PublishedModelUpdate, WeightsAwaitingMasking
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap
 from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.messages import Attestation, Objection
-from swarmp2p.core.next_peer_actions import LOST_UPDATE_DIGEST
 from swarmp2p.core.types import NO_DIGEST, UpdateObjectionReason, bitmap_of
 from tests.core.builders import (
     CONFIG,

@@ -16,6 +16,7 @@ from swarmp2p.core.actions import (
     Wake,
 )
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
+from swarmp2p.core.decisions.merging import REBROADCASTS_BETWEEN_MESSAGE_SYNCS
 from swarmp2p.core.local_state_updates import (
     excluded_updates_bitmap,
     model_slice_digest_with_quorum,
@@ -23,7 +24,6 @@ from swarmp2p.core.local_state_updates import (
 )
 from swarmp2p.core.messages import Attestation, Claim, Objection
 from swarmp2p.core.model_slices import aggregator_count_per_slice, member_rank_among_slice_aggregators, shuffle_members
-from swarmp2p.core.next_peer_actions import REBROADCASTS_BETWEEN_MESSAGE_SYNCS
 from swarmp2p.core.pacing import (
     clear_aggregation_backoff,
     record_others_aggregated_first,

@@ -5,8 +5,8 @@ from typing import Any
 
 from swarmp2p.core.actions import Apply, FetchFile, Finish, SendAdvance, SendReport, Train, Wake
 from swarmp2p.core.chain_view import View
+from swarmp2p.core.decisions.ending import MIN_FINAL_MODEL_DOWNLOAD_RATE
 from swarmp2p.core.local_state import ModelValidationReport
-from swarmp2p.core.next_peer_actions import MIN_FINAL_MODEL_DOWNLOAD_RATE
 from swarmp2p.core.types import Status, ValidationReportFlag
 from tests.core.builders import CONFIG, HEAD, PEER_SETTINGS, T0, a_store, collecting, member, of, stopped, wanted
 

@@ -5,7 +5,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmp2p.core.next_peer_actions import count_elapsed_intervals, current_backoff_attempt
+from swarmp2p.core.decisions.timers import count_elapsed_intervals, current_backoff_attempt
 
 times = st.floats(1.7e9, 1.9e9)
 intervals = st.floats(0.01, 1000)

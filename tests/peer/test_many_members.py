@@ -18,9 +18,8 @@ PATIENT = PeerSettings(leader_timeout=60.0, fetch_timeout=60.0, linger=20.0)
 
 @pytest.fixture(autouse=True)
 def low_full_mesh_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("core.next_peer_actions", "peer.context"):
-        monkeypatch.setattr(f"swarmp2p.{module}.MAX_PEERS_FOR_FULL_MESH", 2)
-        monkeypatch.setattr(f"swarmp2p.{module}.MAX_FULLY_CONNECTED_MEMBERS", 3)
+    monkeypatch.setattr("swarmp2p.core.swarm_size.MAX_PEERS_FOR_FULL_MESH", 2)
+    monkeypatch.setattr("swarmp2p.core.swarm_size.MAX_FULLY_CONNECTED_MEMBERS", 3)
 
 
 def test_initial_aggregators_are_listed_without_duplicates() -> None:

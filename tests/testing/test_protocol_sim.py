@@ -59,7 +59,7 @@ def test_swarms_keep_the_invariants() -> None:
 @pytest.mark.integration
 def test_invariants_hold_if_only_aggregators_fetch_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     """Large swarms work this way."""
-    monkeypatch.setattr("swarmp2p.core.next_peer_actions.MAX_PEERS_FOR_FULL_MESH", 0)
+    monkeypatch.setattr("swarmp2p.core.decisions.turns.MAX_PEERS_FOR_FULL_MESH", 0)
     totals = Totals()
     for seed in range(5):
         totals.add(run_simulation_for_seed(seed))

@@ -43,7 +43,7 @@ def test_a_claim_by_a_member_that_only_trains_is_detected(monkeypatch: pytest.Mo
         next(peer for peer in plan.peers if not peer.misbehaviors).merges = False
         return plan
 
-    monkeypatch.setattr("swarmp2p.core.next_peer_actions._AggregationActionPlanner.rank", lambda *_: 0)
+    monkeypatch.setattr("swarmp2p.core.decisions.merging._AggregationActionPlanner.rank", lambda *_: 0)
     outcome = run_simulation_for_seed(5, make_scenario=one_member_only_trains)
     assert any("only trains" in violation for violation in outcome.violations)
 

@@ -43,7 +43,7 @@ class Mutant:
 def list_mutants(root: Path, prefixes: tuple[str, ...]) -> Iterator[Mutant]:
     """Yield the mutants of the modules whose paths start with one of `prefixes`, always in the same order."""
     listed = {path for subject in SCOPE["subjects"] for path in subject["modules"]}
-    for module in root.glob("swarmp2p/core/[!_]*.py"):
+    for module in root.glob("swarmp2p/core/**/[!_]*.py"):
         if module.relative_to(root).as_posix() not in listed:
             raise SystemExit(f"core/{module.name} has no subject. Add it to tools/mutations/scope.toml.")
     for subject in SCOPE["subjects"]:

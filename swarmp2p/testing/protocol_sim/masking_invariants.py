@@ -11,13 +11,13 @@ from typing import Any
 
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_model import ContractModel, MemberRecord, Reverted
+from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
 from swarmp2p.core.mask_groups import (
     SecureAggregationGroup,
     groups_with_all_members_present,
     partition_into_masking_groups,
 )
 from swarmp2p.core.model_slices import round_seed
-from swarmp2p.core.next_peer_actions import LOST_UPDATE_DIGEST
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase, bitmap_of, iter_bits
 from swarmp2p.testing.protocol_sim import actions
 from swarmp2p.testing.protocol_sim.content import whole_file_piece_id

@@ -12,6 +12,7 @@ from typing import Any
 from swarmp2p.core import local_state_updates, next_peer_actions
 from swarmp2p.core.actions import SendReady
 from swarmp2p.core.contract_model import ContractModel, Reverted
+from swarmp2p.core.decisions import merging, models, updates
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate, RoundMergeState
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase
 
@@ -93,9 +94,9 @@ def _submits_stale_update(
 _original_extend_round = ContractModel.extend
 _original_can_end_update_collection = ContractModel.sealable
 _original_finalize = ContractModel.finalize
-_original_slice_merge_assignment = next_peer_actions._AggregationActionPlanner.duty
-_original_own_usable_model_update = next_peer_actions._own_usable_model_update
-_original_decide_update_collection = next_peer_actions._decide_update_collection_phase
+_original_slice_merge_assignment = merging._AggregationActionPlanner.duty
+_original_own_usable_model_update = updates.own_usable_model_update
+_original_decide_update_collection = next_peer_actions.decide_update_collection
 _original_failed_members_bitmap = local_state_updates.unusable_model_updates_bitmap
 
 
@@ -110,13 +111,14 @@ class Mutant:
 MUTANTS = {
     "claims-only": Mutant(
         "backup members step in to merge a slice only while results are missing, not while final signatures are missing",
-        ((next_peer_actions._AggregationActionPlanner, "duty", _assign_slice_as_if_quorum_attested),),
+        ((merging._AggregationActionPlanner, "duty", _assign_slice_as_if_quorum_attested),),
     ),
     "unequal-claims": Mutant(
         "conflicting results for a model slice are counted toward the same quorum",
         (
             (local_state_updates, "model_slice_digest_with_quorum", _pick_digest_without_matching_quorum),
-            (next_peer_actions, "model_slice_digest_with_quorum", _pick_digest_without_matching_quorum),
+            (merging, "model_slice_digest_with_quorum", _pick_digest_without_matching_quorum),
+            (models, "model_slice_digest_with_quorum", _pick_digest_without_matching_quorum),
         ),
     ),
     "recompute-waiting": Mutant(
@@ -126,8 +128,8 @@ MUTANTS = {
     "returners": Mutant(
         "rounds do not wait for a member that returns after being idle",
         (
-            (next_peer_actions, "_decide_update_collection_phase", _never_reactivates_idle_member),
-            (next_peer_actions, "_decide_idle_member_reactivation", _no_actions),
+            (next_peer_actions, "decide_update_collection", _never_reactivates_idle_member),
+            (next_peer_actions, "decide_idle_member_reactivation", _no_actions),
         ),
     ),
     "heads": Mutant(
@@ -147,12 +149,12 @@ MUTANTS = {
         "a single member's objection excludes an update",
         (
             (local_state_updates, "unusable_model_updates_bitmap", _excludes_update_on_one_complaint),
-            (next_peer_actions, "unusable_model_updates_bitmap", _excludes_update_on_one_complaint),
+            (merging, "unusable_model_updates_bitmap", _excludes_update_on_one_complaint),
         ),
     ),
     "no-way-back": Mutant(
         "an update is submitted although the model it was trained from did not become the global model",
-        ((next_peer_actions, "_own_usable_model_update", _submits_stale_update),),
+        ((updates, "own_usable_model_update", _submits_stale_update),),
     ),
 }
 """The mutants by their `--plant` name.

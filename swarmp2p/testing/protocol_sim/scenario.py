@@ -18,7 +18,7 @@ from swarmp2p.control.terms.manifest_schema import (
 )
 from swarmp2p.core.capacity import Capacity
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, Config, PeerSettings
-from swarmp2p.core.next_peer_actions import MIN_FINAL_MODEL_DOWNLOAD_RATE
+from swarmp2p.core.decisions.ending import MIN_FINAL_MODEL_DOWNLOAD_RATE
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
 TRAINING_BATCHES_PER_ROUND = 20

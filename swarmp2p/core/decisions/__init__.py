@@ -1,0 +1,1 @@
+"""The parts of `decide_peer_actions`, one module for each subject."""
