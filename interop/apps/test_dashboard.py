@@ -105,7 +105,7 @@ def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, 
                 """Return the only member whose update is missing in the round after the kill."""
                 text = browser.text("#round")
                 in_it = re.search(
-                    rf"Round {KILLED_IN + 1}\b.*3 of 4 updates received\. (?:The round has been waiting for )?(0x\w+…\w+)",
+                    rf"Round {KILLED_IN + 1}\b.*3 of 4 updates received.*?Waiting for (?:1 of 4 members: )?(0x\w+…\w+)",
                     text,
                     re.S,
                 )

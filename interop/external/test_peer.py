@@ -266,7 +266,9 @@ async def test_stop(open_swarm):
         await swarm.play_round()
 
         def has_confirmed():
-            waiting = members_without_final_model(swarm.view, swarm.founder.context.store, swarm.view.block_timestamp)
+            waiting = members_without_final_model(
+                swarm.view, swarm.founder.context.store, swarm.founder.context.clock()
+            )
             return swarm.peer not in waiting
 
         await swarm.expect(has_confirmed, "confirm that it has the final model", Section.FINAL_MODEL, may_exit=True)

@@ -1,5 +1,6 @@
 """The `swarmp2p check` command."""
 
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import asdict
@@ -21,6 +22,7 @@ from swarmp2p.common.project_dir import STUDIES_DIR, ProjectDir
 from swarmp2p.core.errors import SwarmError
 
 if TYPE_CHECKING:
+    from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.chain_view import View
     from swarmp2p.core.config import Config
     from swarmp2p.project.diagnostics.check_result import CheckResult
@@ -120,7 +122,6 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
     from swarmp2p.project.diagnostics.check_result import CheckResult
     from swarmp2p.project.diagnostics.health_checks import check_ended_swarm, run_health_checks
     from swarmp2p.project.diagnostics.secrets_check import check_device_secrets
-    from swarmp2p.reporting.missing_members import MissingMembers
 
     source = HistorySource(manifest, home)
     known_merges = read_latest_merge(expand_user(home), source.manifest.contract).merges
@@ -132,14 +133,11 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
         report(CheckResult("backup", outdated.args[0], (outdated.hint,)))
 
     def check_history(view: "View", config: "Config") -> None:
-        check_first_round(view, config)
+        if result := _check_wait(manifest, source.manifest, home, view):
+            report(result)
         if is_on_embedded_chain(source.manifest) and known_merges > view.merged_rounds:
             behind = FounderOutdated()
             report(CheckResult("backup", behind.args[0], (behind.hint,)))
-
-    def check_first_round(view: "View", config: "Config") -> None:
-        if (missing := MissingMembers.read(home, manifest, view, config)).count:
-            report(CheckResult("joining", f"the first round is waiting for {missing.phrase}"))
 
     with ExitStack() as stack:
         if not source.is_chain_running():
@@ -162,6 +160,23 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
             )
         )
     return False
+
+
+def _check_wait(manifest: Path, terms: "Manifest", home: Path, view: "View") -> "CheckResult | None":
+    """Say what the round is waiting for. A missing member is a warning, and any other wait is normal."""
+    from swarmp2p.common.member_names import names_file, read_names
+    from swarmp2p.peer.files.roster_file import read_roster_names
+    from swarmp2p.peer.status.status_file import wait_for_fresh_status
+    from swarmp2p.project.diagnostics.check_result import CheckResult
+    from swarmp2p.reporting.round_wait import RoundWait
+
+    names = read_roster_names(home, terms) | read_names(names_file(manifest))
+    wait = RoundWait.read(home, manifest, terms, view, names, wait_for_fresh_status(home, terms.contract))
+    if wait.report is None:
+        return None
+    sentence = ". ".join(filter(None, [wait.report.describe(view.round, time.time()), wait.report.hint]))
+    subject = "joining" if wait.missing_members else "waiting" if wait.report.is_problem else "round"
+    return CheckResult(subject, sentence[0].lower() + sentence[1:])
 
 
 def _check_validator(manifest: Path, home: Path, report: Callable[["CheckResult"], None]) -> None:

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TextIO, cast
 
@@ -31,8 +31,6 @@ SECONDS_BEFORE_SHOWING_ELAPSED_TIME = 3.0
 """Seconds after which the status line shows how long the current activity has taken."""
 SECONDS_BEFORE_SHOWING_ERROR = 10.0
 """Seconds after which the status line shows the error that delays the current activity."""
-MAX_LISTED_MEMBERS = 2
-"""The number of members that the status line lists by name. Any others are only counted."""
 STATUS_LINE_SEPARATOR = " · "
 
 STATUS_LINE_ACTIONS_BY_PRIORITY = (
@@ -86,13 +84,9 @@ class PeerActivityTracker:
         for action in STATUS_LINE_ACTIONS_BY_PRIORITY:
             if action in status.actions:
                 return ACTION_DESCRIPTIONS[action], ACTION_DESCRIPTIONS[action]
-        if status.phase == "merging":
-            return "wait", "waiting for the aggregated model"
-        others = [address for address in status.waits_for if address != self._address]
-        if status.last_error and status.waits_for and not others:
+        if status.last_error and status.waits_for == (self._address,):
             return "wait", "waiting to retry"
-        awaited = format_member_list(others, status.connected, self._names) if others else "members to join"
-        return "wait", f"waiting for {awaited}"
+        return "wait", f"waiting for {abbreviate_addresses(status.wait_reason or 'the next step', self._names)}"
 
 
 def format_connectivity_problem(status: Status, names: Mapping[str, str]) -> str:
@@ -128,16 +122,6 @@ def join_status_parts_that_fit(parts: Sequence[str], width: int) -> str:
     while len(kept) > 1 and len(STATUS_LINE_SEPARATOR.join(kept)) > width:
         kept.pop()
     return STATUS_LINE_SEPARATOR.join(kept)
-
-
-def format_member_list(addresses: Sequence[str], connected: Collection[str], names: Mapping[str, str]) -> str:
-    """List the first few members by name, mark those that are not connected, and count the rest."""
-    labels = [
-        abbreviate_addresses(address, names) + ("" if address in connected else " (not connected)")
-        for address in addresses[:MAX_LISTED_MEMBERS]
-    ]
-    omitted = len(addresses) - len(labels)
-    return ", ".join(labels) + (f" and {omitted} more" if omitted else "")
 
 
 def abbreviate_addresses(text: str, names: Mapping[str, str]) -> str:

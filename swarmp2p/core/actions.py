@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from swarmp2p.core.messages import Attestation, Claim, Objection, Signed
 from swarmp2p.core.types import Bitmap, Digest, ValidationReportFlag
+from swarmp2p.core.wait_reasons import Wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,9 +246,18 @@ class Wake:
     at: float
 
 
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """A submission that is ready, but has to wait. Like `Wake`, it starts no task, and asks for a decision at its limit."""
+
+    action: SendUpdate | SendReport
+    wait: Wait
+
+
 Action: TypeAlias = (
     FetchFile | Apply | Train | MaskDraft | TrainOn | SendReady | SendUpdate | SendAdvance | SendStop | SendFinalize
     | SendReport | FetchLeafList | Verify | Merge | FetchSlice | BuildRoot | Sign | Announce | Sync | Keep | Finish | Wake
+    | Hold
 )  # fmt: skip
 
 TRAINING_ACTIONS = (Train, MaskDraft, TrainOn, SendReady, SendUpdate)

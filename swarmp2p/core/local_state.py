@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 from typing import Any
 
+from swarmp2p.core.actions import SendReport, SendUpdate
 from swarmp2p.core.best_model import ScoreComparison
 from swarmp2p.core.capacity import CapacityAnnouncement, PlanAdvice
 from swarmp2p.core.chain_view import Member, View, find_member_by_index
@@ -27,6 +28,7 @@ from swarmp2p.core.types import (
     ValidationReportFlag,
     bitmap_of,
 )
+from swarmp2p.core.wait_reasons import Wait, WaitReason
 
 MAX_MESSAGES_PER_SIGNER = 512
 """The most messages kept per signer and round. This allows claims for 16 slices under about 30 exclusion masks."""
@@ -292,6 +294,17 @@ class SlowAggregationRecord:
 
 
 @dataclass(slots=True)
+class PendingSubmission:
+    """This member's update or final report, from when it is ready until the contract shows it."""
+
+    action: SendUpdate | SendReport
+    hold: Wait | None = None
+    """The reason why it is not being sent yet. Once this is None, the submission is never held again."""
+    held_since: dict[WaitReason, float] = field(default_factory=dict)
+    """The time on the monotonic clock at which each reason first held it."""
+
+
+@dataclass(slots=True)
 class LocalState:
     """A peer's local protocol state: its loaded model, stored files, update, and knowledge of the current round."""
 
@@ -322,10 +335,24 @@ class LocalState:
     """The final head, and the members that announced after the stop that they have it and will not report on it."""
     last_served_at: float = -math.inf
     """The time on the peer's monotonic clock at which another peer last downloaded content from it."""
-    connected: frozenset[Address] = frozenset()
-    """The members that are currently connected. This is updated only after the swarm has stopped."""
     offline: frozenset[Address] = frozenset()
-    """The members to which this peer has had no connection for some seconds."""
+    """The members to which this peer has had no connection for some seconds. `core.presence` keeps it and the next three."""
+    unseen: frozenset[Address] = frozenset()
+    """The members that have never been connected, but are not offline yet."""
+    seen: frozenset[Address] = frozenset()
+    missing_since: dict[Address, float] = field(default_factory=dict)
+    """The time on the monotonic clock since which each member without a connection has lacked one."""
+    revoked: frozenset[Address] = frozenset()
+    """The keys that the founder has revoked."""
+    withdrawn_places: int = 0
+    """At the founder, the number of promised members that will not come, because their tickets are revoked."""
+    may_train: bool = True
+    """False if this member has no learner, or its site has not approved the current round."""
+    submission: PendingSubmission | None = None
+    finished_rounds: dict[Address, int] = field(default_factory=dict)
+    """The latest round for which each member, including this one, has announced that it has finished training."""
+    masking_partners: frozenset[Address] = frozenset()
+    """The owners with whom this site has masked a table's sums, and without whom it masks no others."""
     max_submission_delay: int = 0
     """The seconds by which members may extend the contract's grace period, by delaying their submissions."""
     wait: WaitRecord = field(default_factory=WaitRecord)
@@ -346,6 +373,8 @@ class LocalState:
     """The time on the monotonic clock at which to look for new data again, or None if the learner last had some."""
     comparisons: dict[Address, ScoreComparison] = field(default_factory=dict)
     """Each member's latest comparison of a merged model with the best one, including this member's."""
+    needs_scores: bool = True
+    """Whether the others' comparisons can change this member's vote on the head."""
     capacities: dict[Address, CapacityAnnouncement] = field(default_factory=dict)
     """Each member's latest announcement of its capacity, including this member's."""
     advice: PlanAdvice | None = None

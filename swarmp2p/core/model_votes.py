@@ -9,9 +9,6 @@ from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.round_rules import is_majority
 from swarmp2p.core.types import Address, Phase, ValidationReportFlag
 
-SCORE_TIMEOUT = 5.0
-"""Seconds for which a member that is ready to vote waits for the others' comparisons."""
-
 
 def is_current_comparison(view: View, comparison: ScoreComparison) -> bool:
     """Return whether a comparison refers to the head or to a model that this peer may soon see as the head."""

@@ -1,9 +1,8 @@
 """The function that decides a peer's next actions: `decide_peer_actions(view, store, now) -> actions`.
 
 `decide_peer_actions` is pure and level-triggered (docs/reference/protocol.md, sections 1, 4 and 9). It returns the
-actions that are wanted
-*now*. The driver starts the new ones, cancels those that are no longer listed, and calls `decide_peer_actions` again
-when anything changes or when a `Wake` is due.
+actions that are wanted *now*. The driver starts the new ones, cancels those that are no longer listed, and calls
+`decide_peer_actions` again when anything changes or when a `Wake` is due. The rules are in `core.decisions`.
 
 ```text
 phase       condition                                   action                                  section
@@ -13,16 +12,17 @@ any         always                                      Keep                    
 COLLECTING  no update was trained from the head         Train; IDLE members: SendReady          4
             the swarm pauses, or there is no new data   Wake instead of Train                   4
             the update is not submitted yet             SendUpdate                              4
+            submitting now would do harm                Hold instead of SendUpdate              4
 (closed)    awaited, and the draft is not masked yet    MaskDraft                               11
             needed, but the draft is lost               SendUpdate                              11
-MERGING     this member is in the roster                see decide_aggregation_actions          5, 6, 7
+MERGING     this member is in the roster, or a reserve  see decide_aggregation_actions          5, 6, 7
             no update from the model to train from      Train                                   5
             IDLE, and too late for this round           SendReady                               4
             an offline member has missed enough rounds  SendAdvance                             4
 both        a deadline has passed, and nobody works     SendAdvance                             4
 COLLECTING  nothing was merged for abandonAfter         SendStop                                4
 both        this member's update is in the round        TrainOn, if overlap is enabled          5
-STOPPED     no report on the final head was sent        SendReport                              9
+STOPPED     no report on the final head was sent        SendReport, or Hold                     9
             all have reported, or enough time passed    Finish                                  9
 ```
 """
@@ -40,6 +40,7 @@ from swarmp2p.core.decisions.deadlines import (
     decide_stop_abandoned_swarm,
 )
 from swarmp2p.core.decisions.ending import decide_after_swarm_stopped
+from swarmp2p.core.decisions.holds import hold_submissions
 from swarmp2p.core.decisions.merging import decide_aggregation_actions
 from swarmp2p.core.decisions.models import decide_file_retention, decide_model_loading, select_model_to_train_from
 from swarmp2p.core.decisions.updates import (
@@ -84,7 +85,8 @@ def decide_peer_actions(
         *decide_model_loading(view, store, config, model, model_round, now),
     ]
     if view.phase is Phase.STOPPED:
-        return (*actions, *decide_after_swarm_stopped(view, store, config, settings, me, now))
+        actions += decide_after_swarm_stopped(view, store, config, settings, me, now)
+        return tuple(hold_submissions(actions, view, store, config, now))
     if me.expires >= now + store.unix_offset:
         if view.phase is Phase.COLLECTING:
             actions += decide_update_collection(view, store, config, settings, me, now)
@@ -96,6 +98,7 @@ def decide_peer_actions(
         actions += decide_training_during_merge(view, store, settings, me, model)
     actions += decide_round_advance(view, store, config, settings, me, now, keccak)
     actions += decide_stop_abandoned_swarm(view, store, config, settings, me, now, keccak)
-    if me.is_observer:
+    if me.is_observer or not store.may_train:
         actions = [action for action in actions if not isinstance(action, act.TRAINING_ACTIONS)]
-    return tuple(dict.fromkeys(postpone_training(actions, view, store, now)))
+    actions = postpone_training(actions, view, store, now)
+    return tuple(dict.fromkeys(hold_submissions(actions, view, store, config, now)))

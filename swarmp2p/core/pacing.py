@@ -5,13 +5,13 @@ and when it leaves merging to others.
 """
 
 import math
-from collections.abc import Iterable, Mapping
 
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState, RoundMergeState, SlowAggregationRecord, SubmissionQuorumReachedTime
+from swarmp2p.core.presence import has_left
 from swarmp2p.core.progress import BUSY_PHASES, MemberWait, Progress, WorkPhase
-from swarmp2p.core.round_rules import count_consecutive_missed_rounds, min_updates_to_start_straggler_wait
+from swarmp2p.core.round_rules import min_updates_to_start_straggler_wait
 from swarmp2p.core.types import Address, Bitmap, Phase, bitmap_of
 
 DEADLINE_MARGIN_FRACTION_OF_GRACE = 0.25
@@ -27,11 +27,6 @@ FINAL_REPORT_TIMEOUT = 60.0
 """Seconds that the reports on the final model may take after the last member has validated it."""
 FIRST_NOTICE_TIMEOUT = 5.0
 """Seconds after the stop for which a member is awaited without any notice. It may be one that never validates."""
-
-
-def offline_members(view: View, store: LocalState) -> Bitmap:
-    """Return the members that this peer cannot reach."""
-    return bitmap_of(member.index for member in view.members if member.address in store.offline)
 
 
 def ready_members(view: View, store: LocalState) -> Bitmap:
@@ -79,14 +74,6 @@ def record_progress(store: LocalState, author: Address, notice: Progress, now: f
         store.ready_rounds[author] = notice.round if notice.phase is WorkPhase.READY else 0
 
 
-def record_offline_members(store: LocalState, offline: Iterable[Address]) -> None:
-    """Store the members without a connection. A lost member's notice is void, but a later one shows that it is alive."""
-    addresses = frozenset(offline)
-    for address in addresses - store.offline:
-        store.wait.notices.pop(address, None)
-    store.offline = addresses
-
-
 def _reports_work(view: View, store: LocalState, member: Member, now: float) -> bool:
     notice = store.wait.notices.get(member.address)
     if notice is None:
@@ -106,6 +93,15 @@ def is_overdue(store: LocalState, member: Member, now: float) -> bool:
     return used.seconds + (now - wait.checked_at if member.owner in wait.awaited_owners else 0) >= wait.limit
 
 
+def remaining_patience(view: View, store: LocalState, now: float) -> float:
+    """Return the seconds for which this peer would still wait for working members in the current round."""
+    wait = store.wait
+    waited = 0.0
+    if wait.stage == current_stage(view):
+        waited = wait.stage_seconds + (now - wait.checked_at if wait.awaited_owners else 0)
+    return store.max_submission_delay - waited
+
+
 def working_members(view: View, store: LocalState, now: float) -> Bitmap:
     """Return the other members whose update, or whose vote on the final model, is still worth waiting for.
 
@@ -116,10 +112,7 @@ def working_members(view: View, store: LocalState, now: float) -> Bitmap:
     delays that round by 24 hours, and no later one.
     """
     wait = store.wait
-    waited = 0.0
-    if wait.stage == current_stage(view):
-        waited = wait.stage_seconds + (now - wait.checked_at if wait.awaited_owners else 0)
-    if waited >= store.max_submission_delay:
+    if remaining_patience(view, store, now) <= 0:
         return 0
     if view.phase is Phase.COLLECTING and not view.closed:
         pending = view.wait_for & ~ready_members(view, store)
@@ -132,7 +125,7 @@ def working_members(view: View, store: LocalState, now: float) -> Bitmap:
         for member in view.members
         if pending >> member.index & 1
         and member.address != store.me
-        and member.is_authorized(now + store.unix_offset)
+        and not has_left(store, member, now)
         and _reports_work(view, store, member, now)
         and not is_overdue(store, member, now)
     )
@@ -332,36 +325,3 @@ def slow_member_aggregation_delay(store: LocalState, round_: int, members: int, 
     if last is None or members <= q or not last.round < round_ <= last.round + last.backoff_rounds:
         return 0.0
     return last.seconds
-
-
-def members_still_training(view: View, config: Config, finished: Mapping[Address, int], now: float) -> Bitmap:
-    """Return the members that rounds wait for, or that would return to them, and that may still be training.
-
-    A member that has missed enough rounds to become IDLE counts as absent.
-
-    Args:
-        view: The contract's current state.
-        config: The swarm's configuration.
-        finished: The latest round for which each member announced that it has stopped training.
-        now: The current Unix time.
-    """
-    participants = view.active | view.voters
-    return bitmap_of(
-        member.index
-        for member in view.members
-        if participants >> member.index & 1
-        and member.is_authorized(now)
-        and count_consecutive_missed_rounds(view, member) < config.max_missed
-        and finished.get(member.address) != view.round
-    )
-
-
-def enough_trainers_submitted(view: View, config: Config, training: Bitmap) -> bool:
-    """Return whether enough of the members in `training` have submitted for a round among them alone to proceed.
-
-    Untrained weights are submitted only then. Otherwise they would start the grace period for the members that still
-    train.
-    """
-    waited_for = training & view.wait_for
-    enough = -(-config.frac_bps * waited_for.bit_count() // 10_000)
-    return (waited_for & view.submitted).bit_count() >= max(enough, min(1, waited_for.bit_count()))

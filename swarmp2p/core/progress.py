@@ -17,6 +17,10 @@ NOTICES_PER_ELAPSED_TIME = 30
 """In a long round, the interval grows to the round's age divided by this number."""
 NOTICE_LIFETIME_IN_INTERVALS = 3.3
 """A notice stays valid for long enough that the next two can be lost."""
+SCORE_TIMEOUT = 5.0
+"""Seconds for which a member that is ready to vote waits for the others' comparisons."""
+VOTE_TO_STOP_TRAINING_TIMEOUT = 10.0
+"""Seconds allowed for the vote to stop. During this time, no round is started that would change nothing."""
 
 
 class WorkPhase(IntEnum):
@@ -84,6 +88,11 @@ class WaitRecord:
     checked_at: float = 0.0
     busy_until: float = -math.inf
     """The latest time at which this member, or one that it waited for, was working."""
+    interval: float = 0.0
+    """The seconds that the swarm has declared for one round's training."""
+    score_timeout: float = SCORE_TIMEOUT
+    stop_vote_timeout: float = VOTE_TO_STOP_TRAINING_TIMEOUT
+    """A peer lengthens this timeout and the one above for distant members."""
 
     def charge(self, seconds: float) -> None:
         """Count `seconds` against the limits of the stage and of the awaited members, if there are any."""

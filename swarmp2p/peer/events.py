@@ -192,7 +192,7 @@ class Status(_CidReprMixin, _JsonMixin):
     They add up to the round's duration. Training includes validation, and any transfers that overlap with it.
     """
     wait_reason: str | None = None
-    """Whom or what the round waits for, such as "1 more update, because too few members are active", or None."""
+    """Whom or what this peer waits for, such as "east (training)", or None while it works itself and once it is done."""
     pending_orders: tuple[str, ...] = ()
     """A sentence for each of the founder's orders that has not taken effect, which says what it waits for."""
     pace_setter: Mapping[str, Any] | None = field(default=None, hash=False)

@@ -25,6 +25,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
+from swarmp2p.peer.notices.presence import PresenceMonitor
 from swarmp2p.peer.notices.role_exchange import RoleExchange
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.notices.stragglers import StragglerTracker
@@ -106,8 +107,10 @@ class TrioActionTaskManager(ActionTaskReconciler):
 FATAL_ERRORS: tuple[type[SwarmError], ...] = (NotAMember, SchemaMismatch, LearnerFailed)
 """The errors that stop the peer. All other errors are retried with exponential backoff."""
 
-CLOCK_JUMP_CHECK_INTERVAL = 2.0
-"""Seconds between checks for a jump of the system clock."""
+OBSERVATION_INTERVAL = 2.0
+"""The longest time in seconds between two looks at the facts that change without an event, such as the connections."""
+HELD_OBSERVATION_INTERVAL = 1.0
+"""The same while a submission is held back."""
 
 
 class PeerMainLoop:
@@ -116,10 +119,12 @@ class PeerMainLoop:
     Args:
         context: The peer's shared state.
         applied: A callback for each new merged model that has been loaded into the user's model (the learner).
+        on_observed: A callback for whenever the local state is up to date, which is at least every few seconds.
     """
 
-    def __init__(self, context: Context, applied: GlobalModelLoadedCallback) -> None:
+    def __init__(self, context: Context, applied: GlobalModelLoadedCallback, on_observed: Callable[[], None]) -> None:
         self._ctx = ctx = context
+        self._on_observed = on_observed
         self._delivery = MessageDelivery(ctx)
         self._prefetcher = ModelUpdatePrefetcher(ctx, self._delivery)
         self._slice_streamer = ModelSliceStreamer(ctx)
@@ -141,6 +146,7 @@ class PeerMainLoop:
         self._roles = RoleExchange(ctx, self._delivery)
         self.contributions = ContributionTracker(ctx, self._roles.known)
         self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals, self._roles)
+        self._presence = PresenceMonitor(ctx)
         self._work_timer = WorkTimer(ctx)
         self._stragglers = StragglerTracker(ctx, self._delivery, self._work_timer)
         self.pace = PaceMonitor(ctx, self._work_timer)
@@ -173,7 +179,8 @@ class PeerMainLoop:
             act.Finish: self._finish,
         }
         """The handler for each action type, in the order of a round. A handler returns when its action is complete."""
-        self._load_factor, self._load_phase = 1.0, (-1, ctx.view.phase)
+        self._load_phase = (-1, ctx.view.phase)
+        self._load_factor = 1.0
         """The load at the start of a round's phase. Timers stay fixed within a phase, so that no duty is revoked."""
         self.reconciler: TrioActionTaskManager | None = None
 
@@ -190,6 +197,7 @@ class PeerMainLoop:
     async def run(self) -> None:
         """Run the peer until it is cancelled or hits an error that requires human intervention."""
         await self.recorder.open()
+        self._ctx.store.unix_offset = self._ctx.clock.unix_offset
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ChainWatcher(self._ctx).run)
             nursery.start_soon(idle_between_rounds, self._ctx)
@@ -197,7 +205,6 @@ class PeerMainLoop:
             nursery.start_soon(self.contributions.run)
             nursery.start_soon(self._roles.run)
             nursery.start_soon(keep_verifying_invitations, self._ctx)
-            nursery.start_soon(self._watch_clock_jumps)
             nursery.start_soon(log_round_outcomes, self._ctx, self.current_error, self._work_timer)
             nursery.start_soon(self._delivery.run)
             nursery.start_soon(self._messages.run)
@@ -228,43 +235,44 @@ class PeerMainLoop:
     def current_error(self) -> SwarmError | None:
         return None if self.reconciler is None else self.reconciler.last_error
 
-    async def _watch_clock_jumps(self) -> None:
-        """Make the peer reconsider its next actions after the machine has slept or its clock was set, because timers
-        then miss their deadlines.
-        """
-        while True:
-            await trio.sleep(timeouts.scale_for_load(CLOCK_JUMP_CHECK_INTERVAL))
-            if abs(self._ctx.clock.unix_offset - self._ctx.store.unix_offset) >= CLOCK_JUMP_THRESHOLD_SECONDS:
-                update_network_allowlist(self._ctx)
-                self._ctx.activity.wake()
-                self._ctx.notify_change()
-
     async def _reconcile_once(self, tasks: TrioActionTaskManager) -> None:
         """Decide on the next actions, start and cancel tasks to match, and wait for a change."""
         ctx = self._ctx
-        refresh_after = self._stragglers.refresh()
+        observe_after = self._observe()
         self.pace.update()
         changed = ctx.next_change_event()
-        ctx.store.unix_offset, ctx.store.last_served_at = (
-            ctx.clock.unix_offset,
-            ctx.monotonic_time() - ctx.live.idle_time(),
-        )
-        if self._load_phase != (phase := (ctx.view.round, ctx.view.phase)):
-            self._load_factor, self._load_phase = timeouts.load_factor(), phase
+        ctx.store.unix_offset = ctx.clock.unix_offset
+        ctx.store.last_served_at = ctx.monotonic_time() - ctx.live.idle_time()
+        ctx.store.may_train = ctx.may_train
+        if self._load_phase != (ctx.view.round, ctx.view.phase):
+            self._load_phase = (ctx.view.round, ctx.view.phase)
+            self._load_factor = timeouts.load_factor()
         settings = lengthen_round_timers(
             ctx.settings, self._load_factor, len(ctx.view.members), ctx.config.merge_timeout
         )
         wanted = update_state_and_decide_actions(ctx, self._messages.inbox, settings=settings)
-        if not ctx.may_train:
-            wanted = tuple(action for action in wanted if not isinstance(action, act.TRAINING_ACTIONS))
         if self._retention.has_large_unpinned_model():
             tasks.allow_repeat(act.Keep)
         next_decision_at = tasks.reconcile(wanted, after_keep=self._retention.actions_awaiting_space())
         with trio.move_on_after(max(0.0, next_decision_at - ctx.monotonic_time())):
             while True:
-                with trio.move_on_after(max(refresh_after, MIN_TIMER_INTERVAL)):
+                self._on_observed()
+                with trio.move_on_after(max(observe_after, MIN_TIMER_INTERVAL)):
                     return await changed.wait()
-                refresh_after = self._stragglers.refresh()
+                observe_after = self._observe()
+
+    def _observe(self) -> float:
+        """Record the facts that change without an event, send due notices, and return the seconds until the next call."""
+        ctx = self._ctx
+        if abs(ctx.clock.unix_offset - ctx.store.unix_offset) >= CLOCK_JUMP_THRESHOLD_SECONDS:
+            # The machine has slept, or its clock was set, so timers have missed their deadlines.
+            update_network_allowlist(ctx)
+            ctx.activity.wake()
+            ctx.notify_change()
+        self._scores.refresh()
+        is_held = ctx.store.submission is not None and ctx.store.submission.hold is not None
+        interval = timeouts.scale_for_load(HELD_OBSERVATION_INTERVAL if is_held else OBSERVATION_INTERVAL)
+        return min(self._presence.refresh(), self._stragglers.refresh(), interval)
 
     async def _execute(self, action: act.Action) -> None:
         handler = partial(self._handlers[type(action)], action)
@@ -279,15 +287,10 @@ class PeerMainLoop:
         self._work_timer.record_result(action, has_failed=False)
 
     async def _submit(self, action: act.SendUpdate) -> None:
-        if not self._ctx.view.closed:
-            await self._stragglers.delay_submission()
-            await self._completion.wait_for_training_members()
-            await self._masking.wait_for_partners()
-        await self._transactions.submit(replace(action, flags=await self._scores.vote(action.flags)))
+        await self._transactions.submit(replace(action, flags=self._scores.vote(action.flags)))
 
     async def _report(self, action: act.SendReport) -> None:
-        await self._stragglers.wait_for_stragglers()
-        await self._transactions.report(replace(action, flags=await self._scores.vote(action.flags)))
+        await self._transactions.report(replace(action, flags=self._scores.vote(action.flags)))
 
     async def _finish(self, action: act.Finish) -> None:
         await self._retention.flush()

@@ -21,11 +21,11 @@ from swarmp2p.peer.main_loop import PeerMainLoop
 from swarmp2p.peer.record.merged_models import MergedModels
 from swarmp2p.peer.runtime.round_stream import CompletedRoundStream
 from swarmp2p.peer.status.codec_advice import CodecAdvisor
-from swarmp2p.peer.status.connectivity import IsolationMonitor
 from swarmp2p.peer.status.judgment_warning import JudgmentMonitor
 from swarmp2p.peer.status.round_times import RoundTimer
-from swarmp2p.peer.status.snapshot import build_status, describe_wait, maintain_status_file
-from swarmp2p.peer.status.status_text import list_first_names, log_long_waits
+from swarmp2p.peer.status.snapshot import build_status, maintain_status_file
+from swarmp2p.peer.status.status_text import list_first_names
+from swarmp2p.peer.status.wait_log import WaitLog
 
 _log = logging.getLogger(__name__)
 
@@ -46,14 +46,14 @@ class Participation:
         self.context = context
         self.models = models
         self.last_round = last_round
-        self.main_loop = PeerMainLoop(context, self._on_applied)
+        self.main_loop = PeerMainLoop(context, self._on_applied, lambda: self._wait_log.check())
+        self._wait_log: WaitLog = WaitLog(context, self._unused_tickets, self.main_loop.pace.is_wait_usual)
         self.hosted: HostedMember | None = None
         self.last_multiaddrs: tuple[str, ...] | None = None
         """The addresses that tickets name between two swarms. It is None until the network has closed."""
         self._rounds = rounds
         self._reports = ValidationMetricCollector(context)
         self._judgments = JudgmentMonitor(context)
-        self._connectivity = IsolationMonitor(context)
         self._evaluation = EvaluationService(context)
         self._timer = RoundTimer(context)
         self._codec_advisor = CodecAdvisor(context)
@@ -71,13 +71,6 @@ class Participation:
         self.hosted = member
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_services)
-            nursery.start_soon(
-                log_long_waits,
-                lambda: (ctx.view.round, describe_wait(ctx, self._unused_tickets())),
-                self._connectivity.check,
-                self.main_loop.pace.is_wait_usual,
-                ctx.name_of,
-            )
             nursery.start_soon(publish_own_multiaddr_changes, ctx.contract, ctx.host, self._member_addresses)
             nursery.start_soon(maintain_status_file, ctx, self.status)
             multiaddrs = tuple(ctx.host.multiaddrs())
@@ -160,11 +153,9 @@ class Participation:
 
     def _name_members_without_final_model(self) -> tuple[str, ...]:
         ctx = self.context
-        members = members_without_final_model(ctx.view, ctx.store, ctx.view.block_timestamp)
+        members = members_without_final_model(ctx.view, ctx.store, ctx.view.block_timestamp - ctx.store.unix_offset)
         names = ctx.hooks.member_names() if members and self.hosted else {}
-        others = (
-            member for member in members if member.address != ctx.store.me and member.owner not in ctx.site.revoked
-        )
+        others = (member for member in members if member.address != ctx.store.me)
         return tuple(sorted(names.get(member.owner, f"0x{member.address.hex()}") for member in others))
 
     def _warn_of_members_without_final_model(self) -> None:
@@ -212,7 +203,7 @@ class Participation:
             self.context,
             running=self.main_loop.running_actions(),
             last_error=self.main_loop.current_error(),
-            isolation_reasons=self._connectivity.reasons,
+            isolation_reasons=self._wait_log.isolation.reasons,
             last_round=self._timer.last_round,
             pace_setter=self.main_loop.pace.pace_setter,
             unused_tickets=self._unused_tickets(),

@@ -51,7 +51,7 @@ from swarmp2p.core.errors import (
     WrongChain,
 )
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.progress import WaitRecord
+from swarmp2p.core.progress import VOTE_TO_STOP_TRAINING_TIMEOUT, WaitRecord
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer, Fetcher, LiveRegistry
@@ -381,7 +381,11 @@ async def _enroll_and_create_context(
             started_at=clock(),
             pace=manifest.every or 0,
             max_submission_delay=manifest.wait_limit or manifest.grace - manifest.contract_grace,
-            wait=WaitRecord(manifest.wait_limit),
+            wait=WaitRecord(
+                manifest.wait_limit,
+                interval=manifest.interval_seconds,
+                stop_vote_timeout=timeouts.scale_for_latency(VOTE_TO_STOP_TRAINING_TIMEOUT),
+            ),
         ),
         files=KeptFiles(publishes_models=is_public and isinstance(store, Publishes)),
         interval=manifest.sync_interval,

@@ -5,13 +5,15 @@ an action is started, retried or logged.
 """
 
 import logging
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.fees import FEE_TOO_HIGH_ERROR
-from swarmp2p.core.actions import Action, Announce, Keep, SendAdvance, SendStop, Sync, Wake
+from swarmp2p.core.actions import Action, Announce, Hold, Keep, SendAdvance, SendStop, Sync, Wake
 from swarmp2p.core.config import PeerSettings
+from swarmp2p.core.decisions.holds import record_submission
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
@@ -54,7 +56,15 @@ def update_state_and_decide_actions(
     update_state_from_contract(peer.view, peer.store, peer.config, now)
     if inbox.catch_up():
         update_state_from_contract(peer.view, peer.store, peer.config, now)
-    return decide_peer_actions(peer.view, peer.store, peer.config, settings or peer.settings, now, keccak)
+    settings = settings or peer.settings
+    actions = decide_peer_actions(peer.view, peer.store, peer.config, settings, now, keccak)
+    if record_submission(actions, peer.view, peer.store, now):
+        # This member has just become ready. That may allow other actions, and the other members need to hear of it.
+        update_state_from_contract(peer.view, peer.store, peer.config, now)
+        actions = decide_peer_actions(peer.view, peer.store, peer.config, settings, now, keccak)
+        record_submission(actions, peer.view, peer.store, now)
+        peer.notify_change()
+    return actions
 
 
 class ActionTaskReconciler(ABC):
@@ -102,6 +112,8 @@ class ActionTaskReconciler(ABC):
         for action in wanted:
             if isinstance(action, Wake):
                 next_decision_at = min(next_decision_at, action.at)
+            elif isinstance(action, Hold):
+                next_decision_at = min(next_decision_at, action.wait.until or math.inf)
             elif action in self._running or action in self._done:
                 continue
             elif isinstance(action, RUN_ONCE_ACTIONS) and any(

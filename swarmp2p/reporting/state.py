@@ -40,8 +40,8 @@ from swarmp2p.peer.files.roster_file import read_roster_names
 from swarmp2p.peer.status.status_file import read_status
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
-from swarmp2p.reporting.missing_members import MissingMembers
 from swarmp2p.reporting.record_follower import RecordFollower
+from swarmp2p.reporting.round_wait import RoundWait
 
 
 @dataclass
@@ -84,7 +84,7 @@ class DashboardState:
     lock: threading.Lock = field(default_factory=threading.Lock)
     own_metrics: Mapping[str, float] = field(default_factory=dict)
     """The metric that the local peer has measured, by the model's CID."""
-    missing_members: MissingMembers = field(default_factory=MissingMembers)
+    wait: RoundWait = field(default_factory=RoundWait)
     roles: KnownRoles = field(default_factory=KnownRoles)
 
     @contextmanager
@@ -350,7 +350,7 @@ async def poll_local_peer_files(
 
     These hold the peer's status, the messages of running commands, and the members' signed test results and prediction
     requests and responses. The file `names`, with the member names, is reread as well, because members are added to it
-    as they join. With `manifest_file`, the tickets that the first round waits for are read too.
+    as they join. With `manifest_file`, what the round waits for is read too.
     """
 
     stores: dict[Address, EvaluationStatementStore] = {}
@@ -366,7 +366,10 @@ async def poll_local_peer_files(
                 manifest.contract, EvaluationStatementStore(home, manifest)
             ).statements()
         if manifest_file is not None and (view := state.view) is not None:
-            updates["missing_members"] = MissingMembers.read(home, manifest_file, view, manifest.config())
+            known = {member.owner: state.display_name(member.owner) for member in view.members}
+            updates["wait"] = RoundWait.read(
+                home, manifest_file, manifest, view, {**state.names, **known}, updates["own"]
+            )
         if notices and not manifest.founded:
             updates["manifest"] = replace(manifest, name=notices["name"], purpose=notices["purpose"])
         with suppress(SwarmError, OSError):

@@ -17,7 +17,7 @@ from swarmp2p.core import round_rules
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contributions import Contribution, describe_shortfall
 from swarmp2p.core.model_slices import aggregator_count_per_slice, shuffle_members, slice_aggregator_at_rank
-from swarmp2p.core.round_rules import best_model
+from swarmp2p.core.round_rules import best_model, count_awaited_members
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase, Status, StopReason, bitmap_of
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.money.contribution_metering import recover_merge_signers
@@ -146,7 +146,7 @@ def _ready_members(state: DashboardState, view: View) -> Bitmap:
 def _current_round_json(state: DashboardState, view: View) -> JsonObject:
     ready = _ready_members(state, view)
     waited = view.wait_for & ~ready if view.phase is Phase.COLLECTING else 0
-    absent = state.manifest.initial_members - view.active.bit_count() if view.round == 1 else 0
+    wait = state.wait.report
     record = state.past.rounds.get(view.round)
     return {
         "number": view.round,
@@ -158,9 +158,10 @@ def _current_round_json(state: DashboardState, view: View) -> JsonObject:
         "threshold": view.threshold,
         "last_update_at": max(record.submitted.values(), default=0) if record is not None else 0,
         "waits_for": [to_hex(member.owner) for member in view.members if waited >> member.index & 1],
-        "not_joined": max(0, absent) if view.phase is Phase.COLLECTING else 0,
-        "missing_members": state.missing_members.phrase,
-        "unused_tickets": state.missing_members.tickets,
+        "not_joined": count_awaited_members(view, state.manifest.config()),
+        "wait": None if wait is None else wait.to_json(),
+        "missing_members": wait.text if wait is not None and state.wait.missing_members else "",
+        "unused_tickets": state.wait.tickets,
         "founders_to_join": [
             state.display_name(founder) for founder in state.manifest.founders if founder not in state.past.people
         ],

@@ -177,7 +177,7 @@ def test_the_unused_ticket_is_named_without_a_running_peer(homes, run):
             async with dashboard.open_chain_state_reader(state) as reader, trio.open_nursery() as nursery:
                 await reader.refresh()
                 nursery.start_soon(dashboard.poll_local_peer_files, state, home, None, home / "swarm.toml")
-                await until(lambda: state.missing_members.count)
+                await until(lambda: state.wait.missing_members)
                 nursery.cancel_scope.cancel()
 
         trio.run(show)

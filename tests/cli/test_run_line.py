@@ -24,17 +24,21 @@ ME, BOB, CAROL, DAVE = (f"0x{digit * 40}" for digit in "1234")
         ({"doing": ("Train",), "trained": 0}, "training 32 batches", "training 32 batches for 60 s"),
         ({"doing": ("Apply",)}, "validating the merged model", "validating the merged model for 60 s"),
         ({"phase": "merging", "doing": ("Merge",)}, "merging", "merging for 60 s"),
-        ({"phase": "merging"}, "waiting for the aggregated model", "waiting 60 s for the aggregated model"),
-        ({}, "waiting for members to join", "waiting 60 s for members to join"),
         (
-            {"waits_for": (ME, BOB), "connected": (BOB,), "trouble": "The chain does not answer. Look at it."},
+            {"phase": "merging", "wait_reason": "the merge by bob"},
+            "waiting for the merge by bob",
+            "waiting 60 s for the merge by bob",
+        ),
+        ({}, "waiting for the next step", "waiting 60 s for the next step"),
+        (
+            {"waits_for": (ME, BOB), "wait_reason": BOB, "trouble": "The chain does not answer. Look at it."},
             "waiting for 0x2222…2222",
             "waiting 60 s for 0x2222…2222 (The chain does not answer)",
         ),
         (
-            {"waits_for": (BOB, CAROL, DAVE), "connected": (BOB,)},
-            "waiting for 0x2222…2222, clinic (not connected) and 1 more",
-            "waiting 60 s for 0x2222…2222, clinic (not connected) and 1 more",
+            {"wait_reason": f"{BOB}, {CAROL} (not connected)"},
+            "waiting for 0x2222…2222, clinic (not connected)",
+            "waiting 60 s for 0x2222…2222, clinic (not connected)",
         ),
         (
             {"waits_for": (ME,), "trouble": "Nobody has the first model. Wait."},

@@ -322,15 +322,15 @@ def test_a_member_that_has_expired_in_unix_time_does_not_delay_the_exit():
     assert act.Finish() in wanted(with_member(stopped(reported=0b0111), 3, expires=int(T0)), peer(), 1)
 
 
-@pytest.mark.parametrize(("connected", "exit_time"), [([address(3)], 260), ([], 200)])
-def test_a_peer_stays_while_a_member_validates_and_then_waits_for_its_report(connected, exit_time):
+@pytest.mark.parametrize(("offline", "exit_time"), [([], 260), ([address(3)], 200)])
+def test_a_peer_stays_while_a_member_validates_and_then_waits_for_its_report(offline, exit_time):
     view = stopped(reported=0b0111)
-    store = peer(max_submission_delay=1000, wait=WaitRecord(1000, WorkPhase.DONE), connected=frozenset(connected))
+    store = peer(max_submission_delay=1000, wait=WaitRecord(1000, WorkPhase.DONE), offline=frozenset(offline))
     record_progress(store, address(3), Progress(3, WorkPhase.VALIDATING, 200), 0)
     for now in (0, 199):
         assert act.Finish() not in wanted(view, store, now)
     wanted(view, store, 200)
-    if connected:
+    if not offline:
         assert wake_times(wanted(view, store, 201)) == [exit_time]
     assert act.Finish() in wanted(view, store, exit_time)
 
@@ -338,5 +338,5 @@ def test_a_peer_stays_while_a_member_validates_and_then_waits_for_its_report(con
 @pytest.mark.parametrize(("served_at", "exit_time"), [(105, 120), (130, 160), (170, 230), (250, 260)])
 def test_a_download_of_the_final_model_may_pause_for_as_long_as_it_has_run(served_at, exit_time):
     view = with_member(stopped(reported=0b0111), 3, status=Status.IDLE)
-    store = peer(stop_seen_at=100, last_served_at=served_at)
+    store = peer(stop_seen_at=100, last_served_at=served_at, offline=frozenset([address(3)]))
     assert wake_times(wanted(view, store, served_at, replace(CONFIG, size=1_600_000))) == [exit_time]

@@ -8,7 +8,19 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.decisions.ending import MIN_FINAL_MODEL_DOWNLOAD_RATE
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.types import Status, ValidationReportFlag
-from tests.core.builders import CONFIG, HEAD, PEER_SETTINGS, T0, a_store, collecting, member, of, stopped, wanted
+from tests.core.builders import (
+    CONFIG,
+    HEAD,
+    PEER_SETTINGS,
+    T0,
+    a_store,
+    address,
+    collecting,
+    member,
+    of,
+    stopped,
+    wanted,
+)
 
 REPORT = ModelValidationReport(HEAD, 1, ValidationReportFlag.HAS_REPORT)
 END = T0 + PEER_SETTINGS.linger
@@ -61,7 +73,7 @@ def test_member_excluded_from_the_last_merge_is_awaited() -> None:
 
 
 def test_expired_members_are_not_awaited_and_idle_ones_only_briefly() -> None:
-    store = a_store(report=REPORT)
+    store = a_store(report=REPORT, offline=frozenset([address(3)]))
     view = stopped(reported=0b0111)
 
     def changed(**change: Any) -> View:
@@ -77,12 +89,12 @@ def test_expired_members_are_not_awaited_and_idle_ones_only_briefly() -> None:
 def test_connected_idle_members_are_awaited_like_active_ones() -> None:
     """They need another source for the final model if their current one disconnects."""
     view = replace(stopped(reported=0b0111), members=tuple(member(i, status=Status.IDLE) for i in range(4)))
-    store = a_store(report=REPORT, connected=frozenset({view.members[3].address}))
+    store = a_store(report=REPORT)
     wanted(view, store, T0)
     assert not of(Finish, wanted(view, store, END - 0.01))
     assert of(Finish, wanted(view, store, END))
-    store.connected = frozenset({view.members[2].address})
-    assert of(Finish, wanted(view, store, T0 + PEER_SETTINGS.linger / 4)), "it has reported"
+    store.offline = frozenset([address(3)])
+    assert of(Finish, wanted(view, store, T0 + PEER_SETTINGS.linger / 4)), "the online ones have reported"
 
 
 def test_peer_lingers_for_members_that_have_not_reported() -> None:

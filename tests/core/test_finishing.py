@@ -4,26 +4,34 @@ from dataclasses import replace
 
 import pytest
 
-from swarmp2p.core.pacing import enough_trainers_submitted, members_still_training
-from tests.core.builders import CONFIG, T0, address, collecting, member
+from swarmp2p.core.finishing import enough_trainers_submitted, members_still_training
+from tests.core.builders import CONFIG, T0, a_store, address, collecting, member
 
 ALL = 0b1111
 
 
 def test_members_count_as_training_unless_finished_in_this_round() -> None:
     view = collecting(4)
-    assert members_still_training(view, CONFIG, {}, T0) == ALL
-    assert members_still_training(view, CONFIG, {address(0): view.round, address(1): view.round - 1}, T0) == 0b1110
-    assert members_still_training(view, CONFIG, {address(i): view.round for i in range(4)}, T0) == 0
+    assert members_still_training(view, a_store(), CONFIG, T0) == ALL
+    assert (
+        members_still_training(
+            view, a_store(finished_rounds={address(0): view.round, address(1): view.round - 1}), CONFIG, T0
+        )
+        == 0b1110
+    )
+    assert (
+        members_still_training(view, a_store(finished_rounds={address(i): view.round for i in range(4)}), CONFIG, T0)
+        == 0
+    )
 
 
 def test_only_current_active_or_voting_members_count_as_training() -> None:
     view = replace(collecting(4), active=0b0001, voters=0b0010)
-    assert members_still_training(view, CONFIG, {}, T0) == 0b0011
+    assert members_still_training(view, a_store(), CONFIG, T0) == 0b0011
     late = replace(view, members=(member(0), member(1, expires=int(T0) - 1)))
-    assert members_still_training(late, CONFIG, {}, T0) == 0b0001
+    assert members_still_training(late, a_store(), CONFIG, T0) == 0b0001
     away = replace(view, sealed_rounds=4, members=(member(0, seq=1), member(1, seq=2)))
-    assert members_still_training(away, CONFIG, {}, T0) == 0b0010, "three rounds without the first one"
+    assert members_still_training(away, a_store(), CONFIG, T0) == 0b0010, "three rounds without the first one"
 
 
 @pytest.mark.parametrize(

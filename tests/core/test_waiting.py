@@ -11,7 +11,8 @@ from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.local_state import PublishedModelUpdate
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.next_peer_actions import decide_peer_actions
-from swarmp2p.core.pacing import is_waiting_for_straggler, record_offline_members, record_progress, working_members
+from swarmp2p.core.pacing import is_waiting_for_straggler, record_progress, working_members
+from swarmp2p.core.presence import record_offline_members
 from swarmp2p.core.progress import Progress, WaitRecord, WorkPhase
 from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.network.messages import decode_progress, encode_cbor_list
@@ -46,10 +47,10 @@ def test_a_frozen_member_counts_as_lost_although_it_is_connected(store):
 
 def test_a_member_without_a_connection_works_only_if_gossip_still_brings_its_notices(store):
     report(store, WorkPhase.TRAINING, 0)
-    record_offline_members(store, [SLOW])
+    record_offline_members(store, {SLOW})
     assert not working_members(VIEW, store, T0 + 3)
     report(store, WorkPhase.TRAINING, 15)
-    record_offline_members(store, [SLOW])
+    record_offline_members(store, {SLOW})
     assert working_members(VIEW, store, T0 + 16)
 
 

@@ -12,11 +12,11 @@ from swarmp2p.core.pacing import (
     is_waiting_for_straggler,
     own_work_phase,
     ready_members,
-    record_offline_members,
     record_progress,
     record_waiting_time,
     working_members,
 )
+from swarmp2p.core.presence import record_offline_members
 from swarmp2p.core.progress import MemberWait, Progress, WaitRecord, WorkPhase, notice_interval
 from swarmp2p.core.types import Status, ValidationReportFlag
 from tests.core.builders import CONFIG, HEAD, MERGED, SEED, a_store, address, collecting, member, merging, stopped
@@ -163,7 +163,7 @@ def test_an_overdue_member_gets_one_more_chance_after_it_was_lost(store):
     store.wait.by_owner[SLOW.owner] = MemberWait(2, 100)
     record_waiting_time(VIEW, store, CONFIG, 10)
     assert is_overdue(store, SLOW, 10)
-    record_offline_members(store, [SLOW.address])
+    record_offline_members(store, {SLOW.address})
     record_waiting_time(VIEW, store, CONFIG, 20)
     assert not is_overdue(store, SLOW, 20)
     store.wait.by_owner[SLOW.owner].seconds = 100

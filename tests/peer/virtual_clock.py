@@ -16,9 +16,8 @@ from swarmp2p.testing.virtual_time import VirtualTime
 LOCAL_TIMERS = [
     "votes.proposals.PROPOSAL_DIRECTORY_POLL_INTERVAL",
     "status.snapshot.STATUS_POLL_INTERVAL",
-    "status.status_text.FIRST_WAIT_REMINDER_DELAY",
     "status.round_log.LOG_MESSAGE_POLL_INTERVAL",
-    "main_loop.CLOCK_JUMP_CHECK_INTERVAL",
+    "main_loop.OBSERVATION_INTERVAL",
     "evaluation.statement_sync.EVALUATION_SYNC_IDLE_POLL_INTERVAL",
 ]
 """The timers with which a peer looks at its own files, clock and log. They play no part in a round."""

@@ -59,7 +59,8 @@ def test_swarms_keep_the_invariants() -> None:
 @pytest.mark.integration
 def test_invariants_hold_if_only_aggregators_fetch_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     """Large swarms work this way."""
-    monkeypatch.setattr("swarmp2p.core.decisions.turns.MAX_PEERS_FOR_FULL_MESH", 0)
+    monkeypatch.setattr("swarmp2p.core.swarm_size.MAX_PEERS_FOR_FULL_MESH", 0)
+    monkeypatch.setattr("swarmp2p.core.swarm_size.MAX_FULLY_CONNECTED_MEMBERS", 0)
     totals = Totals()
     for seed in range(5):
         totals.add(run_simulation_for_seed(seed))

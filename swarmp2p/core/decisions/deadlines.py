@@ -10,6 +10,7 @@ from swarmp2p.core.config import (
 from swarmp2p.core.decisions.timers import current_backoff_attempt
 from swarmp2p.core.decisions.turns import finalization_delay, skipped_members, transaction_stagger_delay, turn_of
 from swarmp2p.core.decisions.updates import holds_joined_draft
+from swarmp2p.core.decisions.waits import lacks_promised_members
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_slices import (
     shuffle_members,
@@ -37,24 +38,9 @@ def decide_round_advance(
     The transaction also names the voters that should become IDLE, because they missed too many rounds or their
     membership has expired.
     """
-    due: float | None = next_round_transition_time(view, config)
+    due = _advance_time(view, store, config, settings, me, now)
     if due is None:
         return []
-    if view.phase is Phase.COLLECTING and should_avoid_suspension(view, config, view.wait_for & ~view.submitted, me):
-        if not holds_joined_draft(view, store, me):
-            return []
-        # This member is slow, or it refuses the roster, which only a new round can change.
-        due = max(due, view.opened_at + config.collect_timeout)
-    due -= store.unix_offset
-    if store.wait.limit and view.phase is Phase.COLLECTING and not view.closed:
-        if store.wait.own_phase in BUSY_PHASES or working_members(view, store, now):
-            return []
-        due = max(due, store.wait.busy_until + config.grace)  # The last member to finish still has to submit.
-    current = store.round
-    if view.phase is Phase.MERGING and current is not None and current.inputs == view.inputs and current.covers:
-        # A round that can be finalized is not aborted until every member has had a turn to finalize it.
-        turns = finalization_delay(view.roster.bit_count() + 1, view, settings)
-        due = max(due, min(current.covered_at.values()) + turns + settings.leader_timeout)
     start = due + transaction_stagger_delay(view, store, settings, me, keccak)
     if now < start:
         return [act.Wake(start)]
@@ -69,6 +55,34 @@ def decide_round_advance(
         )
     )
     return [act.SendAdvance(view.round, idle, attempt), act.Wake(retry_at)]
+
+
+def _advance_time(
+    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float
+) -> float | None:
+    """Return the time from which this member moves the round on, or None if it leaves the round as it is."""
+    deadline = next_round_transition_time(view, config)
+    if deadline is None:
+        return None
+    due = deadline - store.unix_offset
+    if view.phase is Phase.MERGING:
+        current = store.round
+        if current is None or current.inputs != view.inputs or not current.covers:
+            return due
+        # A round that can be finalized is not aborted until every member has had a turn to finalize it.
+        turns = finalization_delay(view.roster.bit_count() + 1, view, settings)
+        return max(due, min(current.covered_at.values()) + turns + settings.leader_timeout)
+    if should_avoid_suspension(view, config, view.wait_for & ~view.submitted, me):
+        if not holds_joined_draft(view, store, me):
+            return None
+        # This member is slow, or it refuses the roster, which only a new round can change.
+        return max(due, view.opened_at + config.collect_timeout - store.unix_offset)
+    if view.closed or not store.wait.limit:
+        return due
+    is_anyone_working = store.wait.own_phase in BUSY_PHASES or working_members(view, store, now)
+    if is_anyone_working or lacks_promised_members(view, store, config, now):
+        return None
+    return max(due, store.wait.busy_until + config.grace)  # The last member to finish still has to submit.
 
 
 def decide_idling_of_offline_members(

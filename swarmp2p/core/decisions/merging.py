@@ -7,7 +7,6 @@ from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import (
-    MAX_FULLY_CONNECTED_MEMBERS,
     Config,
     PeerSettings,
     large_swarm_extra_peer_delay_factor,
@@ -30,15 +29,13 @@ from swarmp2p.core.model_slices import (
     count_recomputations_per_slice,
     shuffle_members,
 )
-from swarmp2p.core.pacing import (
-    failover_timer_start,
-    longest_wait_for_planned_transfers,
-    offline_members,
-)
+from swarmp2p.core.pacing import failover_timer_start, longest_wait_for_planned_transfers
+from swarmp2p.core.presence import offline_members, online_signers
 from swarmp2p.core.round_rules import (
     min_updates_in_merge,
     should_avoid_suspension,
 )
+from swarmp2p.core.swarm_size import is_sparse
 from swarmp2p.core.types import (
     NO_DIGEST,
     Bitmap,
@@ -64,7 +61,8 @@ def decide_aggregation_actions(
 ) -> list[Action]:
     """Return the actions that a member takes while a round's model updates are being aggregated.
 
-    Members without an update in the round only help to finalize it on the chain, unless they are the plan's hub.
+    Members without an update in the round only help to finalize it on the chain, unless they are the plan's hub, or are
+    needed as reserves because too few of the round's own mergers are online.
     """
     current = store.round
     if current is None or not current.matches_view(view):
@@ -92,11 +90,14 @@ class _AggregationActionPlanner:
     current: RoundMergeState
 
     def __post_init__(self) -> None:
-        view, order, current = self.view, self.order, self.current
+        view = self.view
+        order = self.order
+        current = self.current
         self.failed = unusable_model_updates_bitmap(view, current, self.config)
         self.excluded = current.expand_to_groups(self.failed)
-        self.is_sparse = len(order) > MAX_FULLY_CONNECTED_MEMBERS
-        self.position = order.index(self.me.index) if self.me.index in order else len(order)
+        self.is_sparse = is_sparse(view, self.config)
+        self.signers = online_signers(view, self.store, self.now)
+        self.reserves = self.find_reserves()
         scaled_timeout = min(
             self.settings.leader_timeout * large_swarm_extra_peer_delay_factor(len(order) - 1) ** 2,
             self.config.merge_timeout / 8,
@@ -114,25 +115,40 @@ class _AggregationActionPlanner:
         ]
         """For each slice, the digest that at least q members claim, or None."""
 
+    def find_reserves(self) -> Bitmap:
+        """Return the members without an update that take the place of mergers, or 0 if the round has enough of its own.
+
+        The contract accepts any member's signature. Without reserves, a round whose authors were switched off after
+        submitting could be neither merged nor aborted until `merge_timeout`.
+        """
+        offline = offline_members(self.view, self.store)
+        mergers = bitmap_of(self.plan.lines[0]) if self.plan.lines else 0
+        return self.signers & ~self.view.roster if (mergers & ~offline).bit_count() < self.config.q else 0
+
     def actions(self) -> list[Action]:
         wanted = [*self.exchange_messages(), *self.finalize_round()]
-        if self.position < len(self.order):
+        if (self.view.roster | self.reserves) >> self.me.index & 1:
             wanted += [*self.check_updates(), *self.raise_objections()]
-            included = self.view.submitted & ~self.excluded
-            if included.bit_count() < min_updates_in_merge(self.view.roster.bit_count()):
-                wanted += self.attest_abort()
+            if self.has_enough_updates():
+                wanted += [*self.work_on_slices(self.view.submitted & ~self.excluded), *self.attest()]
             else:
-                wanted += [*self.work_on_slices(included), *self.attest()]
-        if self.me.index == self.plan.helper:
-            wanted += self.help_with_slices()
+                wanted += self.attest_abort()
+        if self.me.index == self.plan.helper and self.has_enough_updates():
+            # A helper merges every slice, even a claimed one, because the others stream it.
+            wanted += merge_whole_model(self.current, self.excluded)
         return wanted
 
-    def help_with_slices(self) -> list[Action]:
-        """Return the actions with which a helper merges every slice, even a claimed one, because the others stream it."""
+    def has_enough_updates(self) -> bool:
+        """Return whether the round is merged without the excluded updates, as opposed to aborted."""
         view = self.view
-        if (view.submitted & ~self.excluded).bit_count() < min_updates_in_merge(view.roster.bit_count()):
-            return []
-        return merge_whole_model(self.current, self.excluded)
+        included = (view.submitted & ~self.excluded).bit_count()
+        if included < min_updates_in_merge(view.roster.bit_count()):
+            return False
+        # The contract would accept one update of two. If only reserves can complete such a round, repeating it is
+        # better, because the next one has their updates too.
+        unavailable = self.failed & self.current.objected_members(UpdateObjectionReason.UNAVAILABLE)
+        needs_reserves = (view.roster & ~unavailable).bit_count() < self.config.q
+        return included >= self.config.min_updates or not needs_reserves
 
     def exchange_messages(self) -> list[Action]:
         """Return the actions that recover lost messages: repeat this peer's own, and occasionally ask for the others'."""
@@ -164,12 +180,11 @@ class _AggregationActionPlanner:
         probes_updates = (not self.is_sparse and self.plan.hub is None) or any(
             self.duty(*slice_and_count)[0] for slice_and_count in enumerate(self.coverage())
         )
-        unlisted = (
-            ~self.with_leaf_list if probes_updates else ~self.with_leaf_list & bitmap_of(self.current.failing_since)
-        )
-        for index in iter_bits(
-            self.view.roster & ~self.failed & (unlisted | self.current.objected_members(UpdateObjectionReason.INVALID))
-        ):
+        unlisted = ~self.with_leaf_list
+        if not probes_updates:  # A download that has failed is still retried, so that the failure can be cleared.
+            unlisted &= bitmap_of(self.current.failing_since)
+        disputed = self.current.objected_members(UpdateObjectionReason.INVALID)
+        for index in iter_bits(self.view.roster & ~self.failed & (unlisted | disputed)):
             member = self.view.member_at(index)
             if member is None:
                 continue
@@ -190,7 +205,8 @@ class _AggregationActionPlanner:
             if index == self.me.index or ("objection", index, UpdateObjectionReason.UNAVAILABLE) in self.own_messages:
                 continue
             due = since + self.settings.fetch_timeout
-            if self.is_sparse and not offline_members(self.view, self.store) >> index & 1:
+            is_author_offline = offline_members(self.view, self.store) >> index & 1
+            if self.is_sparse and not is_author_offline:
                 # The request may be queuing at the hub or the relay, which is not the author's fault.
                 due = max(due, self.current.seal_seen_at + longest_wait_for_planned_transfers(self.config))
             if self.now < due:
@@ -241,8 +257,8 @@ class _AggregationActionPlanner:
     def work_on_slices(self, included: Bitmap) -> list[Action]:
         """Return the actions that merge and sign the model slices assigned to this peer, and download the other slices."""
         wanted: list[Action] = []
-        ready = not included & ~self.with_leaf_list
-        stuck = any(included >> index & 1 for index in self.current.failing_since)
+        has_leaf_lists = not included & ~self.with_leaf_list
+        can_merge = has_leaf_lists and not included & bitmap_of(self.current.failing_since)
         duties = [self.duty(*slice_and_count) for slice_and_count in enumerate(self.coverage())]
         postponed = self.postponed_slices([slice_ for slice_, (on_duty, _) in enumerate(duties) if on_duty])
         for slice_ in range(self.view.k):
@@ -253,12 +269,12 @@ class _AggregationActionPlanner:
                     wanted.append(act.Sign(body))
                 continue
             on_duty, widens_at = (False, None) if slice_ in postponed else duties[slice_]
-            if on_duty and ready:
+            if on_duty and has_leaf_lists:
                 initially_assigned = (self.rank(slice_) or 0) < self.config.q
                 wanted.append(act.Merge(self.view.round, self.view.inputs, self.excluded, slice_, initially_assigned))
             elif not on_duty and widens_at is not None:
                 wanted.append(act.Wake(widens_at))
-            if (on_duty or self.me.index == self.plan.helper) and ready and not stuck:
+            if (on_duty or self.me.index == self.plan.helper) and can_merge:
                 continue
             # A member that is on duty for a slice but cannot merge it yet fetches the others' result meanwhile. Without
             # that leaf list, it could not attest the slices that it did merge.
@@ -301,7 +317,8 @@ class _AggregationActionPlanner:
         slice). Once it has one, the same happens again while it lacks a quorum of attestations (signatures on the whole
         merged model). See docs/reference/protocol.md, section 5.
         """
-        rank, q = self.rank(slice_), self.config.q
+        rank = self.rank(slice_)
+        q = self.config.q
         if rank is None:
             return False, None
         if self.quorum_digests[slice_] is None:
@@ -318,15 +335,21 @@ class _AggregationActionPlanner:
         doublings, next_doubling_at = count_elapsed_intervals(since, self.leader_timeout, self.now)
         # Once a quorum has claimed the slice, a member that is still merging it stops. It resumes if their attestations
         # do not arrive.
-        if rank < aggregator_count_per_slice(q, doublings, len(self.order)) and (
-            doublings or self.quorum_digests[slice_] is None
-        ):
+        is_needed = doublings or self.quorum_digests[slice_] is None
+        line_length = len(self.order) + self.reserves.bit_count()
+        if is_needed and rank < aggregator_count_per_slice(q, doublings, line_length):
             return True, None
         return False, next_doubling_at
 
     def rank(self, slice_: int) -> int | None:
-        """Return this member's place in the line for a slice, without offline members, or None if it only trains."""
-        return self.plan.rank(self.me.index, slice_, self.skipped) if self.settings.merge else None
+        """Return this member's place in the line for a slice, without offline members, or None if it does not merge."""
+        if not self.settings.merge:
+            return None
+        if not self.reserves >> self.me.index & 1:
+            return self.plan.rank(self.me.index, slice_, self.skipped)
+        # Reserves line up by index, behind the round's own mergers that are still online.
+        earlier_reserves = self.reserves & (1 << self.me.index) - 1
+        return (bitmap_of(self.plan.lines[slice_]) & self.signers | earlier_reserves).bit_count()
 
     def attest(self) -> list[Action]:
         """Return the action that computes the merged model's root digest or signs it (an attestation), if either is

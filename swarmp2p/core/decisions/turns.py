@@ -2,7 +2,6 @@
 
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import (
-    MAX_PEERS_FOR_FULL_MESH,
     PeerSettings,
     large_swarm_extra_peer_delay_factor,
 )
@@ -10,9 +9,8 @@ from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_slices import (
     shuffle_members,
 )
-from swarmp2p.core.pacing import (
-    offline_members,
-)
+from swarmp2p.core.presence import offline_members
+from swarmp2p.core.swarm_size import is_large
 from swarmp2p.core.types import (
     Bitmap,
     Keccak,
@@ -29,7 +27,8 @@ def skipped_members(view: View, store: LocalState) -> Bitmap:
     Duplicated work would make either worse.
     """
     offline = offline_members(view, store)
-    return offline if 2 * offline.bit_count() < len(view.members) <= MAX_PEERS_FOR_FULL_MESH + 1 else 0
+    are_most_online = 2 * offline.bit_count() < len(view.members)
+    return offline if are_most_online and not is_large(view) else 0
 
 
 def turn_of(me: Member, order: tuple[int, ...], skipped: Bitmap) -> int:

@@ -10,9 +10,19 @@ from typing import Any
 import trio
 
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
-from swarmp2p.control.terms.roster_facts import CONTINUE, STOP, UNBOUND, Completion, Fact, Renewal, VoteOrder
+from swarmp2p.control.terms.roster_facts import (
+    CONTINUE,
+    STOP,
+    UNBOUND,
+    Completion,
+    Fact,
+    Renewal,
+    Revocation,
+    VoteOrder,
+)
 from swarmp2p.core.chain_view import Member
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.core.presence import has_left
 from swarmp2p.core.types import Address, Phase, Status
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.founder_records import FounderRecords
@@ -21,6 +31,7 @@ from swarmp2p.peer.hosting.membership_report import list_orders
 from swarmp2p.peer.hosting.more_rounds import MoreRounds
 from swarmp2p.peer.hosting.orders import ORDERS_PROTOCOL_ID, RETRY_DELAY
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
+from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.status.status_text import LogReminderSchedule
 
 _log = logging.getLogger(__name__)
@@ -78,6 +89,7 @@ class FounderDuties:
         """Return the seconds until the next attempt."""
         try:
             await self._note_new_members()
+            await self._note_withdrawn_places()
             await self._more_rounds.continue_if_due()
             if facts := [*self._find_renewals(), *await self._follow_expulsions(), *await self._follow_order()]:
                 await trio.to_thread.run_sync(self._records.sign, *facts)
@@ -96,6 +108,24 @@ class FounderDuties:
             for key in (enrolled - (self._enrolled or enrolled) - roster.revoked) & roster.names.keys():
                 self._report(f"{roster.names[key]} has joined the swarm.")
             self._enrolled = enrolled
+
+    async def _note_withdrawn_places(self) -> None:
+        """Let the first round start without the members whose tickets are revoked, unless others can take their places.
+
+        Only the founder knows the unused tickets. One member is enough to move the round on.
+        """
+        ctx = self._ctx
+        view = ctx.view
+        revoked_names = {revocation.name for revocation in ctx.site.roster.current.facts(Revocation)}
+        if view.round != 1 or not revoked_names:
+            return
+        awaited = await trio.to_thread.run_sync(unused_ticket_names, ctx.site.home.path, view, ctx.site.roster)
+        now = ctx.monotonic_time()
+        present = sum(not (member.is_observer or has_left(ctx.store, member, now)) for member in view.members)
+        withdrawn = max(0, min(len(revoked_names), ctx.config.initial_members - present - len(awaited)))
+        if withdrawn != ctx.store.withdrawn_places:
+            ctx.store.withdrawn_places = withdrawn
+            ctx.notify_change()
 
     def _find_renewals(self) -> Iterator[Fact]:
         ctx, roster = self._ctx, self._ctx.site.roster.current

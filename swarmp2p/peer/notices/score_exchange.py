@@ -6,21 +6,20 @@ says no more than best so far, better, unchanged or worse.
 """
 
 import logging
-
-import trio
+import math
 
 from swarmp2p import timeouts
 from swarmp2p.core.best_model import ScoreComparison, VotingRule, find_outlier
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.model_votes import (
-    SCORE_TIMEOUT,
-    awaited_comparisons,
     cast_vote,
     is_current_comparison,
     should_send_comparison,
     usable_comparisons,
 )
+from swarmp2p.core.progress import SCORE_TIMEOUT
 from swarmp2p.core.types import Address, ValidationReportFlag
+from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_score_comparison
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
@@ -40,6 +39,7 @@ class ScoreExchange:
         self._ctx = context
         self._delivery = delivery
         self._last_sent: ScoreComparison | None = None
+        self._resent_at = -math.inf
         self._has_warned = False
         # A custom control layer need not say how its swarm was founded.
         was_founded_strict = getattr(context.contract, "has_strict_votes", False)
@@ -68,7 +68,10 @@ class ScoreExchange:
         view = self._ctx.view
         store = self._ctx.store
         own = ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight), loss)
-        self._record(store.me, self._rule.disclose(own, is_record=is_record))
+        disclosed = self._rule.disclose(own, is_record=is_record)
+        store.needs_scores = not self._rule.follows_own_score(disclosed)
+        store.wait.score_timeout = timeouts.adapt(SCORE_TIMEOUT)
+        self._record(store.me, disclosed)
 
     def _record(self, author: Address, comparison: ScoreComparison) -> None:
         store = self._ctx.store
@@ -83,19 +86,21 @@ class ScoreExchange:
             self._last_sent = own
             self._delivery.send(SCORES_TOPIC, encode_score_comparison(own))
 
-    async def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
-        """Wait briefly for the others' comparisons, and return the `flags` of this member's report with its vote."""
+    def refresh(self) -> None:
+        """Send this member's comparison again if its vote has been waiting for those of the others."""
+        pending = self._ctx.store.submission
+        if pending is None or pending.hold is None or pending.hold.reason is not WaitReason.SCORES:
+            return
+        now = self._ctx.monotonic_time()
+        if now >= max(self._resent_at, pending.held_since[WaitReason.SCORES]) + timeouts.adapt(RESEND_INTERVAL):
+            self._resent_at = now
+            self._send()
+
+    def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
+        """Return the `flags` of this member's report with its vote, from the comparisons that have arrived."""
         ctx = self._ctx
-        own = ctx.store.comparisons.get(ctx.store.me)
-        if own is not None and self._rule.follows_own_score(own):
+        if not ctx.store.needs_scores:
             return flags
-        with trio.move_on_after(timeouts.adapt(SCORE_TIMEOUT)):
-            while flags and awaited_comparisons(ctx.view, ctx.store):
-                with trio.move_on_after(timeouts.adapt(RESEND_INTERVAL)) as interval:
-                    await ctx.wait_for_change()
-                if interval.cancelled_caught:
-                    self._send()
-                    ctx.notify_change()  # The main loop then checks which members are offline.
         if not self._has_warned and find_outlier(usable_comparisons(ctx.view, ctx.store)) == ctx.store.me:
             self._has_warned = True
             _log.warning("%s", describe_outlier("this member's validation data", ctx.manifest.metric))

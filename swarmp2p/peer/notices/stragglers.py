@@ -2,7 +2,7 @@
 
 The contract has one grace period for both, which starts when enough updates are submitted. That period is therefore short,
 and members delay their submissions while another one is working. This module exchanges the messages from which
-`core.pacing` decides that (docs/reference/protocol.md, section 4).
+`core.decisions.holds` decides that (docs/reference/protocol.md, section 4).
 """
 
 import math
@@ -10,15 +10,12 @@ import math
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.core.actions import SendUpdate
 from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.local_state import PendingSubmission
 from swarmp2p.core.messages import Hint
-from swarmp2p.core.pacing import (
-    is_waiting_for_straggler,
-    record_offline_members,
-    record_progress,
-    working_members,
-)
+from swarmp2p.core.pacing import record_progress, working_members
 from swarmp2p.core.progress import (
     BUSY_PHASES,
     NOTICE_INTERVAL,
@@ -40,8 +37,6 @@ from swarmp2p.peer.status.work_timer import WorkTimer
 
 UPDATE_READY_TOPIC = "ready"
 PROGRESS_TOPIC = "progress"
-OFFLINE_AFTER = 2.0
-"""Seconds without a connection after which a member counts as offline. A dropped connection is redialed sooner."""
 CHECK_INTERVAL = 1.0
 """Seconds between two checks of the connections while this member waits for another."""
 NOTABLE_WORK_SECONDS = 2
@@ -49,14 +44,16 @@ NOTABLE_WORK_SECONDS = 2
 
 
 class StragglerTracker:
-    """The service that learns which members are offline, working or ready, and tells them about this one."""
+    """The service that learns which members are working or ready, and tells them about this one."""
 
     def __init__(self, context: Context, delivery: MessageDelivery, timer: WorkTimer) -> None:
         self._ctx = context
         self._delivery = delivery
         self._timer = timer
-        self._disconnected_at: dict[Address, float] = {}
-        self._checked_at = -math.inf
+        self._missing: frozenset[Address] = frozenset()
+        self._hinted: PendingSubmission | None = None
+        self._next_hint_at = math.inf
+        self._hint_interval = 0.0
         self._sent: Progress | None = None
         self._sent_at = -math.inf
         self._working = 0
@@ -102,38 +99,44 @@ class StragglerTracker:
             ctx.notify_change()
 
     def refresh(self) -> float:
-        """Check the connections and send a notice if one is due. It is cheap enough to call before each decision.
+        """Send the notices that are due. It is cheap enough to call before each decision.
 
         Returns:
             The seconds until the next call is needed, unless the peer's state changes first.
         """
         ctx = self._ctx
-        previous_phase = ctx.store.wait.own_phase
+        wait = ctx.store.wait
+        was_busy = wait.own_phase in BUSY_PHASES
         self._timer.update()
-        if ctx.store.wait.limit and (previous_phase in BUSY_PHASES) != (ctx.store.wait.own_phase in BUSY_PHASES):
+        is_busy = wait.own_phase in BUSY_PHASES
+        if wait.limit and was_busy != is_busy:
             ctx.notify_change()
-        self._check_connections()
         if not ctx.store.max_submission_delay:
             return math.inf
         self._notify_if_working_members_changed()
-        delay = self._announce_progress() if ctx.store.wait.limit else math.inf
-        phase = ctx.store.wait.own_phase
-        is_resting = phase is WorkPhase.UNAVAILABLE and ctx.activity.is_idle
-        is_waiting = self._working and phase not in BUSY_PHASES and not is_resting
+        self._announce_readiness()
+        delay = self._announce_progress() if wait.limit else math.inf
+        # A notice expires without any event, so a peer that waits for working members has to look.
+        is_resting = wait.own_phase is WorkPhase.UNAVAILABLE and ctx.activity.is_idle
+        is_waiting = self._working and not is_busy and not is_resting
         return min(delay, timeouts.adapt(CHECK_INTERVAL)) if is_waiting else delay
 
-    def _check_connections(self) -> None:
+    def _announce_readiness(self) -> None:
+        """Say that this member's update is ready, and repeat that ever more rarely while it is held back."""
         ctx = self._ctx
-        now = trio.current_time()
-        if now < self._checked_at + OFFLINE_AFTER / 8:
+        pending = ctx.store.submission
+        if pending is None or not isinstance(pending.action, SendUpdate) or ctx.view.closed:
             return
-        self._checked_at = now
-        missing = {member.address for member in ctx.view.members} - ctx.online_members() - {ctx.store.me}
-        if self._disconnected_at.keys() - missing and not ctx.is_large_swarm:
-            self._sent = None  # A member that has just connected knows nothing about this one.
-        self._disconnected_at = {address: self._disconnected_at.get(address, now) for address in missing}
-        cutoff = now - timeouts.adapt(OFFLINE_AFTER)
-        record_offline_members(ctx.store, (address for address, at in self._disconnected_at.items() if at <= cutoff))
+        now = ctx.monotonic_time()
+        if pending is not self._hinted:
+            self._hinted = pending
+            self._hint_interval = timeouts.adapt(NOTICE_INTERVAL if ctx.is_large_swarm else CHECK_INTERVAL)
+        elif pending.hold is not None and now >= self._next_hint_at:
+            self._hint_interval *= 2
+        else:
+            return
+        self._next_hint_at = now + self._hint_interval
+        self._delivery.send(UPDATE_READY_TOPIC, encode_change_notification(Hint(ctx.view.round)))
 
     def _announce_progress(self) -> float:
         """Send a notice if one is due, and return the seconds until the next one may be."""
@@ -141,6 +144,10 @@ class StragglerTracker:
         me = ctx.view.member(ctx.store.me)
         if me is None or me.is_observer:
             return math.inf
+        missing = frozenset(ctx.store.missing_since)
+        if self._missing - missing and not ctx.is_large_swarm:
+            self._sent = None  # A member that has just connected knows nothing about this one.
+        self._missing = missing
         now = ctx.monotonic_time()
         shortest = timeouts.adapt(NOTICE_INTERVAL) * large_swarm_extra_peer_delay_factor(len(ctx.view.members) - 1)
         interval = notice_interval(now - self._timer.stage_started_at, shortest)
@@ -170,23 +177,3 @@ class StragglerTracker:
             return True
         is_notable = sum(notice.seconds.values()) >= NOTABLE_WORK_SECONDS or ctx.view.phase is Phase.STOPPED
         return is_notable and not ctx.is_large_swarm
-
-    async def delay_submission(self) -> None:
-        """Announce that this member's update is ready, and wait while another member is still working."""
-        ctx = self._ctx
-        if not ctx.store.max_submission_delay:
-            return None
-        message = encode_change_notification(Hint(ctx.view.round))
-        self._on_ready(ctx.store.me, message)
-        resend_after = timeouts.adapt(NOTICE_INTERVAL if ctx.is_large_swarm else CHECK_INTERVAL)
-        while True:
-            self._delivery.send(UPDATE_READY_TOPIC, message)
-            with trio.move_on_after(resend_after):
-                return await self.wait_for_stragglers()
-            resend_after *= 2
-
-    async def wait_for_stragglers(self) -> None:
-        """Wait until this member may submit its update, or its report on the final model."""
-        ctx = self._ctx
-        while is_waiting_for_straggler(ctx.view, ctx.store, ctx.monotonic_time()):
-            await ctx.wait_for_change()

@@ -38,11 +38,9 @@ from swarmp2p.peer.chain.chain_watcher import verified_member_owners
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.masking_partners import keep_masking_partners, read_masking_partners
 from swarmp2p.peer.state.model_files import ScratchFiles
-from swarmp2p.peer.status.status_text import LogReminderSchedule, list_first_names
 
 _log = logging.getLogger(__name__)
 
-PARTNER_POLL_INTERVAL = 1.0
 FALLBACK_X25519_SHARED_SECRET = bytes(32)
 """The substitute for the X25519 shared secret with an invalid public key. That key's owner corrupts the round."""
 
@@ -77,7 +75,10 @@ class SecureAggregationMasker:
         """Keep the unnamed file `weights` as the draft: the trained update that awaits masking for secure aggregation.
         The caller still closes its own handle.
         """
+        ctx = self._ctx
         await trio.lowlevel.checkpoint()
+        partners = read_masking_partners(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
+        ctx.store.masking_partners = frozenset(partners)
         file = os.fdopen(os.dup(weights.fileno()), "rb")
         exclude_descriptor_from_forks(file.fileno())
         key = X25519PrivateKey.generate()
@@ -98,37 +99,6 @@ class SecureAggregationMasker:
         self._ctx.record_outcome(peer_action_outcomes.record_unmasked_trained_weights, self._ctx.store, None)
         if held is not None:
             held.weights.close()
-
-    async def wait_for_partners(self) -> None:
-        """Join no round that could close without one of the `masking_partners`. Refusing to mask would suspend members."""
-        ctx = self._ctx
-        if (
-            not ctx.config.mask_group
-            or sum(not each.is_observer for each in ctx.view.members) <= ctx.config.min_updates
-        ):
-            return
-        partners = read_masking_partners(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
-        reminders = LogReminderSchedule()
-        while absent := partners - self._find_expected_owners():
-            me = ctx.view.member(ctx.store.me)
-            if me is None or not ctx.view.wait_for >> me.index & 1:  # The others wait for this member to go first.
-                return
-            if reminders.check(absent, trio.current_time()):
-                names = ctx.hooks.member_names()
-                listed = list_first_names([ctx.name_of(owner, names) for owner in sorted(absent)])
-                _log.warning("Training waits for %s, because secure aggregation needs every site", listed)
-            with trio.move_on_after(PARTNER_POLL_INTERVAL):
-                await ctx.wait_for_new_view()
-
-    def _find_expected_owners(self) -> set[Address]:
-        """Return the owners of the members that have joined the round, or that are online and waited for."""
-        view = self._ctx.view
-        connected = self._ctx.online_members()
-        return {
-            member.owner
-            for member in view.members
-            if view.submitted >> member.index & 1 or (view.wait_for >> member.index & 1 and member.address in connected)
-        }
 
     async def mask(self, action: MaskDraft) -> None:
         """Add secure aggregation masks to the trained weights (the draft) once the round's participants are fixed, and

@@ -18,7 +18,7 @@ from swarmp2p.core.local_state import LocalState, RoundMergeState
 from swarmp2p.core.progress import WorkPhase
 from swarmp2p.core.types import Bitmap, Phase, UpdateObjectionReason, bitmap_of
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.status.status_text import describe_lack_of_mergers, format_members
+from swarmp2p.peer.status.status_text import format_members
 from swarmp2p.peer.status.work_timer import WorkTimer
 
 _log = logging.getLogger(__name__)
@@ -248,13 +248,6 @@ def _members_objecting_to_update(
     return bitmap_of(member.index for member in members if member is not None)
 
 
-def lack_of_mergers_message(ctx: Context) -> str | None:
-    """Return an error message if too many of the round's members only train, or else None."""
-    if ctx.view.phase is not Phase.MERGING or not ctx.store.capacities:
-        return None
-    return describe_lack_of_mergers(ctx.view, ctx.plan.merge_plan()) or None
-
-
 async def log_round_outcomes(
     context: Context, current_error: Callable[[], SwarmError | None], timer: WorkTimer
 ) -> None:
@@ -263,12 +256,8 @@ async def log_round_outcomes(
     `current_error` returns the unresolved error of the peer's latest action, if any.
     """
     ctx, rounds, expiry, missed_rounds = context, RoundSummarizer(), MembershipExpiryReminder(), MissedRoundTracker()
-    last_lack_of_mergers = None
     while True:
         error = current_error()
-        if (lack_of_mergers := lack_of_mergers_message(ctx)) not in (None, last_lack_of_mergers):
-            last_lack_of_mergers = lack_of_mergers
-            _log.warning("%s", lack_of_mergers)
         if summary := rounds.check(ctx.view, ctx.store, str(error or "")):
             _log.log(logging.WARNING if rounds.should_warn else logging.INFO, "%s", summary)
         warnings = [expiry.check(ctx.view.member(ctx.store.me), ctx.clock())]

@@ -3,7 +3,7 @@
 import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import fields, replace
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -15,16 +15,16 @@ from swarmp2p.core.actions import Action
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import RoundMergeState
 from swarmp2p.core.messages import Attestation, Claim
-from swarmp2p.core.pacing import ready_members, training_start_time
-from swarmp2p.core.progress import BUSY_PHASES
+from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.round_rules import best_model, count_awaited_members
 from swarmp2p.core.types import Address, Phase, iter_bits
+from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
 from swarmp2p.peer.status.member_versions import MemberVersions
 from swarmp2p.peer.status.pace import phases_of_members
-from swarmp2p.peer.status.round_log import lack_of_mergers_message, membership_expiry_message
+from swarmp2p.peer.status.round_log import membership_expiry_message
 from swarmp2p.peer.status.round_times import RoundTimes
 from swarmp2p.peer.status.status_file import (
     STATUS_FILE_HEARTBEAT_INTERVAL,
@@ -33,7 +33,8 @@ from swarmp2p.peer.status.status_file import (
     wait_for_fresh_status,
     write_status_file,
 )
-from swarmp2p.peer.status.status_text import describe_awaited_members, list_first_names
+from swarmp2p.peer.status.wait_log import report_current_wait
+from swarmp2p.peer.status.wait_report import WaitReport
 
 
 def latest_global_model_cid(context: Context) -> CID:
@@ -67,6 +68,7 @@ def build_status(
     waiting = view.wait_for & ~ready_members(view, ctx.store) if view.phase is Phase.COLLECTING else 0
     members = {m.index: m.address for m in view.members}
     network = ctx.host.status()
+    wait = report_current_wait(ctx, unused_tickets)
     return Status(
         round=view.round,
         phase=view.phase.name.lower(),
@@ -80,7 +82,7 @@ def build_status(
             for t in network.targets
             if not t.connected
         ),
-        trouble=_current_peer_error_message(ctx, last_error),
+        trouble=_current_peer_error_message(ctx, last_error, wait),
         merged_rounds=view.merged_rounds,
         max_rounds=view.max_rounds,
         trained=ctx.site.learner.progress(),
@@ -95,7 +97,7 @@ def build_status(
         ),
         unused_tickets=tuple(unused_tickets),
         round_seconds=None if last_round is None else last_round.to_dict(),
-        wait_reason=describe_wait(ctx, unused_tickets) or None,
+        wait_reason=None if wait is None else wait.text,
         pending_orders=tuple(pending_orders),
         pace_setter=pace_setter,
     )
@@ -108,28 +110,21 @@ def _members_with_known_path(ctx: Context) -> frozenset[Address]:
     }
 
 
-def describe_wait(ctx: Context, tickets: Sequence[str]) -> str:
-    """Describe whom the round waits for, or return "" if it waits for nobody, for the pace or for this member's training."""
-    if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
-        return ""  # Members that are off or have no new data are normal in such a swarm.
-    busy = {address: phase for address, phase in phases_of_members(ctx).items() if phase in BUSY_PHASES}
-    if busy and ctx.store.me not in busy and not count_awaited_members(ctx.view, ctx.config):
-        names = ctx.hooks.member_names()
-        return list_first_names([f"{ctx.name_of(key, names)} ({phase.name.lower()})" for key, phase in busy.items()])
-    ready = ready_members(ctx.view, ctx.store)  # They may be delaying their submissions, but are not the cause.
-    view = replace(ctx.view, submitted=ready, count=ready.bit_count())
-    connected = ctx.online_members()
-    return describe_awaited_members(view, ctx.config, ctx.store.me, connected, tickets, trains=ctx.may_train)
-
-
-def _current_peer_error_message(ctx: Context, last_error: SwarmError | None) -> str | None:
+def _current_peer_error_message(ctx: Context, last_error: SwarmError | None, wait: WaitReport | None) -> str | None:
     expiry_message = membership_expiry_message(ctx.view.member(ctx.store.me), ctx.clock())
     return (
         expiry_message
         or ctx.experiment.describe_approval_limit()
-        or lack_of_mergers_message(ctx)
+        or _describe_lack_of_mergers(ctx, wait)
         or (str(last_error) if last_error else None)
     )
+
+
+def _describe_lack_of_mergers(ctx: Context, wait: WaitReport | None) -> str | None:
+    """Return an error message if too many of the round's members only train, or else None."""
+    if wait is None or wait.reason != WaitReason.MERGERS.value:
+        return None
+    return f"Round {ctx.view.round} is waiting for {wait.text}. {wait.hint}"
 
 
 def status_to_json(status: Status, contract: Address, me: Address, round_: RoundMergeState | None) -> dict[str, Any]:
@@ -170,12 +165,15 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
     versions = MemberVersions(context.host)
 
     def snapshot(privacy: Mapping[str, Any] | None) -> dict[str, Any]:
+        current = status()
+        wait = report_current_wait(context, current.unused_tickets)
         extra: dict[str, Any] = {
+            "wait": None if wait is None else wait.to_json(),
             "metrics": dict(context.site.learner.metrics),
             "privacy": privacy,
             "listens": context.host.multiaddrs(),
             "versions": versions.to_json(),
-            "lack_of_mergers": lack_of_mergers_message(context),
+            "lack_of_mergers": _describe_lack_of_mergers(context, wait),
             "work": {f"0x{address.hex()}": phase.name.lower() for address, phase in phases_of_members(context).items()},
         }
         if context.view.phase is Phase.MERGING:
@@ -189,7 +187,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
             extra["dialled_by"] = [
                 f"0x{member.hex()}" for member in filter(context.tls.host.can_dial_us, context.host.connected())
             ]
-        return status_to_json(status(), contract, me, context.store.round) | extra
+        return status_to_json(current, contract, me, context.store.round) | extra
 
     last_text, heartbeat_at = "", -math.inf
     try:

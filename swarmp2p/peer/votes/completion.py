@@ -12,13 +12,12 @@ import math
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.control.terms.ballot import Ballot, create_vote_proposal, votes_needed
+from swarmp2p.control.terms.ballot import Ballot, create_vote_proposal
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.finishing import has_finished_training, may_stop, members_still_training
 from swarmp2p.core.messages import Hint
-from swarmp2p.core.pacing import enough_trainers_submitted, members_still_training, training_start_time
-from swarmp2p.core.round_rules import count_awaited_members
-from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Phase, ValidationReportFlag, VoteKind, bitmap_of, iter_bits
+from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Phase, ValidationReportFlag, VoteKind, bitmap_of
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
@@ -30,12 +29,8 @@ TRAINING_FINISHED_TOPIC = "finished"
 SECONDS_PER_HOUR = 3600
 FINISHED_MESSAGE_RESEND_INTERVAL = 5.0
 """Seconds after which a "finished" message is sent again to the members that lack it, unless the peer is idle."""
-DEADLINE_CHECK_INTERVAL = 1.0
-"""Seconds between checks of whether a waiting period has expired."""
 EXIT_GRACE_PERIOD = 1.0
 """Seconds that this member waits before it may exit, so that the others learn that it has the final model."""
-VOTE_TO_STOP_TRAINING_TIMEOUT = 10.0
-"""Seconds allowed for the vote to stop. During this time, no round is started that would change nothing."""
 
 _log = logging.getLogger(__name__)
 
@@ -50,8 +45,7 @@ class TrainingCompletionTracker:
         self._delivery = delivery
         self._proposals = proposals
         self._roles = roles
-        self._finished_rounds: dict[Address, int] = {}
-        """The latest round for which each member, including this one, announced that it has finished."""
+        self._finished_rounds = context.store.finished_rounds
         self._announced_at = 0.0
         self._has_final_model_since = math.inf
         """The trio time at which this member first announced that it has the final model."""
@@ -103,7 +97,7 @@ class TrainingCompletionTracker:
         """Tell the other members that this one has the final model, unless its validation report on that model already
         shows that.
 
-        Also record which members have announced the final model and which are connected.
+        Also record which members have announced the final model.
 
         Returns:
             The seconds until the next check.
@@ -117,24 +111,13 @@ class TrainingCompletionTracker:
         announced = {address for address, round_ in self._finished_rounds.items() if round_ == view.round + 1}
         holders = announced if now >= may_exit_at else announced - {ctx.store.me}
         hold_state = view.head, bitmap_of(member.index for member in view.members if member.address in holders)
-        connected = ctx.online_members()
-        if (ctx.store.final_head_holders, ctx.store.connected) != (hold_state, connected):
-            ctx.store.final_head_holders, ctx.store.connected = hold_state, connected
+        if ctx.store.final_head_holders != hold_state:
+            ctx.store.final_head_holders = hold_state
             ctx.notify_change()
         return may_exit_at - now if now < may_exit_at < math.inf else FINISHED_MESSAGE_RESEND_INTERVAL
 
     def _has_finished(self) -> bool:
-        """Return whether this member's learner has finished training. A member without a learner is only absent."""
-        view, store = self._ctx.view, self._ctx.store
-        own_update = store.draft or store.update
-        is_untrained = own_update is not None and not own_update.trained and own_update.base == view.head
-        return is_untrained and self._may_stop()
-
-    def _may_stop(self) -> bool:
-        """Return whether the swarm has a merged model, or never will because untrained updates are not masked."""
-        view, config = self._ctx.view, self._ctx.config
-        is_complete_masked_swarm = config.mask_group != 0 and not count_awaited_members(view, config)
-        return view.phase is not Phase.STOPPED and (view.merged_rounds > 0 or is_complete_masked_swarm)
+        return has_finished_training(self._ctx.view, self._ctx.store, self._ctx.config)
 
     def _is_training_over(self) -> bool:
         """Return whether no member trains any more or, with secure aggregation, so few do that the aggregate would
@@ -153,7 +136,7 @@ class TrainingCompletionTracker:
         return (
             masked
             and other_finished
-            and self._may_stop()
+            and may_stop(view, self._ctx.config)
             and self._members_in_training().bit_count() < min_masking_group_size(self._ctx.config)
         )
 
@@ -165,7 +148,7 @@ class TrainingCompletionTracker:
             self._delivery.send(TRAINING_FINISHED_TOPIC, encode_change_notification(Hint(round_)))
 
     def _members_in_training(self) -> Bitmap:
-        return members_still_training(self._ctx.view, self._ctx.config, self._finished_rounds, self._ctx.clock())
+        return members_still_training(self._ctx.view, self._ctx.store, self._ctx.config, self._ctx.monotonic_time())
 
     async def _vote_to_stop(self) -> None:
         """Sign the pending proposals (ballots) to stop the swarm, or create one if there is none.
@@ -192,41 +175,3 @@ class TrainingCompletionTracker:
             _log.warning(
                 "All members have finished training, but this member could not vote to stop the swarm: %s", error
             )
-
-    async def wait_for_training_members(self) -> None:
-        """Make a member that has finished training wait before it submits its unchanged weights to a round.
-
-        Return once most members that are still training have submitted their model updates or can no longer be awaited,
-        or once the vote to stop the swarm has timed out.
-        """
-        ctx, started_at = self._ctx, trio.current_time()
-        while self._has_finished():
-            changed = ctx.next_change_event()
-            self._announce_finished(ctx.view.round)
-            if not self._should_wait(trio.current_time() - started_at):
-                return
-            with trio.move_on_after(DEADLINE_CHECK_INTERVAL):
-                await changed.wait()
-
-    def _should_wait(self, waited: float) -> bool:
-        ctx, training = self._ctx, self._members_in_training()
-        if not training:
-            return waited < timeouts.scale_for_latency(VOTE_TO_STOP_TRAINING_TIMEOUT) and self._can_vote()
-        since_opened = ctx.clock() - training_start_time(ctx.view, ctx.store)
-        if since_opened >= ctx.manifest.interval_seconds:
-            connected = ctx.online_members()
-            disconnected = [
-                i for i in iter_bits(training) if (m := ctx.view.member_at(i)) is None or m.address not in connected
-            ]
-            training &= ~bitmap_of(disconnected) | ctx.view.submitted
-        return since_opened < ctx.config.collect_timeout and not enough_trainers_submitted(
-            ctx.view, ctx.config, training
-        )
-
-    def _can_vote(self) -> bool:
-        """Return whether the running peers can pass a vote by themselves, which requires that enough voters run their
-        peer with their voting account's key.
-        """
-        view = self._ctx.view
-        self_owned = [m for m in view.members if view.voters >> m.index & 1 and m.owner == m.address]
-        return len(self_owned) >= votes_needed(view, self._ctx.config.min_decision_signatures)

@@ -22,7 +22,7 @@ class CheckResult:
     @property
     def heading(self) -> str:
         """The verdict and the subject, padded to a column."""
-        verdict = "FAIL" if self.mends else "warn" if self.what in ("expiry", "funds", "joining") else "ok"
+        verdict = "FAIL" if self.mends else "warn" if self.what in ("expiry", "funds", "joining", "waiting") else "ok"
         return f"{verdict:<5}{_CHECK_DISPLAY_NAMES.get(self.what, self.what):<8}"
 
     @property

@@ -84,14 +84,15 @@ const STEPS = [["collecting", "Members train locally"], ["merging", "Updates are
 const LONG = 10;
 
 /** Shows a notice at the top that names the members the swarm is waiting for, unless the wait is normal. */
-function drawWaiting(summary, named) {
-  const { round, members } = summary, waited = round.phase === "collecting" && now() - round.opened_at > LONG;
-  const away = members.filter((each) => each.doing === "waited" && each.link !== "self" && (each.link === "missing" || isLate(summary))).map((each) => each.id);
+function drawWaiting(summary) {
+  const { round } = summary, wait = round.wait, waited = now() - (round.sealed_at || round.opened_at) > LONG;
+  const isOverdue = wait && waited && (wait.is_problem || (wait.members.length && isLate(summary)));
   const absent = round.founders_to_join.length === round.not_joined ? listed(round.founders_to_join) : several(round.not_joined, "more member");
   const said = round.not_joined && round.unused_tickets.length ? [`The first round is waiting for ${round.missing_members}.`, "Each holder must join with its ticket. Partners run `swarmp2p accept` and then `swarmp2p run`."]
     : round.not_joined ? [`The first round is waiting for ${absent} to join.`, "Partners with a ticket run `swarmp2p accept` and then `swarmp2p run`. Partners with an invitation file run `swarmp2p join`."]
-    : waited && away.length ? [`Round ${round.number} is waiting for ${named(away)}.`, "Each of these members must keep `swarmp2p run` running. They can run `swarmp2p check` to diagnose problems.",
-      round.number > 1 && round.submitted >= round.threshold ? "Enough updates have arrived for the round to continue without these members." : "Aggregation is paused until then, and no progress is lost."] : null;
+    : isOverdue ? [`Round ${round.number} is waiting for ${wait.text}.`, "Each of these members must keep `swarmp2p run` running. They can run `swarmp2p check` to diagnose problems.",
+      round.phase === "collecting" && round.number > 1 && round.submitted >= round.threshold ? "Enough updates have arrived for the round to continue without these members." : "Aggregation is paused until then, and no progress is lost."] : null;
+  if (said && wait?.hint) said.push(wait.hint);
   byId("waiting").hidden = !said;
   fill(byId("waiting"), said, () => (said ? notice(said) : []));
   if (round.phase === "collecting") byId("phase").textContent = said || summary.own?.unreached.length || (!summary.own?.running && summary.notices.length) ? "Waiting" : PHASES.collecting;
@@ -102,15 +103,14 @@ export function drawRound(summary) {
   const named = (ids) => { const names = ids.slice(0, 5).map((id) => (people.has(id) ? nameOf(people.get(id)) : `${id.slice(0, 6)}…${id.slice(-4)}`)); return listed(ids.length > 5 ? [...names, `${ids.length - 5} more`] : names); };
   byId("round").hidden = Boolean(summary.ended);
   byId("round-title").textContent = `Round ${round.number}`;
-  drawWaiting(summary, named);
-  const isAway = round.waits_for.some((id) => people.get(id)?.link === "missing");
+  drawWaiting(summary);
   const at = round.phase === "merging" ? 1 : 0;
   fill(byId("steps"), [round.phase], () => STEPS.map(([, text], i) => el("li", { class: i < at ? "done" : null, "aria-current": i === at ? "step" : null }, text)));
-  fill(byId("round-text"), [isLate(summary), isAway, round.phase, round.submitted, round.waits_for, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at, summary.members.map(nameOf)], () => {
-    if (round.phase === "merging") return [`${several(round.submitted, "update")} received. Merging for `, since(round.sealed_at, "for"), "."];
+  fill(byId("round-text"), [round.phase, round.submitted, round.waits_for, round.wait?.text, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at], () => {
+    const reason = round.wait ? ` Waiting for ${round.wait.text}.` : "";
+    if (round.phase === "merging") return [`${several(round.submitted, "update")} received. Merging for `, since(round.sealed_at, "for"), `.${reason}`];
     if (round.not_joined) return `The first round is waiting for ${several(round.not_joined, "member")} who ${round.not_joined === 1 ? "has" : "have"} not joined yet.`;
-    const missing = round.waits_for.length;
-    return [`${round.submitted} of ${round.submitted + missing} updates received. `, missing ? [isLate(summary) || isAway ? `The round has been waiting for ${named(round.waits_for)} for ` : `${named(round.waits_for)} ${missing === 1 ? "has" : "have"} been training for `, since(round.opened_at, "for"), round.last_update_at ? ["; the last update arrived ", since(round.last_update_at)] : null, "."] : "Merging is about to begin."];
+    return [`${round.submitted} of ${round.submitted + round.waits_for.length} updates received in `, since(round.opened_at, "for"), round.last_update_at ? ["; the last update arrived ", since(round.last_update_at)] : null, `.${reason}`];
   });
   fill(byId("slices"), [round.slices, summary.members.map(nameOf)], () => round.slices.slice(0, 16).map((each) =>
     el("li", { class: each.done.length >= each.by.length ? "done" : null }, `Slice ${each.slice + 1}: `, named(each.by.filter(Boolean)), each.done.length ? ` (done by ${named(each.done)})` : "")));

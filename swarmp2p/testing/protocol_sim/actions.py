@@ -21,7 +21,7 @@ from swarmp2p.core.messages import Signed
 from swarmp2p.core.model_slices import chunk_range_of_slice, slice_of_chunk
 from swarmp2p.core.types import Bitmap, Digest, ValidationReportFlag, bitmap_of
 from swarmp2p.peer.round.masking import masking_group_public_keys, require_enough_owners_in_masking_group
-from swarmp2p.testing.protocol_sim import byzantine, capacities, scores, waiting
+from swarmp2p.testing.protocol_sim import byzantine, capacities, scores
 from swarmp2p.testing.protocol_sim.chain import ContractCall, SimulatedSleep, Transaction
 from swarmp2p.testing.protocol_sim.content import (
     ContentPieceId,
@@ -144,9 +144,7 @@ async def send_transaction(peer: SimPeer, action: ContractCall) -> None:
     while isinstance(action, act.SendUpdate) and not peer.honest and byzantine.withholds_update(peer):
         await SimulatedSleep(1.0)
     if isinstance(action, act.SendUpdate | act.SendReport):
-        if peer.world.plan.wait_limit:
-            await waiting.wait_for_stragglers(peer, has_update=isinstance(action, act.SendUpdate))
-        action = replace(action, flags=await scores.vote(peer, action.flags))
+        action = replace(action, flags=scores.vote(peer, action.flags))
     if peer.chain_latency:
         await SimulatedSleep(2 * ROUND_TRIPS_PER_TRANSACTION * peer.chain_latency)
     transaction = Transaction(peer.address, action)

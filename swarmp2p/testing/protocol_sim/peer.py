@@ -15,15 +15,15 @@ from random import Random
 from typing import Any, ParamSpec, TypeAlias
 
 from swarmp2p.common.journal import CrashRecoveryJournal
-from swarmp2p.core.actions import Action
+from swarmp2p.core.actions import Action, Hold
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.messages import RoundMessage, Signed
-from swarmp2p.core.pacing import current_stage, record_offline_members
+from swarmp2p.core.pacing import current_stage
+from swarmp2p.core.presence import OFFLINE_AFTER, record_offline_members
 from swarmp2p.core.progress import Progress
 from swarmp2p.core.types import Address, Digest, Phase
-from swarmp2p.peer.notices.stragglers import OFFLINE_AFTER
 from swarmp2p.peer.round.attestations import RoundMessageInbox
 from swarmp2p.peer.round.train import TrainingIntervalPlanner
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
@@ -542,9 +542,6 @@ class SimPeer:
         self._decision_scheduled = False
         if not self._has_read_chain:
             return
-        if self.view.phase is Phase.STOPPED:
-            others = [peer.address for peer in self.world.peers if peer is not self and self.live and peer.live]
-            self.store.connected = frozenset(others)
         self.notice_outages()
         self.world.on_deciding(self)
         wanted = update_state_and_decide_actions(self, self.inbox, hash_with_sha256_instead_of_keccak)
@@ -556,16 +553,18 @@ class SimPeer:
             self.world.record_violation(
                 "Invariant 8: repeating the peer's decision step on the same state gave different actions", self.id
             )
+        if not self.honest:  # A Byzantine member waits for nobody.
+            wanted = tuple(action.action if isinstance(action, Hold) else action for action in wanted)
         self._wake_later(self.tasks.reconcile(wanted))
         self.misbehave()
 
     def notice_outages(self) -> None:
         """Record which members are offline. In half of the swarms with a deadline, only the timeouts help."""
         world = self.world
-        if world.plan.seed % 2 or world.plan.wait_limit:
+        if world.plan.seed % 2 or world.plan.wait_limit or self.view.phase is Phase.STOPPED:
             cutoff = world.loop.now - (OFFLINE_AFTER if world.plan.wait_limit else 0)
             lost = (peer for peer in world.peers if peer is not self and not peer.live and peer.lost_at <= cutoff)
-            record_offline_members(self.store, (peer.address for peer in lost))
+            record_offline_members(self.store, {peer.address for peer in lost})
 
     def misbehave(self) -> None:
         """Perform the attacks that a Byzantine peer starts by itself. An honest peer does nothing."""

@@ -9,9 +9,8 @@ from random import Random
 
 from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison, VotingRule
 from swarmp2p.core.contract_model import ContractModel
-from swarmp2p.core.model_votes import SCORE_TIMEOUT, awaited_comparisons, cast_vote, is_current_comparison
+from swarmp2p.core.model_votes import cast_vote, is_current_comparison
 from swarmp2p.core.types import Digest, ValidationReportFlag
-from swarmp2p.testing.protocol_sim.chain import SimulatedSleep
 from swarmp2p.testing.protocol_sim.peer import SimEnvironment, SimPeer
 from swarmp2p.testing.protocol_sim.scenario import SCORE_ATTACKS, ByzantineBehavior, Scenario, random_scenario
 
@@ -71,15 +70,13 @@ def _falsify(sender: SimPeer, comparison: ScoreComparison) -> ScoreComparison | 
 def _receive(peer: SimPeer, author: bytes, comparison: ScoreComparison) -> None:
     if peer.live and is_current_comparison(peer.view, comparison):
         peer.store.comparisons[author] = comparison
+        peer.notify_change()
 
 
-async def vote(peer: SimPeer, flags: ValidationReportFlag) -> ValidationReportFlag:
-    """Wait for the others' comparisons as a real peer does, and return `flags` with the vote of an honest member."""
+def vote(peer: SimPeer, flags: ValidationReportFlag) -> ValidationReportFlag:
+    """Return `flags` with the vote of an honest member."""
     if not peer.honest:
         return flags
-    deadline = peer.monotonic_time() + SCORE_TIMEOUT
-    while flags and awaited_comparisons(peer.view, peer.store) and peer.monotonic_time() < deadline:
-        await SimulatedSleep(0.1)
     voted = cast_vote(peer.view, peer.store, VotingRule(peer.config.f, is_strict=True), flags)
     peer.world.faults["own score overruled"] += voted != flags
     return voted

@@ -8,10 +8,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from swarmp2p.core.pacing import is_waiting_for_straggler, own_work_phase, record_progress, working_members
+from swarmp2p.core.pacing import own_work_phase, record_progress, working_members
 from swarmp2p.core.progress import NOTICE_INTERVAL, NOTICE_LIFETIME_IN_INTERVALS, Progress, WorkPhase
 from swarmp2p.core.types import Address
-from swarmp2p.testing.protocol_sim.chain import SimulatedSleep
 from swarmp2p.testing.protocol_sim.peer import SimPeer
 from swarmp2p.testing.protocol_sim.scenario import Scenario, random_scenario
 
@@ -77,12 +76,3 @@ def _receive(peer: SimPeer, author: Address, notice: Progress) -> None:
         record_progress(peer.store, author, notice, peer.monotonic_time())
         if notice != last:
             peer.notify_change()
-
-
-async def wait_for_stragglers(peer: SimPeer, *, has_update: bool) -> None:
-    """Delay a submission or a final report as a real peer does. A Byzantine member waits for nobody."""
-    if has_update:
-        peer.store.ready_rounds[peer.address] = peer.view.round
-        peer.notify_change()
-    while peer.honest and is_waiting_for_straggler(peer.view, peer.store, peer.monotonic_time()):
-        await SimulatedSleep(CHECK_INTERVAL / 4)

@@ -1,0 +1,204 @@
+"""The output of `swarmp2p status`: the contract's state, and what a home's files and its running peer add to it."""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from swarmp2p.common.files import expand_user
+from swarmp2p.common.job_status import read_job_status
+from swarmp2p.common.member_names import names_file, read_names
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.signed_document import format_timestamp
+from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
+from swarmp2p.control.validator.health import read_chain_health
+from swarmp2p.core.chain_view import Member, View
+from swarmp2p.core.contributions import describe_shortfall
+from swarmp2p.core.merge_tally import MergeTally
+from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
+from swarmp2p.core.round_rules import best_model
+from swarmp2p.dataplane.content.unixfs import cid
+from swarmp2p.peer.files.role_file import KnownRoles
+from swarmp2p.peer.files.roster_file import read_roster_names
+from swarmp2p.peer.status.member_versions import describe_version_differences
+from swarmp2p.peer.status.status_file import read_connection_paths, wait_for_fresh_status
+from swarmp2p.peer.status.status_text import describe_pace_setter, describe_round_seconds
+from swarmp2p.reporting.round_wait import RoundWait
+
+
+class StatusReport:
+    """A swarm's status as one home knows it. Creating it reads the home's files, and asks its peer if that is running.
+
+    Args:
+        home: The home directory, which need not exist.
+        manifest_file: The path of `swarm.toml`.
+        terms: The contents of that file.
+        view: The contract's state.
+        tally: The merges that lead to the latest model, or None if they are unknown.
+        expelled: The expelled members that `view` no longer lists.
+    """
+
+    def __init__(
+        self,
+        home: Path,
+        manifest_file: Path,
+        terms: Manifest,
+        view: View,
+        tally: MergeTally | None,
+        expelled: Sequence[Member],
+    ) -> None:
+        self._terms = terms
+        self._view = view
+        self._tally = tally
+        self._expelled = expelled
+        self._names = read_roster_names(home, terms) | read_names(names_file(manifest_file))
+        self._contributions = KnownRoles.read(home, terms.contract).list_contributions(tally, terms, self._names)
+        self._job = read_job_status(home)
+        self._last_peer_status = wait_for_fresh_status(home, terms.contract) or {}
+        """The peer's last status. Its spent privacy budget and the last round's pace still hold once it has ended."""
+        self.is_peer_running = bool(self._last_peer_status.get("running"))
+        self._peer = self._last_peer_status if self.is_peer_running else {}
+        self._wait = RoundWait.read(home, manifest_file, terms, view, self._names, self._peer)
+        self.health = read_chain_health(expand_user(home))
+
+    def to_json(self) -> dict[str, Any]:
+        wait = self._wait
+        status = _contract_status(self._terms, self._view) | {
+            "members": self._list_members(),
+            "contributions": [asdict(each) for each in self._contributions],
+            "is_best_judged": is_best_judged(self._view, self._terms.contracts, self._tally),
+            "wait_reason": None if wait.report is None else wait.report.text,
+            "required_sites": wait.required_sites,
+            "awaited_members": wait.missing_members,
+            "unused_tickets": wait.tickets,
+            "job": self._job,
+            "privacy": self._last_peer_status.get("privacy"),
+            "pace_setter": self._last_peer_status.get("pace_setter"),
+            "unreached": self._peer.get("unreached", []),
+            "versions": self._peer.get("versions", {}),
+            "round_seconds": self._peer.get("round_seconds"),
+            "lack_of_mergers": self._peer.get("lack_of_mergers"),
+            "relays": self._peer.get("relays", []),
+        }
+        if self.health is not None:
+            status["validator"] = asdict(self.health)
+        return status
+
+    def _list_members(self) -> list[dict[str, Any]]:
+        members = [_member_status(member, self._view, holds_index=True) for member in self._view.members]
+        members += [_member_status(member, self._view, holds_index=False) for member in self._expelled]
+        paths = read_connection_paths(self._peer)
+        work = self._peer.get("work", {})
+        return [
+            member | {"path": paths.get(member["address"]), "work": work.get(member["address"])} for member in members
+        ]
+
+    def to_lines(self) -> list[str]:
+        """Return the text for people. It starts with the problems, and adds each member's name to its address."""
+        status = self.to_json()
+        lines = [
+            *status["unreached"],
+            *(self.health.describe() if self.health else ()),
+            self._job,
+            *self._describe_round(status),
+            describe_update_visibility(self._terms),
+            describe_privacy_budget(self._terms),
+            *map(_describe_member, status["members"]),
+            *map(_describe_relay, status["relays"]),
+            *self._describe_contributions(),
+            describe_version_differences(status["versions"], self._peer.get("address")),
+            _describe_spent_privacy(status["privacy"]),
+        ]
+        lines = [line for line in lines if line]
+        for address, name in self._names.items():
+            lines = [line.replace(f"0x{address.hex()}", f"0x{address.hex()} ({name})") for line in lines]
+        return lines
+
+    def _describe_round(self, status: Mapping[str, Any]) -> Iterator[str]:
+        view = self._view
+        yield f"{status['name']}: round {view.round}, {status['phase']}; {view.merged_rounds} rounds merged"
+        if (wait := self._wait.report) is not None:
+            yield f"{wait.describe(view.round, time.time())}."
+            yield wait.hint
+        yield f"latest model {status['head']}"
+        if status["is_best_judged"]:
+            yield f"best model   {status['best']}"
+        if view.merged_rounds:
+            yield explain_missing_judgment(view, self._terms.contracts, self._tally) or ""
+        if status["round_seconds"]:
+            yield describe_round_seconds(status["round_seconds"])
+        if status["pace_setter"]:
+            yield describe_pace_setter(status["pace_setter"])
+
+    def _describe_contributions(self) -> Iterator[str]:
+        if self._tally is None:
+            yield "The contributions are unknown. To see them, pass --home with a home whose record is up to date."
+        elif self._tally.merges:
+            yield "Contributions to the latest model:"
+            yield from (f"  {each}" for each in self._contributions)
+            yield from (f"Warning: {text}" for text in map(describe_shortfall, self._contributions) if text)
+
+
+def _describe_member(member: Mapping[str, Any]) -> str:
+    notes = [_describe_activity(member), member["path"] and f"{member['path']} connection"]
+    index = "-" if member["index"] is None else member["index"]
+    owner = "" if member["owner"] == member["address"] else f"  owner {member['owner']}"
+    columns = f"{index:>3} {member['address']} {member['status']:7} weight {member['weight']:8}"
+    return f"  {columns} {', '.join(filter(None, notes))}{owner}"
+
+
+def _describe_activity(member: Mapping[str, Any]) -> str:
+    """Say what a member does for the current round. Its own notice is more precise than what the contract shows."""
+    if member["expires"] < time.time():
+        return f"expired at {format_timestamp(member['expires'])}"
+    work: str | None = member["work"]
+    if work not in (None, "ready"):
+        return str(work)
+    if member["submitted"]:
+        return "submitted"
+    return (work or "update pending") if member["waited_for"] else ""
+
+
+def _describe_relay(relay: Mapping[str, Any]) -> str:
+    state = f"unavailable ({relay['problem']})" if relay["problem"] else "connected"
+    return f"relay {relay['address']}: {state}"
+
+
+def _describe_spent_privacy(privacy: Mapping[str, Any] | None) -> str:
+    if privacy is None:
+        return ""
+    data_suffix = "" if privacy["data"] is None else f" on {privacy['data']}"
+    return f"privacy: epsilon {privacy['epsilon']:.2f} of {privacy['budget']:g} spent{data_suffix}"
+
+
+def _contract_status(manifest: Manifest, view: View) -> dict[str, Any]:
+    """Return the contract's state as a JSON-serializable dictionary."""
+    return {
+        "name": manifest.name,
+        "masked": manifest.masked,
+        "epsilon": manifest.epsilon,
+        "round": view.round,
+        "phase": view.phase.name.lower(),
+        "stop_reason": view.stop_reason.name.lower(),
+        "merged_rounds": view.merged_rounds,
+        "head": str(cid(view.head, manifest.size)),
+        "best": str(cid(best_model(view, manifest.contracts), manifest.size)),
+        "threshold": view.threshold,
+        "count": view.count,
+        "k": view.k,
+    }
+
+
+def _member_status(member: Member, view: View, *, holds_index: bool) -> dict[str, Any]:
+    return {
+        "index": member.index if holds_index else None,
+        "address": f"0x{member.address.hex()}",
+        "owner": f"0x{member.owner.hex()}",
+        "status": member.status.name.lower(),
+        "weight": member.weight,
+        "expires": member.expires,
+        "last_round": member.last_round,
+        "submitted": holds_index and bool(view.submitted >> member.index & 1),
+        "waited_for": holds_index and bool(view.wait_for >> member.index & 1),
+    }

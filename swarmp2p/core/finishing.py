@@ -1,0 +1,56 @@
+"""The rules for members that have finished training before the swarm has (docs/reference/protocol.md, section 9)."""
+
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.config import Config
+from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.presence import has_left
+from swarmp2p.core.round_rules import count_awaited_members, count_consecutive_missed_rounds, is_majority
+from swarmp2p.core.types import Bitmap, Phase, bitmap_of
+
+
+def may_stop(view: View, config: Config) -> bool:
+    """Return whether the swarm has a merged model, or never will because untrained updates are not masked."""
+    is_complete_masked_swarm = config.mask_group != 0 and not count_awaited_members(view, config)
+    return view.phase is not Phase.STOPPED and (view.merged_rounds > 0 or is_complete_masked_swarm)
+
+
+def has_finished_training(view: View, store: LocalState, config: Config) -> bool:
+    """Return whether this member's learner has finished training. A member without a learner is only absent."""
+    own_update = store.draft or store.update
+    is_untrained = own_update is not None and not own_update.trained and own_update.base == view.head
+    return is_untrained and may_stop(view, config)
+
+
+def members_still_training(view: View, store: LocalState, config: Config, now: float) -> Bitmap:
+    """Return the members that rounds wait for, or that would return to them, and that may still be training.
+
+    A member that has missed enough rounds to become IDLE counts as absent.
+    """
+    participants = view.active | view.voters
+    is_finished = has_finished_training(view, store, config)
+    return bitmap_of(
+        member.index
+        for member in view.members
+        if participants >> member.index & 1
+        and not has_left(store, member, now)
+        and count_consecutive_missed_rounds(view, member) < config.max_missed
+        and store.finished_rounds.get(member.address) != view.round
+        and not (is_finished and member.address == store.me)
+    )
+
+
+def enough_trainers_submitted(view: View, config: Config, training: Bitmap) -> bool:
+    """Return whether enough of the members in `training` have submitted for a round among them alone to proceed.
+
+    Untrained weights are submitted only then. Otherwise they would start the grace period for the members that still
+    train.
+    """
+    waited_for = training & view.wait_for
+    enough = -(-config.frac_bps * waited_for.bit_count() // 10_000)
+    return (waited_for & view.submitted).bit_count() >= max(enough, min(1, waited_for.bit_count()))
+
+
+def can_peers_pass_vote(view: View, config: Config) -> bool:
+    """Return whether enough voters run their peer with their owner's key for a vote to pass without any person."""
+    signers = sum(1 for member in view.members if view.voters >> member.index & 1 and member.owner == member.address)
+    return signers >= config.min_decision_signatures and is_majority(signers, view.voters.bit_count())

@@ -1,0 +1,97 @@
+"""The wait of a running peer, and the reminders that keep a long wait from looking like a hang."""
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+from functools import cache
+
+from swarmp2p import timeouts
+from swarmp2p.common.durations import format_duration
+from swarmp2p.common.identity import keccak256
+from swarmp2p.core.decisions.waits import find_wait
+from swarmp2p.core.pacing import training_start_time
+from swarmp2p.core.wait_reasons import Wait, WaitReason
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.status.connectivity import IsolationMonitor
+from swarmp2p.peer.status.status_text import LogReminderSchedule
+from swarmp2p.peer.status.wait_report import WaitReport, report_wait
+
+_log = logging.getLogger(__name__)
+
+CHECK_INTERVAL = 1.0
+"""Seconds between two checks for a due reminder, however often the peer decides."""
+_WAITS_FOR_UPDATES = (WaitReason.WORK, WaitReason.UPDATES, WaitReason.MASKING_PARTNERS)
+
+
+def current_wait(ctx: Context) -> Wait | None:
+    return find_wait(ctx.view, ctx.store, ctx.config, ctx.settings, ctx.monotonic_time(), keccak256)
+
+
+def report_current_wait(ctx: Context, tickets: Sequence[str] = ()) -> WaitReport | None:
+    """Return what a peer is waiting for. `tickets` are the names on the tickets whose holders have not joined."""
+    wait = current_wait(ctx)
+    if wait is None:
+        return None
+    read_names = cache(ctx.hooks.member_names)  # Many waits name nobody, and then the file is not read.
+    return report_wait(
+        wait,
+        ctx.view,
+        ctx.config,
+        name_of=lambda key: ctx.name_of(key, read_names()),
+        me=ctx.store.me,
+        tickets=tickets,
+        unix_offset=ctx.clock.unix_offset,
+    )
+
+
+class WaitLog:
+    """The source of reminders, at growing intervals, while a peer keeps waiting.
+
+    Args:
+        context: The peer's shared state.
+        read_tickets: Returns the names on the tickets whose holders have not joined.
+        is_wait_usual: Returns whether the members that are working have not taken much longer than before.
+    """
+
+    def __init__(
+        self, context: Context, read_tickets: Callable[[], Sequence[str]], is_wait_usual: Callable[[], bool]
+    ) -> None:
+        self._ctx = context
+        self._read_tickets = read_tickets
+        self._is_wait_usual = is_wait_usual
+        self._schedule = LogReminderSchedule()
+        self._checked_at = -math.inf
+        self.isolation = IsolationMonitor(context)
+
+    def check(self) -> None:
+        """Log a reminder if one is due."""
+        ctx = self._ctx
+        now = ctx.monotonic_time()
+        if now < self._checked_at + timeouts.scale_for_load(CHECK_INTERVAL):
+            return
+        self._checked_at = now
+        wait = current_wait(ctx)
+        is_waiting = wait is not None and wait.reason is not WaitReason.PAUSE
+        elapsed = self._schedule.check((ctx.view.round, ctx.view.phase) if is_waiting else None, now)
+        # If no member is reachable, that is the cause, and the monitor has its own warning.
+        if self.isolation.check(now) or elapsed is None:
+            return
+        if (report := report_current_wait(ctx, self._read_tickets())) is not None:
+            _log.log(
+                logging.WARNING if self._deserves_warning(report) else logging.INFO,
+                "Round %d is still waiting for %s (%s so far)%s",
+                ctx.view.round,
+                report.text,
+                format_duration(elapsed),
+                report.hint and f". {report.hint}",
+            )
+
+    def _deserves_warning(self, report: WaitReport) -> bool:
+        ctx = self._ctx
+        reason = WaitReason(report.reason)
+        # With a pace, members that are off or have no new data are normal until the next round would be due.
+        if ctx.store.pace and ctx.clock() < training_start_time(ctx.view, ctx.store) + ctx.store.pace:
+            return False
+        if reason is WaitReason.FINAL_MODEL:  # The members that remain without it get their own warning.
+            return False
+        return not self._is_wait_usual() if reason in _WAITS_FOR_UPDATES else report.is_problem

@@ -1,0 +1,152 @@
+"""A `Wait` in words, with members' names. The status, the log, `check` and the dashboard all print this report."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from swarmp2p.common.durations import format_duration
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.config import Config
+from swarmp2p.core.types import Address
+from swarmp2p.core.wait_reasons import AwaitedMember, MemberState, Wait, WaitReason
+from swarmp2p.peer.status.status_text import list_first_names
+
+_PHRASES: Mapping[WaitReason, str] = {
+    WaitReason.JOINING: "{count} of {promised} members to join",
+    WaitReason.PROMISED_MEMBERS: "{names}",
+    WaitReason.PAUSE: "the end of the pause between rounds",
+    WaitReason.MODEL: "this member's download of the latest model",
+    WaitReason.WORK: "{names}",
+    WaitReason.UPDATES: "{listed} of {count} members: {names}",
+    WaitReason.MASKING_PARTNERS: "{names}, because secure aggregation needs every site",
+    WaitReason.SUSPENSION: "{names}, suspended after a failed secure aggregation",
+    WaitReason.TOO_FEW_UPDATES: "{count} more update{s}, because too few members are active",
+    WaitReason.SCORES: "the validation scores of {names}",
+    WaitReason.STOP_VOTE: "the vote to stop, because all members have finished training",
+    WaitReason.SIGNERS: "{count} more member{s} to come online and merge the round in place of {names}",
+    WaitReason.MERGERS: "{count} more member{s} to merge, because these only train: {names}",
+    WaitReason.DOWNLOADS: "the updates of {names}, which cannot be downloaded",
+    WaitReason.MERGE: "the merge by {names}",
+    WaitReason.TRANSACTION: "the blockchain to move the round on",
+    WaitReason.FINAL_MODEL: "{names} to get the final model",
+}
+_PHRASES_WITHOUT_NAMES: Mapping[WaitReason, str] = {
+    WaitReason.UPDATES: "the members that are still training",
+    WaitReason.SIGNERS: "{count} more member{s} to come online and merge the round",
+    WaitReason.MERGE: "the mergers to agree",
+    WaitReason.FINAL_MODEL: "any member that still needs the final model",
+}
+_STATE_NOTES: Mapping[MemberState, str] = {
+    MemberState.DOWNLOADING: "downloading",
+    MemberState.VALIDATING: "validating",
+    MemberState.TRAINING: "training",
+    MemberState.READY: "ready",
+    MemberState.UNAVAILABLE: "has no new data, or cannot train",
+    MemberState.OFFLINE: "not connected",
+    MemberState.LEFT: "no longer a member",
+}
+_ABSENT_STATES = (MemberState.UNAVAILABLE, MemberState.OFFLINE, MemberState.LEFT)
+_FIRST_ROUND_REASONS = (WaitReason.JOINING, WaitReason.PROMISED_MEMBERS)
+_PROBLEMS = (
+    *_FIRST_ROUND_REASONS,
+    WaitReason.SUSPENSION,
+    WaitReason.TOO_FEW_UPDATES,
+    WaitReason.SIGNERS,
+    WaitReason.MERGERS,
+    WaitReason.DOWNLOADS,
+)
+"""The reasons that do not occur while all members are healthy."""
+
+
+@dataclass(frozen=True, slots=True)
+class WaitReport:
+    """The text of a wait, as it is stored under the key "wait" of the status file."""
+
+    reason: str
+    text: str
+    """Whom or what the round waits for. It completes the sentence "The round is waiting for …"."""
+    members: tuple[str, ...] = ()
+    until: float | None = None
+    """The Unix time of the wait's limit, if it has one."""
+    hint: str = ""
+    is_problem: bool = False
+    """Whether a member is missing, as opposed to one that needs more time."""
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> "WaitReport":
+        known = {name: fields[name] for name in cls.__dataclass_fields__ if name in fields}
+        return cls(**known | {"members": tuple(fields["members"])})
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    def describe(self, round_: int, now: float) -> str:
+        """Return a sentence without its full stop, which includes the limit. `now` is the Unix time."""
+        limit = "" if self.until is None or self.until <= now else f", for up to {format_duration(self.until - now)}"
+        if self.reason == WaitReason.MASKING_PARTNERS.value:
+            return f"Training waits for {self.text}"
+        is_first_round = self.reason in (reason.value for reason in _FIRST_ROUND_REASONS)
+        subject = "The first round" if is_first_round else f"Round {round_}"
+        return f"{subject} is waiting for {self.text}{limit}"
+
+
+def report_wait(
+    wait: Wait,
+    view: View,
+    config: Config,
+    *,
+    name_of: Callable[[Address], str],
+    me: Address = b"",
+    tickets: Sequence[str] = (),
+    unix_offset: float = 0.0,
+) -> WaitReport:
+    """Put a wait into words.
+
+    Args:
+        wait: The result of `find_wait`.
+        view: The contract's state.
+        config: The swarm's configuration.
+        name_of: Returns the display name of a node key or an owner.
+        me: The node key of the member whose wait it is.
+        tickets: The names on the tickets whose holders have not joined, as far as this site knows them.
+        unix_offset: The seconds to add to the wait's limit to get Unix time.
+    """
+
+    def describe(member: AwaitedMember) -> str:
+        notes = ["this member" if member.address == me else "", _STATE_NOTES.get(member.state, "")]
+        return name_of(member.address) + (f" ({', '.join(filter(None, notes))})" if any(notes) else "")
+
+    phrase = _PHRASES[wait.reason] if wait.members else _PHRASES_WITHOUT_NAMES.get(wait.reason, _PHRASES[wait.reason])
+    text = phrase.format(
+        names=list_first_names([*map(describe, wait.members)]),
+        listed=len(wait.members),
+        count=wait.count,
+        s="" if wait.count == 1 else "s",
+        promised=config.initial_members,
+    )
+    if wait.reason is WaitReason.JOINING and tickets:
+        text += f" (not joined yet: {list_first_names(tickets)})"
+    is_anyone_absent = any(member.state in _ABSENT_STATES for member in wait.members)
+    return WaitReport(
+        reason=wait.reason.value,
+        text=text,
+        members=tuple(f"0x{member.address.hex()}" for member in wait.members),
+        until=None if wait.until is None else round(wait.until + unix_offset),
+        hint=_find_hint(wait, view, config),
+        is_problem=wait.reason in _PROBLEMS or is_anyone_absent,
+    )
+
+
+def _find_hint(wait: Wait, view: View, config: Config) -> str:
+    if wait.reason is WaitReason.MERGERS:
+        return "Restart enough of them without `merge = false`."
+    if wait.reason not in _FIRST_ROUND_REASONS or wait.until is not None:
+        return ""
+    if config.min_updates >= config.initial_members:
+        return "A round needs all of them. To train with fewer members, found the swarm again."
+    if view.count < config.min_updates:  # Giving a member up would not help yet.
+        return ""
+    return (
+        "To start without a member, the founder revokes its ticket with revoke(NAME) or `swarmp2p fleet --revoke NAME`, "
+        "or the members run `swarmp2p vote expel ADDRESS`."
+    )
