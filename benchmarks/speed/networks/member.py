@@ -69,7 +69,11 @@ class MessageCounter:
 
     def install(self) -> None:
         with suppress(ImportError, AttributeError):
-            delivery = importlib.import_module("swarmp2p.peer.notices.message_delivery").MessageDelivery
+            try:
+                module = importlib.import_module("swarmp2p.peer.notices.message_delivery")
+            except ImportError:  # An earlier release is being measured.
+                module = importlib.import_module("swarmp2p.peer.message_delivery")
+            delivery = module.MessageDelivery
             subscribe = delivery.subscribe
 
             def subscribe_and_count(own: Any, topic: str, is_valid: Any, *args: Any, **kwargs: Any) -> Any:
