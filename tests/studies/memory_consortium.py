@@ -16,6 +16,7 @@ import safetensors.numpy
 import trio
 import trio.testing
 
+from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.audit.record import record_path
 from swarmp2p.control.terms.manifest_file import load_manifest
@@ -52,19 +53,24 @@ def _load_record(path, manifest):
 
 
 class MemoryNode:
-    """A run's node. It has the real `RoundGate`, and sends its updates to south through the service's real tunnel."""
+    """A run's node. It sends its updates to south through the service's real tunnel.
+
+    Its steps reach the real `RoundGate` through the hook that `MemberNodeServices.peer_options` gives to a real peer.
+    """
 
     def __init__(self, folder, proxy, nursery):
         self.folder, self.manifest = folder, load_manifest(folder / "swarm.toml")
         self.run, self.sharing = StudyRunSettings.load(folder), NodeSettings.load(folder / "me")
-        self.models, self.on_step = SimpleNamespace(), lambda *_: None
+        self.models = SimpleNamespace()
         self.store = SimpleNamespace(me=self.manifest.founders[self.run.sites.index(IDS[folder.parents[3].name])])
         self.config, self.exit_code, self.left_out, self.head = self.manifest.config(), None, (), None
         self._stream, remote = trio.testing.memory_stream_pair()
         self.record = SimpleNamespace(require=lambda: None)
         self.show(0)
-        services = SimpleNamespace(study_run=self.run, _learner=None, _folder=folder)
-        MemberNodeServices.attach(services, SimpleNamespace(context=self), nursery)
+        runner = SimpleNamespace(folder=ProjectDir(folder), home=folder / "me")
+        services = MemberNodeServices(runner, self.manifest, print, None)
+        self.on_step = services.peer_options({})["on_step"]
+        services.attach(SimpleNamespace(context=self), nursery)
         nursery.start_soon(self._connect, proxy, remote)
 
     async def _connect(self, proxy, remote):
