@@ -13,6 +13,7 @@ from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import encode_cbor_list, encode_model_announcement
 from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
+from swarmp2p.peer.state.chain_facts import ChainFacts
 from tests.core import builders
 
 ME, ANN, BOB = MEMBERS = [bytes([number]) * 20 for number in (1, 2, 3)]
@@ -29,6 +30,7 @@ class Peer:
         members = tuple(builders.member(index, address=address) for index, address in enumerate(MEMBERS))
         self.view = replace(builders.collecting(), members=members, round=5, head_round=4, merged_rounds=4)
         self.store = SimpleNamespace(me=ME)
+        self.chain = ChainFacts()
         self.contract = Mock()
         self.emit = Mock()
         self.gossip = AsyncMock()
@@ -46,7 +48,7 @@ class Peer:
         return valid
 
     async def see_merge(self, leader):
-        self.leaders_by_round = {5: (leader,)}
+        self.chain.leaders_by_round = {5: (leader,)}
         self.view = replace(self.view, round=6, head_round=5, merged_rounds=5, head=MERGED)
         self._views.release()
         await wait_all_tasks_blocked()

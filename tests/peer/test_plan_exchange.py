@@ -28,10 +28,9 @@ def context(index, view, *, has_remote_client=False):
         manifest=SimpleNamespace(initial_members=SIZE),
         tls=SimpleNamespace(dialer=dialer, server=SimpleNamespace(has_remote_client=has_remote_client)),
         is_sparse_swarm=True,
-        trains=True,
-        max_storage_mb=None,
+        site=SimpleNamespace(trains=True, max_storage_mb=None),
         online_members=lambda: {FOUNDER},
-        expected_roster=lambda: EVERYONE,
+        plan=SimpleNamespace(expected_roster=lambda: EVERYONE),
         monotonic_time=lambda: 0.0,
         notify_change=lambda: None,
     )

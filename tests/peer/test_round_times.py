@@ -29,14 +29,13 @@ from tests.quick_swarm import open_quick_swarm
 class ScriptedPeer:
     """The parts of a `Context` that the timer reads."""
 
-    stall_timeout = 5.0
-
     def __init__(self):
         self.view = Fake(phase=Phase.COLLECTING, head_round=1)
         self.live = Fake(bytes_sent=0)
         self.fetcher = Fake(arrivals=Fake(bytes_transferred=0))
         self.activity = Fake(is_idle=False)
-        self.learner = self
+        self.downloads = Fake(stall_timeout=5.0)
+        self.site = Fake(learner=self)
         self.training = (0.0, 0.0)
         self._changed = trio.Event()
 
@@ -192,13 +191,12 @@ async def advice_for(
 
     advisor = CodecAdvisor(
         Fake(
-            home=Fake(path=home),
+            site=Fake(home=Fake(path=home), learner=Fake(capabilities=facts)),
             contract=Fake(address=b"c"),
             manifest=Fake(founders=(b"f",)),
             store=Fake(me=facts.me),
             view=Fake(member=lambda me: Fake(address=me, owner=me)),
             tls=Fake(server=Fake(has_remote_client=facts.is_remote)),
-            learner=Fake(capabilities=facts),
             is_nested=False,
             rule=rule_from_draft(rule),
             models=Fake(schema=lambda: run_inline(lambda: read_schema(home / "model.safetensors"))),

@@ -12,6 +12,7 @@ from swarmp2p.control.chain import log_scan
 from swarmp2p.control.chain.history import read_logs
 from swarmp2p.peer.chain import scan_checkpoints
 from swarmp2p.peer.chain.chain_watcher import verified_member_owners
+from swarmp2p.peer.state.chain_facts import ChainFacts
 from tests.control.chain.swarm_on_chain import chain, one_round, swarm
 from tests.peer.on_chain import NAMES, peers_on
 
@@ -69,6 +70,6 @@ async def test_enrollments_that_a_node_once_omitted_are_read_again(
             await contract.enrolments()
         assert await contract.enrolments() == ()
         context: Any = SimpleNamespace(
-            contract=contract, manifest=made, config=made.config, domain=made.domain, invited={}
+            contract=contract, manifest=made, config=made.config, domain=made.domain, chain=ChainFacts()
         )
         assert (await verified_member_owners(context, members)).keys() == members

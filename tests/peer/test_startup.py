@@ -122,7 +122,7 @@ async def test_privacy_ledger_gets_its_member_even_if_the_chain_is_unreachable(
     told: list[tuple[str, str, int]] = []
     learner: Any = SimpleNamespace(belongs_to=lambda *whose: told.append(whose))
     context: Any = SimpleNamespace(
-        learner=LearnerThread(learner),
+        site=SimpleNamespace(learner=LearnerThread(learner)),
         contract=SimpleNamespace(count_updates=count_updates),
         manifest=SimpleNamespace(contract=b"\x01" * 20, transaction=b""),
         store=SimpleNamespace(me=b"\x02" * 20),

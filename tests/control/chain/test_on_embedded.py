@@ -54,7 +54,7 @@ async def recorded_swarm(folder: Path, members: int = 2) -> AsyncIterator[tuple[
 async def test_large_swarm_does_not_reread_state_after_every_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, embedded: bool
 ) -> None:
-    monkeypatch.setattr("swarmp2p.control.chain.contract.MAX_FULLY_CONNECTED_MEMBERS", 3)
+    monkeypatch.setattr("swarmp2p.core.swarm_size.MAX_FULLY_CONNECTED_MEMBERS", 3)
     async with recorded_swarm(tmp_path, 4) as (s, transport):
         contract = s.contract(0)
         await contract.wait_for_change(await contract.state(), 0.01)

@@ -152,7 +152,8 @@ def test_a_later_roster_refutes_a_report_with_the_terms_of_another_swarm(tmp_pat
         homes.create(CountingLearner(1, limit=0), members=2)
     home = tmp_path / "founder"
     terms = load_manifest(home / "swarm.toml")
-    ctx = SimpleNamespace(home=SimpleNamespace(path=home), manifest=terms, roster=RosterFile(), revoked=set())
+    site = SimpleNamespace(home=SimpleNamespace(path=home), roster=RosterFile(), revoked=set())
+    ctx = SimpleNamespace(site=site, manifest=terms)
     histories = MemberHistories(ctx, None)
     lost = b"l" * 20
 

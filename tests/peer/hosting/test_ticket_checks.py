@@ -139,7 +139,8 @@ def founder_with(tmp_path, tickets):
     def start(*facts, has_caught_up=True):
         roster = RosterFile()
         roster.sign(facts, FOUNDER)
-        context = Mock(home=Mock(path=tmp_path), key=FOUNDER, roster=roster, clock=lambda: 50)
+        site = Mock(home=Mock(path=tmp_path), key=FOUNDER, roster=roster)
+        context = Mock(site=site, clock=lambda: 50)
         records = Mock(tickets=TicketStore(tmp_path, roster))
         exchange = Mock(has_caught_up=has_caught_up)
         return admission.MemberTicketServer(context, tmp_path / "swarm.toml", records, exchange, None, Mock())

@@ -20,10 +20,11 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.next_peer_actions import decide_peer_actions
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.interface import ContentStore
-from swarmp2p.peer.context import Context
-from swarmp2p.peer.events import EventBroadcaster
 from swarmp2p.peer.round.retention import ContentGarbageCollector
+from swarmp2p.peer.state.hooks import PeerHooks
+from swarmp2p.peer.state.kept_files import KeptFiles
 from swarmp2p.peer.state.record_progress import RecordProgress
+from swarmp2p.peer.state.round_plan import RoundPlan
 from swarmp2p.peer.state.transfer_scheduling import TransferScheduler
 from swarmp2p.peer.transfer.prefetch import ModelUpdatePrefetcher, PrefetchQuota
 from swarmp2p.testing.memory_content import MemoryStore
@@ -56,28 +57,20 @@ class Peer:
             rule=SimpleNamespace(heads=0),
             content=content,
             fetcher=self.fetcher,
-            announcements={},
-            transfers=TransferScheduler(),
-            own_update_lock=trio.Lock(),
-            broadcast=EventBroadcaster(),
-            last_gc_head=None,
+            downloads=SimpleNamespace(scheduler=TransferScheduler(), avoids_probing=lambda: False),
+            files=KeptFiles(),
+            hooks=PeerHooks(),
             next_change_event=lambda: self.changed,
             notify_change=self.wake,
             run_in_thread=trio.to_thread.run_sync,
             manifest=SimpleNamespace(apply="replace/1"),
             is_mask_setup_round=False,
-            home=SimpleNamespace(journal=CrashRecoveryJournal(":memory:")),
+            site=SimpleNamespace(home=SimpleNamespace(journal=CrashRecoveryJournal(":memory:")), trains=False),
             record_outcome=lambda outcome, *facts: outcome(*facts),
-            pinned_digests=frozenset(),
             record=RecordProgress(),
             is_sparse_swarm=False,
-            avoids_probing=lambda: False,
-            trains=False,
-            publishes_models=False,
-            expected_roster=lambda: context.view.wait_for | context.view.submitted,
-            known_updates=lambda: Context.known_updates(context),
-            forwarded_members=lambda: 0,
         )
+        context.plan = RoundPlan(context)
         self.context = context
         delivery: Any = SimpleNamespace(subscribe=AsyncMock())
         self.keeping = ContentGarbageCollector(context, lambda: None)

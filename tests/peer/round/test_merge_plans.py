@@ -17,7 +17,6 @@ from swarmp2p.core.capacity import Capacity
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.types import CHUNK_SIZE, Address, Digest
 from swarmp2p.dataplane.content.exchange import Fetcher
-from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
 from swarmp2p.peer.round.merge import ModelSliceMerger
 from swarmp2p.peer.state.model_files import in_progress_merge_slice_id
@@ -189,7 +188,8 @@ async def test_founder_without_a_learner_helps_only_in_a_swarm_that_began_so(
 async def test_sparse_swarm_follows_its_coordinator_without_announcements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Context, "is_sparse_swarm", True)
+    for module in ("context", "state.downloads"):
+        monkeypatch.setattr(f"swarmp2p.peer.{module}.is_sparse", lambda *_: True)
     # Advice that changes around an early seal can leave members with different plans, which only a failover resolves.
     async with open_run(tmp_path, HUB, settings=replace(NO_FAILOVER, leader_timeout=15.0)) as run:
         await run.finish()

@@ -62,10 +62,9 @@ async def fetch(content: MemoryStore, source: Source, times: int, members: int =
         content=content,
         fetcher=source,
         rule=WeightedMean(),
-        transfer_turn=at_once,
-        forwarded_members=lambda: 0,
+        downloads=SimpleNamespace(transfer_turn=at_once, direct_fetch_chunks=lambda _: None),
+        plan=SimpleNamespace(forwarded_members=lambda: 0),
         run_in_thread=trio.to_thread.run_sync,
-        direct_fetch_chunks=lambda _: None,
         monotonic_time=lambda: T0 + trio.current_time(),
         record_outcome=lambda outcome, *facts, **named: outcome(*facts, **named),
     )

@@ -11,8 +11,8 @@ from safetensors.numpy import load_file
 
 from swarmp2p.control.chain.interface import Receipt
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.apply import DuringMergeTrainer
+from swarmp2p.peer.state.downloads import Downloads
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
 from tests.peer.round.training_on_support import INTERVAL, ROUNDS, Steady, start
@@ -64,7 +64,7 @@ async def test_overlap_defaults_to_on_for_slow_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, overlap: bool | None, apply: str, slow: bool, trains_on: bool
 ) -> None:
     chosen, choose = list[bool](), DuringMergeTrainer.decide_overlap
-    monkeypatch.setattr(Context, "slow_links", slow)
+    monkeypatch.setattr(Downloads, "slow_links", slow)
     monkeypatch.setattr(DuringMergeTrainer, "decide_overlap", lambda on: chosen.append(choose(on)) or chosen[-1])
     learners = {name: Steady(3) for name in NAMES[:2]}
     async with open_quick_swarm(
