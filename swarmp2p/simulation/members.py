@@ -41,7 +41,7 @@ from swarmp2p.peer.learner import (
     validate_learner,
 )
 from swarmp2p.peer.options import parse_integer_option
-from swarmp2p.peer.round.train import write_validated_weights
+from swarmp2p.peer.round.weight_files import write_validated_weights
 from swarmp2p.peer.state.model_files import detect_weights_form
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.training.update_exposure import find_exposure

@@ -58,7 +58,7 @@ def test_on_batch_end_returns_true_after_a_merge(
     tmp_path: Path, chain_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "swarmp2p.peer.round.train.LONG_TRAINING_INTERVAL_SECONDS", 0.0
+        "swarmp2p.peer.round.interval.LONG_TRAINING_INTERVAL_SECONDS", 0.0
     )  # the first interval is trained in two parts
     said: list[bool] = []
     weights = model().state_dict()

@@ -17,7 +17,7 @@ from swarmp2p.core.tensor_schema import parse_schema
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata, infer_weights_schema, read_schema, write_weights
-from swarmp2p.peer.round.train import write_validated_weights
+from swarmp2p.peer.round.weight_files import write_validated_weights
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 from swarmp2p.sandbox.weights_transfer import (

@@ -25,7 +25,7 @@ from swarmp2p.core.presence import OFFLINE_AFTER, record_offline_members
 from swarmp2p.core.progress import Progress
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.peer.round.attestations import RoundMessageInbox
-from swarmp2p.peer.round.train import TrainingIntervalPlanner
+from swarmp2p.peer.round.interval import TrainingIntervalPlanner
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
 from swarmp2p.testing.protocol_sim.chain import DiscreteEventLoop, SimChain, SimulatedSleep, Transaction
 from swarmp2p.testing.protocol_sim.content import (

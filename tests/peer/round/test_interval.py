@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from swarmp2p.peer.learner import LearnerThread
-from swarmp2p.peer.round import train as own_update
+from swarmp2p.peer.round import interval as planning
 from swarmp2p.testing.memory_swarm import run_all
 from tests.core.builders import GENESIS, HEAD
 from tests.peer.swarm_support import Counting
@@ -30,11 +30,11 @@ async def test_fast_learner_gets_one_train_call_per_interval(tmp_path: Path, cap
 async def test_an_update_that_a_deadline_cuts_short_keeps_its_weight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(own_update, "batches_until_next_deadline_check", lambda left, trained, *_: min(3, 4 - trained))
+    monkeypatch.setattr(planning, "batches_until_next_deadline_check", lambda left, trained, *_: min(3, 4 - trained))
     learners = {"alice": Counting(), "bob": Counting()}
     start, long = (
         {"mean": np.zeros(3, np.float32)},
-        {"interval_seconds": own_update.LONG_TRAINING_INTERVAL_SECONDS, "collect_timeout": 100},
+        {"interval_seconds": planning.LONG_TRAINING_INTERVAL_SECONDS, "collect_timeout": 100},
     )
     async with open_quick_swarm(start, [*learners], rounds=2, folder=tmp_path, sync_interval=8, **long) as swarm:
         with trio.fail_after(60):
