@@ -155,8 +155,11 @@ class Context:
             agreed, self.rule, schema, interval=self.manifest.sync_interval, is_nested=self.is_nested
         )
 
-    def online_members(self) -> frozenset[Address]:
-        """Return the other members that are running. In a sparse swarm, this peer has no session with most of them."""
+    def reachable_members(self) -> frozenset[Address]:
+        """Return the other members to which a message could be sent now. In a sparse swarm, most have no session yet.
+
+        Rules about waiting ask `core.presence` instead, which tolerates a dropped connection for a moment.
+        """
         connected = self.host.connected()
         return connected if self.tls is None else connected | self.tls.host.neighborhood.listed
 

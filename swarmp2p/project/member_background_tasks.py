@@ -308,7 +308,7 @@ class MemberNodeServices:
         tried: set[tuple[Address, Address]] = set()
         while True:
             await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL * (1 + len(ctx.host.connected())))
-            if distant := ctx.online_members() - ctx.host.connected():
+            if distant := ctx.reachable_members() - ctx.host.connected():
                 with suppress(SwarmError, OSError):
                     invited = {entry.owner for entry in ctx.view.members} - {*ctx.config.founders}
                     untried = {*itertools.product(distant, names.find_unnamed(invited | self._invitees))} - tried

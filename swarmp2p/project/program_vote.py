@@ -126,7 +126,9 @@ class ScriptChangeVoteCommand:
                 ).changes and state.running != ballot_or_invitation_id(change):
                     await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL / 4)
                 # Long enough for every connected member to poll this peer once.
-                await trio.sleep(SCRIPT_CHANGE_POLL_INTERVAL * len(ctx.online_members()) + SCRIPT_CHANGE_POLL_INTERVAL)
+                await trio.sleep(
+                    SCRIPT_CHANGE_POLL_INTERVAL * len(ctx.reachable_members()) + SCRIPT_CHANGE_POLL_INTERVAL
+                )
             nursery.cancel_scope.cancel()
 
     async def _read_tally(self) -> ScriptChangeSignatureTally:

@@ -44,7 +44,7 @@ class FakeMembers:
             clock=lambda: 0.0, host=SimpleNamespace(publish=self._publish, subscribe=lambda *_: incoming), tls=self.tls,
             manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), settings=PeerSettings(gossip=gossip),
             activity=Activity(), is_sparse_swarm=len(members) > MAX_FULLY_CONNECTED_MEMBERS,
-            online_members=lambda: frozenset(address for address, answer in self.answers.items() if answer),
+            reachable_members=lambda: frozenset(address for address, answer in self.answers.items() if answer),
         )  # fmt: skip
         self.delivery = MessageDelivery(cast(Context, context))
 

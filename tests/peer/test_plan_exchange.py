@@ -29,7 +29,7 @@ def context(index, view, *, has_remote_client=False):
         tls=SimpleNamespace(dialer=dialer, server=SimpleNamespace(has_remote_client=has_remote_client)),
         is_sparse_swarm=True,
         site=SimpleNamespace(trains=True, max_storage_mb=None),
-        online_members=lambda: {FOUNDER},
+        reachable_members=lambda: {FOUNDER},
         plan=SimpleNamespace(expected_roster=lambda: EVERYONE),
         monotonic_time=lambda: 0.0,
         notify_change=lambda: None,

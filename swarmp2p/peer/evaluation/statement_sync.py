@@ -135,7 +135,7 @@ class EvaluationResultsExchange:
         readers, and the final results involve every member, because they must be complete.
         """
         ctx = self._ctx
-        online = ctx.online_members()
+        online = ctx.reachable_members()
         if ctx.view.phase is Phase.STOPPED:
             return online
         addressed = [item for item in self.statements if not item.is_for(NO_ADDRESS)]

@@ -185,7 +185,7 @@ class NestedSwarmCoordinator:
     def members_without_final_model(self) -> set[Address]:
         """Return the other members that may want the final model and have not announced that they have it."""
         view, me, head = self.ctx.view, self.ctx.store.me, self.final_state and self.final_state.head
-        candidates = {m.address for m in view.members if view.voters >> m.index & 1} | self.ctx.online_members()
+        candidates = {m.address for m in view.members if view.voters >> m.index & 1} | self.ctx.reachable_members()
         return {address for address in candidates - {me} if self._final_model_holders.get(address) != head}
 
     def others_have_final_model(self) -> bool:

@@ -221,7 +221,7 @@ class CapacityExchange:
             return capacity
         dialer = ctx.tls.dialer
         others = {member.address for member in ctx.view.members if not member.is_observer} - {ctx.store.me}
-        known = {address for address in others & ctx.online_members() if dialer.path_to(address)}
+        known = {address for address in others & ctx.reachable_members() if dialer.path_to(address)}
         relays = Counter(map(dialer.relay_to, known))
         relay = max(ctx.view.members, key=lambda member: (relays[member.address], member.index))
         paths = relays[relay.address]

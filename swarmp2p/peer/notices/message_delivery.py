@@ -201,7 +201,7 @@ class MessageDelivery:
 
     def _claim_repeat(self, progress: _DeliveryProgress) -> bool:
         """Return whether to gossip a message in a sparse swarm: for a newly online member, or else after a long time."""
-        online = self._ctx.online_members()
+        online = self._ctx.reachable_members()
         interval = timeouts.adapt(GOSSIP_REPEAT_INTERVAL)
         if online <= progress.gossiped_to and trio.current_time() < progress.gossiped_at + interval:
             return False

@@ -26,7 +26,7 @@ class PresenceMonitor:
         if now >= self._checked_at + MIN_CHECK_INTERVAL:
             self._checked_at = now
             before = (store.offline, store.unseen, store.revoked)
-            record_presence(ctx.view, store, ctx.online_members(), now, patience)
+            record_presence(ctx.view, store, ctx.reachable_members(), now, patience)
             store.revoked = ctx.site.revoked
             if (store.offline, store.unseen, store.revoked) != before:
                 ctx.notify_change()

@@ -131,7 +131,7 @@ class RoleExchange:
                 self.known.may_have_converged = ctx.unchanged_training.may_have_converged
                 notice = self.known.notices.get(me.owner)
                 if notice is not None and ctx.view.round <= notice.until + MAX_ROUNDS_APART:
-                    connected = ctx.online_members()
+                    connected = ctx.reachable_members()
                     if notice != sent or connected - reached:
                         self._delivery.send(ROLE_TOPIC, encode_role_notice(notice))
                     sent = notice

@@ -190,7 +190,7 @@ class ModelAssembler:
         self._last_requested = digest
         if not ctx.downloads.avoids_probing() or (hub and not is_repeated):
             return hub
-        holders = ctx.online_members() - {ctx.store.me}
+        holders = ctx.reachable_members() - {ctx.store.me}
         if digest == ctx.config.genesis and not ctx.view.sealed_rounds:
             founders = {member.address for member in ctx.view.members if member.owner in ctx.config.founders}
             holders = holders & founders or frozenset(founders) - {ctx.store.me}
@@ -212,7 +212,7 @@ class ModelAssembler:
             explanation = "The swarm has stopped, so this peer waits until a member that has the model is running again"
         else:
             return "The download resumes when a member that has the model connects."
-        disconnected = [member.address for member in holders if member.address not in self._ctx.online_members()]
+        disconnected = [member.address for member in holders if member.address not in self._ctx.reachable_members()]
         if not disconnected:
             return f"{explanation}."
         # `IsolationMonitor` already reports this case, with all possible remedies.

@@ -76,7 +76,7 @@ def build_status(
         best=best_global_model_cid(ctx),
         waits_for=tuple(f"0x{members[i].hex()}" for i in iter_bits(waiting) if i in members),
         doing=tuple(type(action).__name__ for action in running),
-        connected=tuple(f"0x{a.hex()}" for a in sorted(ctx.online_members())),
+        connected=tuple(f"0x{a.hex()}" for a in sorted(ctx.reachable_members())),
         trying=tuple(
             f"0x{t.address.hex()} at {', '.join(t.multiaddrs)}: {t.problem or 'not connected yet'}"
             for t in network.targets
@@ -106,7 +106,7 @@ def build_status(
 def _members_with_known_path(ctx: Context) -> frozenset[Address]:
     """Return the online members, except those of a sparse swarm with which this peer has never needed a connection."""
     return ctx.host.connected() | {
-        member for member in ctx.online_members() if ctx.tls and ctx.tls.dialer.path_to(member)
+        member for member in ctx.reachable_members() if ctx.tls and ctx.tls.dialer.path_to(member)
     }
 
 
@@ -181,7 +181,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
             extra["mergers"] = [[*plan.mergers(slice_)] for slice_ in range(len(plan.lines))]
         if context.tls is not None:
             extra["relays"] = context.tls.dialer.describe_relay_states()
-            unknown_paths = context.online_members() - _members_with_known_path(context)
+            unknown_paths = context.reachable_members() - _members_with_known_path(context)
             extra["unknown_paths"] = [f"0x{member.hex()}" for member in sorted(unknown_paths)]
             extra["hole_punching"] = context.tls.dialer.puncher.is_enabled
             extra["dialled_by"] = [
