@@ -60,10 +60,11 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     """
     from swarmp2p.common.member_names import names_file, read_names
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.core.contributions import describe_shortfall
+    from swarmp2p.core.contributions import Contribution, describe_shortfall
     from swarmp2p.ml.merge.tensors import validate_model_output_path
     from swarmp2p.peer.files.role_file import KnownRoles
     from swarmp2p.peer.files.roster_file import read_roster_names
+    from swarmp2p.peer.hosting.invitees import read_invitees
     from swarmp2p.reporting.fitted_model import read_model_warnings
     from swarmp2p.reporting.model_export import export_model
 
@@ -89,7 +90,10 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     names = read_roster_names(home, terms) if terms else {}
     with suppress(ConfigError, OSError):  # The model is already written, and the names are only for display.
         names |= read_names(names_file(manifest))
-    contributions = KnownRoles.read(home, terms.contract).list_contributions(model.tally, terms, names) if terms else ()
+    contributions: tuple[Contribution, ...] = ()
+    if terms is not None:
+        roles = KnownRoles.read(home, terms.contract)
+        contributions = roles.list_contributions(model.tally, terms, names, read_invitees(home, terms))
     model_warnings = [] if out_dir else read_model_warnings(expand_user(out))
     model_warnings = [*model_warnings, *filter(None, [model.warning])]
     body = {

@@ -21,6 +21,7 @@ from swarmp2p.core.round_rules import best_model
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_roster_names
+from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.status.member_versions import describe_version_differences
 from swarmp2p.peer.status.status_file import read_connection_paths, wait_for_fresh_status
 from swarmp2p.peer.status.status_text import describe_pace_setter, describe_round_seconds
@@ -53,7 +54,8 @@ class StatusReport:
         self._tally = tally
         self._expelled = expelled
         self._names = read_roster_names(home, terms) | read_names(names_file(manifest_file))
-        self._contributions = KnownRoles.read(home, terms.contract).list_contributions(tally, terms, self._names)
+        roles = KnownRoles.read(home, terms.contract)
+        self._contributions = roles.list_contributions(tally, terms, self._names, read_invitees(home, terms))
         self._job = read_job_status(home)
         self._last_peer_status = wait_for_fresh_status(home, terms.contract) or {}
         """The peer's last status. Its spent privacy budget and the last round's pace still hold once it has ended."""

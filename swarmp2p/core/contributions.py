@@ -1,18 +1,20 @@
 """Whose data is in a model, as every result, command and page states it (docs/guides/results/contributions.md).
 
 All figures come from the contract's events, so the members agree on them. Only the reason why a member does not train
-can be its own claim.
+can be its own claim. The contract does not know the sites that never joined, so their names depend on the local home.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias
 
 from swarmp2p.core.merge_tally import MemberTally, MergeTally
 from swarmp2p.core.types import Address
 
-TrainingRole: TypeAlias = Literal["trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left"]
+TrainingRole: TypeAlias = Literal[
+    "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent"
+]
 
 UNWEIGHTED_RULES = frozenset({"coordinate_median", "trimmed_mean", "krum", "multi_krum"})
 MIN_MERGES_FOR_WARNING = 2
@@ -28,6 +30,7 @@ _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "no_data": "no new data since round {}",
     "observes": "only observes or evaluates",
     "left": "no longer a member",
+    "absent": "never joined",
 }
 
 
@@ -40,31 +43,51 @@ class RoleNotice(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class Invitee:
+    """A site that was asked to train, whether or not it has joined. Several invitees may describe the same site."""
+
+    name: str
+    """The name on its ticket, or "" for a founder."""
+    address: Address | None
+    """Its address, or None if nobody has presented its ticket."""
+    is_canceled: bool = False
+    """Whether its ticket was revoked or declined."""
+
+
+@dataclass(frozen=True, slots=True)
 class Contribution:
     """One member's part in the merges that lead to a model. Merges that were rolled back do not count."""
 
     name: str
-    """The member's name at this site, or else its address."""
+    """The member's name at this site, or else its address, or else a placeholder such as "unknown site 1"."""
     address: str
-    """The address of the member's owner, which stays the same when its node key is replaced."""
+    """The address of the member's owner, which stays the same when its node key is replaced.
+
+    It is empty for a site that never joined, unless this site knows its address.
+    """
     merges: int
     """The number of merges that included the member's update."""
     possible_merges: int
-    """The number of merges during its membership."""
+    """The number of merges during its membership, or of all merges if it never joined."""
     merge_share: float
     """Its fraction of a merge's total weight, averaged over all merges."""
     data_share: float | None
     """Its fraction of the members' largest declared weights, or None if it has never submitted an update."""
     role: TrainingRole
-    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes" and "left"."""
+    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left" and "absent"."""
     since_round: int | None
     """The first round in that role, if the member does not train and the round is known."""
     is_mostly_missing: bool
-    """Whether it should train, but has missed more than half of its possible merges, and at least two."""
+    """Whether it should train, but has missed more than half of its possible merges, and at least two.
+
+    For a site that never joined, it is true if the swarm lacks some of its initial members and does not use `every`.
+    """
 
     def describe_role(self) -> str:
         """Return a phrase such as "only evaluates", or "" if the member trains normally."""
-        return "mostly missing" if self.is_mostly_missing else _ROLE_DESCRIPTIONS[self.role].format(self.since_round)
+        if self.is_mostly_missing and self.role != "absent":
+            return "mostly missing"
+        return _ROLE_DESCRIPTIONS[self.role].format(self.since_round)
 
     def describe_shares(self) -> str:
         """Return a phrase such as "21% of the weight for 83% of the data", or "" if the member has sent no update."""
@@ -91,8 +114,10 @@ def list_contributions(
     rule: str,
     is_paced: bool,
     is_endless: bool = False,
+    initial_members: int = 0,
+    invitees: Sequence[Invitee] = (),
 ) -> tuple[Contribution, ...]:
-    """Return the contributions of all present and former members, sorted by name.
+    """Return the contributions of all present and former members and of the sites that never joined, sorted by name.
 
     Args:
         tally: The merges that lead to the model.
@@ -101,6 +126,8 @@ def list_contributions(
         rule: The ID of the merge rule.
         is_paced: Whether the swarm merges at fixed times. Devices that are mostly off are normal there.
         is_endless: Whether the swarm has no round limit, so that members withhold large first updates.
+        initial_members: The number of training members that the swarm's terms promise.
+        invitees: The sites that were asked to train, as far as this site knows them.
     """
     name_by_owner = {
         owner: names.get(bytes.fromhex(owner)) or names.get(bytes.fromhex(member.key)) or f"0x{owner}"
@@ -129,7 +156,81 @@ def list_contributions(
                 is_mostly_missing=is_expected and missed > member.merges and missed >= MIN_MERGES_FOR_WARNING,
             )
         )
+    if tally.merges:  # Until the first merge, nobody has missed anything.
+        vacancies = max(0, initial_members - _count_training_sites(tally, name_by_owner))
+        absent = _find_absent_invitees(tally, name_by_owner.values(), invitees)
+        contributions += _list_absent_sites(absent, names, vacancies=vacancies, merges=tally.merges, is_paced=is_paced)
     return tuple(sorted(contributions, key=lambda each: (each.name.lower(), each.address)))
+
+
+def _count_training_sites(tally: MergeTally, name_by_owner: Mapping[str, str]) -> int:
+    """Count the sites that have ever been training members. A former member and its replacement count once."""
+    present: Counter[str] = Counter()
+    former: Counter[str] = Counter()
+    for owner, member in tally.members.items():
+        if member.is_observer and not member.weight:
+            continue
+        if member.has_left:
+            former[name_by_owner[owner]] = 1
+        else:
+            present[name_by_owner[owner]] += 1
+    return (present | former).total()
+
+
+def _find_absent_invitees(tally: MergeTally, member_names: Iterable[str], invitees: Sequence[Invitee]) -> list[Invitee]:
+    """Return one invitee for each site that has never enrolled.
+
+    Invitees are the same site if they share an address, as a founder and its ticket do, or a name, as a device and its
+    replacement do.
+    """
+    known_addresses = {bytes.fromhex(owner) for owner in tally.members}
+    known_addresses |= {bytes.fromhex(key) for key, owner in tally.owners.items() if owner in tally.members}
+    known_names = {*member_names, *(invitee.name for invitee in invitees if invitee.address in known_addresses)}
+    absent = []
+    # A site's first invitee represents it, so a ticket precedes a founder's bare address, and a valid ticket a revoked one.
+    for invitee in sorted(invitees, key=lambda each: (not each.name, each.is_canceled)):
+        has_known_name = bool(invitee.name) and invitee.name in known_names
+        if not has_known_name and invitee.address not in known_addresses:
+            absent.append(invitee)
+        known_names.add(invitee.name)
+        if invitee.address is not None:
+            known_addresses.add(invitee.address)
+    return absent
+
+
+def _list_absent_sites(
+    absent: Sequence[Invitee], names: Mapping[Address, str], *, vacancies: int, merges: int, is_paced: bool
+) -> list[Contribution]:
+    """Return a row for each absent invitee, and unnamed rows for the `vacancies` that they do not explain.
+
+    `vacancies` is the number of initial members that the swarm has never had. Without any, an unused ticket is a spare
+    one and causes no warning, and a canceled one is of no interest.
+    """
+
+    def build_row(name: str, address: str) -> Contribution:
+        return Contribution(
+            name=name,
+            address=address,
+            merges=0,
+            possible_merges=merges,
+            merge_share=0.0,
+            data_share=None,
+            role="absent",
+            since_round=None,
+            is_mostly_missing=vacancies > 0 and not is_paced,
+        )
+
+    rows = []
+    for invitee in absent:
+        if invitee.is_canceled and not vacancies:
+            continue
+        if invitee.address is None:
+            rows.append(build_row(invitee.name, ""))
+        else:
+            address = f"0x{invitee.address.hex()}"
+            rows.append(build_row(names.get(invitee.address) or invitee.name or address, address))
+    unexplained = vacancies - len(rows)
+    return rows + [build_row(f"unknown site {number}", "") for number in range(1, unexplained + 1)]
 
 
 def _total_weight(tally: MergeTally, name_by_owner: Mapping[str, str]) -> int:
@@ -168,6 +269,11 @@ def describe_shortfall(contribution: Contribution) -> str:
     It has no share of the data, so that a published report can quote it.
     """
     name = contribution.name
+    if contribution.is_mostly_missing and contribution.role == "absent":
+        return (
+            f"The swarm has trained with fewer members than planned, and {name} has never joined. The model may "
+            "perform worse on its data."
+        )
     if contribution.is_mostly_missing:
         return (
             f"{name} is mostly missing: only {contribution.merges} of {contribution.possible_merges} merges included "

@@ -20,7 +20,7 @@ from swarmp2p.common.csv_output import format_csv
 from swarmp2p.control.audit.report import AuditReport, report_to_json
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms import summary
-from swarmp2p.core.contributions import describe_shortfall, format_share
+from swarmp2p.core.contributions import format_share
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.core.version import VERSION
 from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, describe_bad_calibration
@@ -433,7 +433,8 @@ def _limitations_section_sentences(
         yield f"The test results of {summary.join_with_and(early)} were reported before the evaluation had finished."
     if warning := sites_not_in_best_model_warning(state):
         yield warning
-    yield from filter(None, map(describe_shortfall, contributions_to_best_model(state).values()))
+    assert state.view is not None
+    yield from state.describe_shortfalls(best_round(state, state.view), names_invitees=False)
     if explanation := state.explain_missing_judgment():
         yield explanation
     if silent := sorted(

@@ -29,7 +29,7 @@ from swarmp2p.control.terms.manifest_file import parse_manifest, template_text
 from swarmp2p.control.validator.health import ChainHealth, read_chain_health
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import SwarmContractEvent
-from swarmp2p.core.contributions import Contribution
+from swarmp2p.core.contributions import Contribution, Invitee, describe_shortfall
 from swarmp2p.core.errors import ChainUnreachable, SwarmError
 from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
 from swarmp2p.core.types import NO_ADDRESS, Address
@@ -37,6 +37,7 @@ from swarmp2p.money.earnings import PayStatement
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_roster_names
+from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.status.status_file import read_status
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
@@ -86,6 +87,8 @@ class DashboardState:
     """The metric that the local peer has measured, by the model's CID."""
     wait: RoundWait = field(default_factory=RoundWait)
     roles: KnownRoles = field(default_factory=KnownRoles)
+    invitees: Sequence[Invitee] = ()
+    """The sites that were asked to train, as far as the local peer's home has them."""
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -109,12 +112,25 @@ class DashboardState:
             self.names = {**read_roster_names(home, self.manifest), **self.names}
             self.chain_health = read_chain_health(home)
             self.roles = KnownRoles.read(home, self.manifest.contract)
+            self.invitees = read_invitees(home, self.manifest)
 
     def contributions(self, model_round: int | None = None) -> dict[Address, Contribution]:
-        """Return each owner's part in the head, or in its ancestor from `model_round`."""
+        """Return each owner's part in the head, or in its ancestor from `model_round`. Absent sites are left out."""
+        contributions = self._list_contributions(model_round, ())
+        return {from_hex(each.address): each for each in contributions if each.role != "absent"}
+
+    def describe_shortfalls(self, model_round: int | None = None, *, names_invitees: bool = True) -> list[str]:
+        """Return a warning for each site whose data is missing from the head, or from its ancestor from `model_round`.
+
+        Turn `names_invitees` off for text that may be published, because the holder of a ticket has agreed to nothing.
+        """
+        contributions = self._list_contributions(model_round, self.invitees if names_invitees else ())
+        return [*filter(None, map(describe_shortfall, contributions))]
+
+    def _list_contributions(self, model_round: int | None, invitees: Sequence[Invitee]) -> tuple[Contribution, ...]:
         tally = self.past.tally(self.past.head_round if model_round is None else model_round)
         names = {owner: self.display_name(owner) for owner in self.past.people}
-        return {from_hex(each.address): each for each in self.roles.list_contributions(tally, self.manifest, names)}
+        return self.roles.list_contributions(tally, self.manifest, {**self.names, **names}, invitees)
 
     @property
     def best_label(self) -> str:
@@ -361,6 +377,7 @@ async def poll_local_peer_files(
         if manifest.founded:
             updates["chain_health"] = read_chain_health(home)
             updates["roles"] = KnownRoles.read(home, manifest.contract)
+            updates["invitees"] = read_invitees(home, manifest)
             updates["own_metrics"] = read_local_metrics(home)
             updates["statements"] = stores.setdefault(
                 manifest.contract, EvaluationStatementStore(home, manifest)

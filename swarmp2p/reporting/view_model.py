@@ -15,7 +15,7 @@ from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms.summary import single_founder_trust_warning
 from swarmp2p.core import round_rules
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.contributions import Contribution, describe_shortfall
+from swarmp2p.core.contributions import Contribution
 from swarmp2p.core.model_slices import aggregator_count_per_slice, shuffle_members, slice_aggregator_at_rank
 from swarmp2p.core.round_rules import best_model, count_awaited_members
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase, Status, StopReason, bitmap_of
@@ -103,7 +103,7 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         "best": _model_json(state, best_model(view, manifest.contracts), best),
         "is_best_judged": state.best_label == "best",
         "best_note": state.explain_missing_judgment(),
-        "shortfalls": [*filter(None, map(describe_shortfall, contributions.values()))][:MAX_VISIBLE_MEMBERS],
+        "shortfalls": state.describe_shortfalls()[:MAX_VISIBLE_MEMBERS],
         "ended": None if view.phase is not Phase.STOPPED else _swarm_stop_details_json(state, view),
         "seconds": _median_round_phase_durations(state),
         "members": _members_json(state, view, contributions),

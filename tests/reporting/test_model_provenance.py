@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.contract_events import Enrolled, Merged, Updated
-from swarmp2p.core.contributions import RoleNotice
+from swarmp2p.core.contributions import Invitee, RoleNotice
 from swarmp2p.reporting.model_provenance import (
     TrainingScriptChange,
     contributions_to_best_model,
@@ -43,6 +43,15 @@ def test_a_site_that_joined_after_the_best_round_is_not_in_the_model():
     assert files["report.html"].count("was not trained on the data of late") == 2, "also among the limits"
     assert files["members.csv"].splitlines()[1].endswith(",4,0,5,4,21%,43%,")
     assert sites_not_in_best_model_warning(board_with_best(5)) == ""
+
+
+def test_the_report_names_an_absent_site_only_if_initial_members_are_missing():
+    board = board_with_best(8)
+    board.invitees = [Invitee("absentee", None)]
+    assert "absentee" not in report_of(board)["report.html"]
+    board.manifest = replace(board.manifest, initial_members=4)
+    assert "absentee has never joined" in report_of(board)["report.html"]
+    assert board.contributions().keys() == {NORTH, SOUTH, LATE}
 
 
 def test_excluded_updates_and_abandoned_rounds_do_not_count():

@@ -1,7 +1,7 @@
 """The file beside a home's record that keeps the members' statements on why they do not train."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import get_args
@@ -11,7 +11,7 @@ from swarmp2p.common.project_dir import read_saved_command_state, save_command_s
 from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.config import UNLIMITED_ROUNDS
-from swarmp2p.core.contributions import Contribution, RoleNotice, TrainingRole, list_contributions
+from swarmp2p.core.contributions import Contribution, Invitee, RoleNotice, TrainingRole, list_contributions
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.types import Address
@@ -50,9 +50,12 @@ class KnownRoles:
             _log.info("Could not save %s: %s", _path(home, contract), error)
 
     def list_contributions(
-        self, tally: MergeTally | None, manifest: Manifest, names: Mapping[Address, str]
+        self, tally: MergeTally | None, manifest: Manifest, names: Mapping[Address, str], invitees: Sequence[Invitee]
     ) -> tuple[Contribution, ...]:
-        """Combine the roles with the counts in `tally`. Without one, the contributions are unknown."""
+        """Combine the roles with the counts in `tally`. Without one, the contributions are unknown.
+
+        `invitees` come from the home's tickets and roster. The founders are added to them.
+        """
         if tally is None:
             return ()
         return list_contributions(
@@ -62,6 +65,8 @@ class KnownRoles:
             rule=manifest.rule,
             is_paced=bool(manifest.every),
             is_endless=manifest.max_rounds == UNLIMITED_ROUNDS,
+            initial_members=manifest.initial_members,
+            invitees=[*invitees, *(Invitee("", founder) for founder in manifest.founders)],
         )
 
 

@@ -42,6 +42,7 @@ from swarmp2p.peer.hosting.home_description import (
     remember_manifest,
     remember_role,
 )
+from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.membership import (
     Membership,
@@ -283,8 +284,9 @@ def _add_hooks(
     follower: Follower | None,
     validator: "MemberValidator | None",
 ) -> PeerHooks:
-    """Return `hooks` with the members' names, and with the calls to the services that this home runs."""
+    """Return `hooks` with the members' names, the invited sites, and the calls to the services that this home runs."""
     hooks = replace(hooks, member_names=partial(_read_member_names, resources.roster, description.manifest))
+    hooks = replace(hooks, invitees=partial(read_invitees, description.path, resources.manifest))
     if follower is not None and is_on_embedded_chain(resources.manifest):
         hooks = replace(hooks, require_own_history=partial(follower.wait_for_own_history, resources.contract))
     if validator is not None:

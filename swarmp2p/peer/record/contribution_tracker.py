@@ -29,6 +29,7 @@ class ContributionTracker:
         self._counted_events = 0
         self._completed_round = 0
         self._head_round_at_start = context.view.head_round
+        self._has_checked_invitees = False
         self._logged: set[tuple[str, str]] = set()
         self.tally: MergeTally | None = None
         """The latest count. It is replaced and never changed, because other threads read it."""
@@ -39,7 +40,7 @@ class ContributionTracker:
         tally = self.tally
         if tally is None or tally.head_round != ctx.view.head_round:
             return ()
-        return self._roles.list_contributions(tally, ctx.manifest, ctx.hooks.member_names())
+        return self._roles.list_contributions(tally, ctx.manifest, ctx.hooks.member_names(), ctx.hooks.invitees())
 
     async def run(self) -> None:
         """Count each new merge, until cancelled."""
@@ -81,7 +82,10 @@ class ContributionTracker:
     def _log_shortfalls(self) -> None:
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
-        for each in self._roles.list_contributions(self.tally, ctx.manifest, ctx.hooks.member_names()):
+        self._log_absent_sites()
+        for each in self._roles.list_contributions(self.tally, ctx.manifest, ctx.hooks.member_names(), ()):
+            if each.role == "absent":
+                continue
             if not each.describe_role() or (each.address, each.role) in self._logged:
                 continue
             if each.role == "finished" and self.tally and self.tally.head_round <= self._head_round_at_start:
@@ -102,3 +106,15 @@ class ContributionTracker:
                 )
             else:
                 _log.info("%s", each)
+
+    def _log_absent_sites(self) -> None:
+        """Warn of the sites that never joined. No later merge can add one, so the tickets are read only once."""
+        ctx = self._ctx
+        if self._has_checked_invitees or self.tally is None or not self.tally.merges:
+            return
+        self._has_checked_invitees = True
+        for each in self._roles.list_contributions(
+            self.tally, ctx.manifest, ctx.hooks.member_names(), ctx.hooks.invitees()
+        ):
+            if each.role == "absent" and (warning := describe_shortfall(each)):
+                _log.warning("%s", warning)

@@ -1,6 +1,6 @@
 """What the code that starts a peer supplies to it, before the peer's context exists."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -8,6 +8,7 @@ import trio
 
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import View
+from swarmp2p.core.contributions import Invitee
 from swarmp2p.core.types import Address
 from swarmp2p.peer.events import EventBroadcaster
 
@@ -22,6 +23,8 @@ class PeerHooks:
     """The application's subscriptions, which outlast a move to another contract."""
     member_names: Callable[[], Mapping[Address, str]] = dict
     """Returns the members' display names by owner, as far as this site knows them. It may read a file."""
+    invitees: Callable[[], Sequence[Invitee]] = tuple
+    """Returns the sites that were asked to train, as far as this site knows them. It may read files."""
     prepare_to_restart: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     """Saves the models and the record, before the peer goes on to its founder's next swarm."""
     close_record: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
