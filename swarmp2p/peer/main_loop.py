@@ -109,8 +109,6 @@ FATAL_ERRORS: tuple[type[SwarmError], ...] = (NotAMember, SchemaMismatch, Learne
 
 OBSERVATION_INTERVAL = 2.0
 """The longest time in seconds between two looks at the facts that change without an event, such as the connections."""
-HELD_OBSERVATION_INTERVAL = 1.0
-"""The same while a submission is held back."""
 
 
 class PeerMainLoop:
@@ -270,9 +268,7 @@ class PeerMainLoop:
             ctx.activity.wake()
             ctx.notify_change()
         self._scores.refresh()
-        is_held = ctx.store.submission is not None and ctx.store.submission.hold is not None
-        interval = timeouts.scale_for_load(HELD_OBSERVATION_INTERVAL if is_held else OBSERVATION_INTERVAL)
-        return min(self._presence.refresh(), self._stragglers.refresh(), interval)
+        return min(self._presence.refresh(), self._stragglers.refresh(), timeouts.scale_for_load(OBSERVATION_INTERVAL))
 
     async def _execute(self, action: act.Action) -> None:
         handler = partial(self._handlers[type(action)], action)

@@ -45,12 +45,13 @@ def test_a_site_that_joined_after_the_best_round_is_not_in_the_model():
     assert sites_not_in_best_model_warning(board_with_best(5)) == ""
 
 
-def test_the_report_names_an_absent_site_only_if_initial_members_are_missing():
+def test_the_report_warns_of_a_missing_initial_member_without_the_name_on_its_ticket():
     board = board_with_best(8)
     board.invitees = [Invitee("absentee", None)]
-    assert "absentee" not in report_of(board)["report.html"]
+    assert "never joined" not in report_of(board)["report.html"]
     board.manifest = replace(board.manifest, initial_members=4)
-    assert "absentee has never joined" in report_of(board)["report.html"]
+    assert "unknown site 1 has never joined" in report_of(board)["report.html"]
+    assert any("absentee has never joined" in warning for warning in board.describe_shortfalls())
     assert board.contributions().keys() == {NORTH, SOUTH, LATE}
 
 

@@ -111,14 +111,14 @@ class StragglerTracker:
         is_busy = wait.own_phase in BUSY_PHASES
         if wait.limit and was_busy != is_busy:
             ctx.notify_change()
-        if not ctx.store.max_submission_delay:
-            return math.inf
-        self._notify_if_working_members_changed()
-        self._announce_readiness()
+        if ctx.store.max_submission_delay:
+            self._notify_if_working_members_changed()
+            self._announce_readiness()
         delay = self._announce_progress() if wait.limit else math.inf
-        # A notice expires without any event, so a peer that waits for working members has to look.
+        # A notice expires and a connection ends without any event, so a peer that waits for members has to look.
         is_resting = wait.own_phase is WorkPhase.UNAVAILABLE and ctx.activity.is_idle
-        is_waiting = self._working and not is_busy and not is_resting
+        is_held = ctx.store.submission is not None and ctx.store.submission.hold is not None
+        is_waiting = is_held or (self._working and not is_busy and not is_resting)
         return min(delay, timeouts.adapt(CHECK_INTERVAL)) if is_waiting else delay
 
     def _announce_readiness(self) -> None:
