@@ -1,4 +1,4 @@
-"""The tour in docs/concepts/architecture.md lists exactly the modules that a round executes."""
+"""The tour in docs/concepts/architecture.md is short, and the page covers every module that a round executes."""
 
 import re
 import sys
@@ -95,6 +95,7 @@ async def run(swarm: LocalSwarm, tracer: Tracer) -> None:
                 everybody.set()
             async for round_ in peer.rounds():
                 if name == "alice" and round_.number == TRACED_ROUND:
+                    peer.status()
                     tracer.switch(False)
 
     async with trio.open_nursery() as nursery:
@@ -114,7 +115,7 @@ def modules_of_a_round(folder: Path, chain_url: str) -> set[str]:
 def test_architecture_tour_lists_the_modules_that_a_round_executes(tmp_path: Path, chain_url: str) -> None:
     tour = re.findall(r"^\d+\. `([\w/.]+)`", PAGE, re.MULTILINE)
     beside = re.findall(r"`([\w/]+(?:/|\.py))`", PAGE.partition("### Supporting modules")[2].partition("\n## ")[0])
-    assert len(tour) == len(set(tour)) <= 35
+    assert len(tour) == len(set(tour)) <= 10
     # Use a new process, because pooled threads left by earlier tests would not be traced.
     with ProcessPoolExecutor(1, get_context("spawn")) as process:
         ran = process.submit(modules_of_a_round, tmp_path, chain_url).result()
