@@ -146,7 +146,7 @@ def owners_needed_for_masking(view: View, store: LocalState, config: Config) -> 
         return set()
     needed = set(store.masking_partners)
     if needs_every_member(view, config):
-        needed |= {member.owner for member in view.members if not member.is_observer}
+        needed |= {member.owner for member in view.members if member.status.enrolled and not member.is_observer}
     return needed - {member.owner for member in view.members if view.submitted >> member.index & 1}
 
 

@@ -136,7 +136,7 @@ async def test_members_without_a_learner_make_the_swarm_wait(tmp_path, virtual_t
             await fleet.restart(name, learner=None)
         await trio.sleep(10 * PACE)
         assert fleet.view.phase is Phase.COLLECTING
-        assert "runs without training" in fleet.peers["press"].status().wait_reason
+        assert "press (this member, has no new data, or cannot train)" in fleet.peers["press"].status().wait_reason
         for name in ("press", "drill"):
             await fleet.restart(name)
         await fleet.merge()
