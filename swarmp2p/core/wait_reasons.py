@@ -7,7 +7,7 @@ from swarmp2p.core.types import Address
 
 
 class WaitReason(Enum):
-    """What a peer waits for. The values appear in the status file."""
+    """The cause of a wait. The values appear in the status file."""
 
     JOINING = "joining"
     """The first round lacks `Wait.count` of the promised members, who have not joined yet."""
@@ -46,7 +46,7 @@ class WaitReason(Enum):
 
 
 class MemberState(Enum):
-    """What a peer knows about a member for which it waits. The three phases of work are that member's own claim."""
+    """The state of an awaited member, as far as this peer knows it. The three phases of work are that member's own claim."""
 
     UNKNOWN = "unknown"
     DOWNLOADING = "downloading"

@@ -26,7 +26,7 @@ class PeerHooks:
     invitees: Callable[[], Sequence[Invitee]] = tuple
     """Returns the sites that were asked to train, as far as this site knows them. It may read files."""
     prepare_to_restart: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-    """Saves the models and the record, before the peer goes on to its founder's next swarm."""
+    """Saves the models and the record, before the peer moves to its founder's next swarm."""
     close_record: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
     require_own_history: Callable[[], Awaitable[None]] | None = None
     """Ends the peer if the chain has lost a merge. It is None on chains where that may be a normal reorganization."""
