@@ -30,6 +30,7 @@ ACTION_DESCRIPTIONS: Mapping[str, str] = {
     "Keep": "removing old files",
     "Finish": "shutting down",
     "Wake": "waiting",
+    "Hold": "waiting to submit",
 }
 """The description of each action, by the class name that appears in `Status.actions`."""
 
