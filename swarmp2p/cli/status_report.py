@@ -66,8 +66,7 @@ class StatusReport:
 
     def to_json(self) -> dict[str, Any]:
         wait = self._wait
-        status = _contract_status(self._terms, self._view) | {
-            "members": self._list_members(),
+        status = _contract_status(self._terms, self._view, self._list_members()) | {
             "contributions": [asdict(each) for each in self._contributions],
             "is_best_judged": is_best_judged(self._view, self._terms.contracts, self._tally),
             "wait_reason": None if wait.report is None else wait.report.text,
@@ -174,7 +173,7 @@ def _describe_spent_privacy(privacy: Mapping[str, Any] | None) -> str:
     return f"privacy: epsilon {privacy['epsilon']:.2f} of {privacy['budget']:g} spent{data_suffix}"
 
 
-def _contract_status(manifest: Manifest, view: View) -> dict[str, Any]:
+def _contract_status(manifest: Manifest, view: View, members: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the contract's state as a JSON-serializable dictionary."""
     return {
         "name": manifest.name,
@@ -189,6 +188,7 @@ def _contract_status(manifest: Manifest, view: View) -> dict[str, Any]:
         "threshold": view.threshold,
         "count": view.count,
         "k": view.k,
+        "members": members,
     }
 
 

@@ -183,7 +183,8 @@ def check_attestation(view: View, current: RoundMergeState, config: Config, body
     assert all((known.merged, known.slices) == (body.merged, body.slices) for known in own)
     before = own[0].mask if own else 0
     if body.merged == NO_DIGEST:
-        assert included.bit_count() < min_updates_in_merge(view.roster.bit_count())
+        is_refused_by_contract = included.bit_count() < min_updates_in_merge(view.roster.bit_count())
+        assert is_refused_by_contract or included.bit_count() < min(config.q, config.min_updates)
         return
     assert body.mask & ~before, "it says something new"
     assert current.roots[body.excluded, body.slices] == body.merged

@@ -66,10 +66,9 @@ class PaceMonitor:
         self._warn_of_overdue_members()
 
     def is_wait_usual(self) -> bool:
-        """Return whether this peer waits for members that report work, and not much longer than before."""
-        wait = self._ctx.store.wait
+        """Return whether the current round has not taken much longer than earlier ones."""
         waited = self._ctx.monotonic_time() - self._timer.stage_started_at
-        return bool(wait.limit and wait.awaited_owners) and waited < max(MIN_UNUSUAL_WAIT, 2 * self._longest_work)
+        return waited < max(MIN_UNUSUAL_WAIT, 2 * self._longest_work)
 
     def _finish_round(self) -> None:
         ctx = self._ctx

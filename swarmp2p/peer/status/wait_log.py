@@ -50,7 +50,7 @@ class WaitLog:
     Args:
         context: The peer's shared state.
         read_tickets: Returns the names on the tickets whose holders have not joined.
-        is_wait_usual: Returns whether the members that are working have not taken much longer than before.
+        is_wait_usual: Returns whether the round has not taken much longer than earlier ones.
     """
 
     def __init__(
@@ -94,4 +94,4 @@ class WaitLog:
             return False
         if reason is WaitReason.FINAL_MODEL:  # The members that remain without it get their own warning.
             return False
-        return not self._is_wait_usual() if reason in _WAITS_FOR_UPDATES else report.is_problem
+        return report.is_problem or (reason in _WAITS_FOR_UPDATES and not self._is_wait_usual())

@@ -45,7 +45,6 @@ _STATE_NOTES: Mapping[MemberState, str] = {
     MemberState.OFFLINE: "not connected",
     MemberState.LEFT: "no longer a member",
 }
-_ABSENT_STATES = (MemberState.UNAVAILABLE, MemberState.OFFLINE, MemberState.LEFT)
 _FIRST_ROUND_REASONS = (WaitReason.JOINING, WaitReason.PROMISED_MEMBERS)
 _PROBLEMS = (
     *_FIRST_ROUND_REASONS,
@@ -85,9 +84,9 @@ class WaitReport:
         limit = "" if self.until is None or self.until <= now else f", for up to {format_duration(self.until - now)}"
         if self.reason == WaitReason.MASKING_PARTNERS.value:
             return f"Training waits for {self.text}"
-        is_first_round = self.reason in (reason.value for reason in _FIRST_ROUND_REASONS)
-        subject = "The first round" if is_first_round else f"Round {round_}"
-        return f"{subject} is waiting for {self.text}{limit}"
+        if self.reason in (reason.value for reason in _FIRST_ROUND_REASONS):
+            return f"The first round is waiting for {self.text}{limit}"
+        return f"Round {round_} is waiting for {self.text}{limit}"
 
 
 def report_wait(
@@ -126,7 +125,10 @@ def report_wait(
     )
     if wait.reason is WaitReason.JOINING and tickets:
         text += f" (not joined yet: {list_first_names(tickets)})"
-    is_anyone_absent = any(member.state in _ABSENT_STATES for member in wait.members)
+    states = {member.state for member in wait.members}
+    # A member without data is normal, unless the round cannot continue without it.
+    is_blocked = MemberState.UNAVAILABLE in states and wait.until is None
+    is_anyone_absent = is_blocked or MemberState.OFFLINE in states or MemberState.LEFT in states
     return WaitReport(
         reason=wait.reason.value,
         text=text,

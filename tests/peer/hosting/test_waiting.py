@@ -107,11 +107,11 @@ async def test_members_without_an_update_end_a_round_whose_author_has_gone(
     async with open_fleet(tmp_path, "morning", "noon", *reserves, **settings) as fleet:
         seconds.update({fleet.address("noon"): 3} | {fleet.address(name): 1000 for name in reserves})
         await submit_and_switch_off(fleet, "morning")
-        await fleet.until(lambda: fleet.view.phase is Phase.MERGING)
-        sealed = fleet.view
-        assert sealed.roster.bit_count() == 2
-        await fleet.until(lambda: fleet.view.round > sealed.round)
-        assert fleet.view.opened_at - sealed.sealed_at < 15
+        abandoned = fleet.view
+        await fleet.until(lambda: fleet.view.round > abandoned.round)
+        grace_and_fetch_timeout = 10 + 5
+        assert fleet.view.opened_at - abandoned.block_timestamp < grace_and_fetch_timeout + 10
+        assert all(fleet.view.member(fleet.address(name)).last_round < abandoned.round for name in reserves)
 
 
 async def test_a_healthy_fleet_names_its_pause_and_warns_of_nothing(tmp_path, virtual_time, caplog):

@@ -233,8 +233,8 @@ async def test_status_says_that_too_few_members_merge(tmp_path: Path) -> None:
             while "merge = false" not in (trouble := peer.status().trouble or ""):
                 await peer._ctx.wait_for_change()
         nursery.cancel_scope.cancel()
-    assert "needs 2 of its members to merge, but has 1" in trouble
-    assert all(run.swarm.keys[name].address.hex() in trouble for name in NAMES[1:])
+    assert "1 more member to merge" in trouble
+    assert all(name in trouble for name in NAMES[1:])
 
 
 async def test_swarm_finishes_after_its_hub_dies_in_mid_merge(tmp_path: Path) -> None:
