@@ -97,6 +97,8 @@ class Participation:
                 while not self._has_finished():
                     await ctx.wait_for_change()
                 await self._save_results()
+                if self.membership is not None:  # The last round can be over before the first news has arrived.
+                    await self.membership.wait_for_roster()
                 if not self._has_finished():  # The swarm was reopened in the meantime.
                     continue
                 self._warn_of_members_without_final_model()

@@ -55,6 +55,7 @@ class Membership:
         self.orders = OrderService(ctx, self.exchange)
         self.records: FounderRecords | None = None
         self._follower: Follower | None = None
+        self._has_waited_for_roster = False
 
     async def start_as_founder(
         self, nursery: trio.Nursery, report: Callable[[str], object], rounds: int | None, *, can_restart: bool
@@ -104,8 +105,14 @@ class Membership:
             await follower.ask_until_answered(
                 timeouts.adapt(FOUNDER_START_TIMEOUT if hosts_chain else STOPPED_SWARM_NEWS_TIMEOUT)
             )
-        with trio.move_on_after(timeouts.adapt(STOPPED_SWARM_NEWS_TIMEOUT)):
-            await self.exchange.compared.wait()
+        await self.wait_for_roster()
+
+    async def wait_for_roster(self) -> None:
+        """Give a member that has just started a moment to learn of the founder's orders, such as one for more rounds."""
+        if self._follower is not None and not self._has_waited_for_roster:
+            self._has_waited_for_roster = True
+            with trio.move_on_after(timeouts.adapt(STOPPED_SWARM_NEWS_TIMEOUT)):
+                await self.exchange.compared.wait()
 
     def describe_pending_orders(self) -> list[str]:
         """Return a sentence for each of the founder's orders that has not taken effect."""
