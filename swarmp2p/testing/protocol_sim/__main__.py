@@ -170,6 +170,7 @@ def _print_summary(totals: Totals, options: argparse.Namespace) -> None:
     )
     replay_flags = " --scores" if options.scores else ""
     replay_flags += " --capacities" if options.capacities else ""
+    replay_flags += " --waiting" if options.waiting else ""
     replay_flags += (" --secure-aggregation" if options.masked else "") + (
         f" --plant {options.plant}" if options.plant else ""
     )

@@ -21,9 +21,10 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.messages import RoundMessage, Signed
 from swarmp2p.core.pacing import current_stage
-from swarmp2p.core.presence import OFFLINE_AFTER, record_offline_members
+from swarmp2p.core.presence import OFFLINE_AFTER, record_presence
 from swarmp2p.core.progress import Progress
 from swarmp2p.core.types import Address, Digest, Phase
+from swarmp2p.peer.notices.presence import MIN_CHECK_INTERVAL
 from swarmp2p.peer.round.attestations import RoundMessageInbox
 from swarmp2p.peer.round.interval import TrainingIntervalPlanner
 from swarmp2p.peer.task_reconciler import ActionTaskReconciler, update_state_and_decide_actions
@@ -175,6 +176,9 @@ class SimEnvironment:
         self.violations: list[str] = []
         self.peers: list[SimPeer] = []
         self.by_address: dict[Address, SimPeer] = {}
+        self.revoked: frozenset[Address] = frozenset()
+        """The members that the swarm's operator has given up."""
+        self._is_observation_scheduled = False
         self._show = show
         self._hash = hashlib.sha256()
         self._seen_keys: set[Hashable] = set()
@@ -203,6 +207,22 @@ class SimEnvironment:
 
     def on_deciding(self, peer: "SimPeer") -> None:
         """Handle a peer that is about to decide its next actions. The default does nothing."""
+
+    def on_switching(self, peer: "SimPeer") -> None:
+        """Handle a peer that has started or ended, or has lost or regained its network."""
+        self.schedule_observation()
+
+    def schedule_observation(self) -> None:
+        """Let all peers check their connections soon. Real peers check regularly, which would slow the simulation."""
+        if not self._is_observation_scheduled:
+            self._is_observation_scheduled = True
+            self.loop.call_later(MIN_CHECK_INTERVAL, self._observe)
+
+    def _observe(self) -> None:
+        self._is_observation_scheduled = False
+        for peer in self.peers:
+            if peer.up and peer.observe_presence():
+                peer.notify_change()
 
     def is_better(self, head: Digest) -> bool:
         """Return whether honest validation finds that the merged model `head` improves on the best model so far."""
@@ -257,8 +277,8 @@ class SimPeer:
         self.finished = False
         self.live_since = float("inf")
         """The time since which the peer has been running and online without interruption, or infinity if it is not."""
-        self.lost_at = world.loop.now
-        """The time of the latest crash or loss of the network."""
+        self.is_dead = False
+        """Whether the peer has crashed for good."""
         self.trained = 0
         self._clock_ahead = 0.0
         self._outages = list(plan.outages)
@@ -323,6 +343,7 @@ class SimPeer:
             if outage.at_time:
                 self.world.loop.call_at(self.world.start + outage.at_time, self._begin_outage, outage)
         self.world.trace("start", self.id)
+        self.world.on_switching(self)
         for transaction in tuple(self.pending):
             self.submit_transaction(transaction)
         self.poll()
@@ -331,11 +352,12 @@ class SimPeer:
         """Lose all in-memory state, and restart after `duration` seconds unless that is infinite."""
         self.up = False
         self.live_since = float("inf")
-        self.lost_at = self.world.loop.now
+        self.is_dead = duration == float("inf")
         self.tasks.close_all()
         self.world.trace("crash", self.id, duration)
+        self.world.on_switching(self)
         self.world.faults["crash"] += 1
-        if duration == float("inf"):
+        if self.is_dead:
             self.world.faults["crash for ever"] += 1
         else:
             self.world.loop.call_later(duration, self.start)
@@ -353,8 +375,8 @@ class SimPeer:
         """Take the peer offline for `duration` seconds while its process keeps running."""
         self.online = False
         self.live_since = float("inf")
-        self.lost_at = self.world.loop.now
         self.world.trace("disconnect", self.id, duration)
+        self.world.on_switching(self)
         self.world.faults["partition"] += 1
         self.world.loop.call_later(duration, self._reconnect)
 
@@ -362,6 +384,7 @@ class SimPeer:
         self.online = True
         if self.up:
             self.live_since = self.world.loop.now
+            self.world.on_switching(self)
             self.poll()
 
     def _begin_outage(self, outage: Outage) -> None:
@@ -542,7 +565,7 @@ class SimPeer:
         self._decision_scheduled = False
         if not self._has_read_chain:
             return
-        self.notice_outages()
+        self.observe_presence()
         self.world.on_deciding(self)
         wanted = update_state_and_decide_actions(self, self.inbox, hash_with_sha256_instead_of_keccak)
         self.decisions += 1
@@ -558,13 +581,22 @@ class SimPeer:
         self._wake_later(self.tasks.reconcile(wanted))
         self.misbehave()
 
-    def notice_outages(self) -> None:
-        """Record which members are offline. In half of the swarms with a deadline, only the timeouts help."""
+    def observe_presence(self) -> bool:
+        """Record which members are online or revoked, and return whether that has changed."""
         world = self.world
-        if world.plan.seed % 2 or world.plan.wait_limit or self.view.phase is Phase.STOPPED:
-            cutoff = world.loop.now - (OFFLINE_AFTER if world.plan.wait_limit else 0)
-            lost = (peer for peer in world.peers if peer is not self and not peer.live and peer.lost_at <= cutoff)
-            record_offline_members(self.store, {peer.address for peer in lost})
+        store = self.store
+        before = (store.offline, store.unseen, store.revoked)
+        record_presence(self.view, store, self._reachable_members(), self.monotonic_time(), OFFLINE_AFTER)
+        store.revoked = world.revoked
+        if store.missing_since.keys() - store.offline:
+            world.schedule_observation()
+        return (store.offline, store.unseen, store.revoked) != before
+
+    def _reachable_members(self) -> set[Address]:
+        plan = self.world.plan
+        if plan.hides_outages and not plan.wait_limit and self.view.phase is not Phase.STOPPED:
+            return {member.address for member in self.view.members}
+        return {peer.address for peer in self.world.peers if peer.live and self.online}
 
     def misbehave(self) -> None:
         """Perform the attacks that a Byzantine peer starts by itself. An honest peer does nothing."""
@@ -578,6 +610,7 @@ class SimPeer:
         self.finished, self.up = True, False
         self.tasks.close_all()
         self.world.trace("finish", self.id)
+        self.world.on_switching(self)
 
     # Stand-ins for a real peer's context and journal
 

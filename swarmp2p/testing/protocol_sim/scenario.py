@@ -178,6 +178,8 @@ class Scenario:
     """The fraction of capacity announcements that are lost, and the fraction of the others that are late."""
     wait_limit: int = 0
     """The seconds for which members wait for one that is working, or 0 if the grace period is a deadline."""
+    hides_outages: bool = False
+    """Whether lost members still seem connected while a swarm with a deadline trains, so that only timeouts help."""
 
 
 def fake_digest(*parts: object) -> Digest:
@@ -262,6 +264,7 @@ def random_scenario(seed: int, *, masked: bool = False) -> Scenario:
         time_limit=rounds * ((UPDATE_COLLECTION_TIMEOUT * 2 + MERGE_TIMEOUT) * (3 if masked else 1) + slowest)
         + 200.0
         + slowest,
+        hides_outages=seed % 2 == 0,
     )
 
 
@@ -332,6 +335,7 @@ def make_scenario_with_member_count(
         false_rosters=0.0,
         time_limit=(rounds + 1) * (2 * config.collect_timeout + config.merge_timeout),
         distance=distance,
+        hides_outages=seed % 2 == 0,
     )
 
 

@@ -11,10 +11,12 @@ from random import Random
 from swarmp2p.core.pacing import own_work_phase, record_progress, working_members
 from swarmp2p.core.progress import NOTICE_INTERVAL, NOTICE_LIFETIME_IN_INTERVALS, Progress, WorkPhase
 from swarmp2p.core.types import Address
-from swarmp2p.testing.protocol_sim.peer import SimPeer
+from swarmp2p.testing.protocol_sim.peer import SimEnvironment, SimPeer
 from swarmp2p.testing.protocol_sim.scenario import Scenario, random_scenario
 
 CHECK_INTERVAL = 1.0
+OPERATOR_REACTION_TIME = 90.0
+"""Seconds after which the operator gives up a promised member that will never take part in the first round."""
 
 
 def waiting_scenario(seed: int, base: Callable[[int], Scenario] = random_scenario, limit: int = 300) -> Scenario:
@@ -32,11 +34,19 @@ def waiting_scenario(seed: int, base: Callable[[int], Scenario] = random_scenari
     )
 
 
+def give_up_member(world: SimEnvironment, peer: SimPeer) -> None:
+    """Revoke a dead member as the operator would, if the first round still waits for it without a limit."""
+    if world.chain.model.round == 1:
+        world.trace("revoke", peer.id)
+        world.faults["member given up"] += 1
+        world.revoked |= {peer.address}
+        world.schedule_observation()
+
+
 def keep_reporting_progress(peer: SimPeer) -> None:
     """Do every second what a real peer's timer does: repeat its notice, and look whether a wait has ended."""
     if peer.up:
         report_progress(peer)
-        peer.notice_outages()
         working = working_members(peer.view, peer.store, peer.monotonic_time())
         if working.bit_count() < len(peer.store.wait.awaited_owners):
             peer.notify_change()

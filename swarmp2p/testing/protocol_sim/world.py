@@ -32,7 +32,12 @@ from swarmp2p.testing.protocol_sim.scenario import (
     random_scenario,
 )
 from swarmp2p.testing.protocol_sim.scores import BestModelChecker
-from swarmp2p.testing.protocol_sim.waiting import keep_reporting_progress, report_progress
+from swarmp2p.testing.protocol_sim.waiting import (
+    OPERATOR_REACTION_TIME,
+    give_up_member,
+    keep_reporting_progress,
+    report_progress,
+)
 
 
 class SwarmSimulation(SimEnvironment):
@@ -115,6 +120,11 @@ class SwarmSimulation(SimEnvironment):
         announce(peer)
         if self.plan.wait_limit:
             report_progress(peer)
+
+    def on_switching(self, peer: SimPeer) -> None:
+        super().on_switching(peer)
+        if peer.is_dead and self.plan.wait_limit:
+            self.loop.call_later(OPERATOR_REACTION_TIME, give_up_member, self, peer)
 
     def on_signing(self, peer: SimPeer, body: RoundMessage) -> None:
         self.checker.check_signing(peer, body)
