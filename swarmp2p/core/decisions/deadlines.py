@@ -9,8 +9,7 @@ from swarmp2p.core.config import (
 )
 from swarmp2p.core.decisions.timers import current_backoff_attempt
 from swarmp2p.core.decisions.turns import finalization_delay, skipped_members, transaction_stagger_delay, turn_of
-from swarmp2p.core.decisions.updates import holds_joined_draft
-from swarmp2p.core.decisions.waits import lacks_promised_members
+from swarmp2p.core.decisions.waits import collection_deadline
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_slices import (
     shuffle_members,
@@ -19,11 +18,7 @@ from swarmp2p.core.pacing import (
     working_members,
 )
 from swarmp2p.core.progress import BUSY_PHASES
-from swarmp2p.core.round_rules import (
-    count_consecutive_missed_rounds,
-    next_round_transition_time,
-    should_avoid_suspension,
-)
+from swarmp2p.core.round_rules import count_consecutive_missed_rounds
 from swarmp2p.core.types import (
     Keccak,
     Phase,
@@ -38,7 +33,7 @@ def decide_round_advance(
     The transaction also names the voters that should become IDLE, because they missed too many rounds or their
     membership has expired.
     """
-    due = _advance_time(view, store, config, settings, me, now)
+    due = _advance_time(view, store, config, settings, now)
     if due is None:
         return []
     start = due + transaction_stagger_delay(view, store, settings, me, keccak)
@@ -57,30 +52,20 @@ def decide_round_advance(
     return [act.SendAdvance(view.round, idle, attempt), act.Wake(retry_at)]
 
 
-def _advance_time(
-    view: View, store: LocalState, config: Config, settings: PeerSettings, me: Member, now: float
-) -> float | None:
+def _advance_time(view: View, store: LocalState, config: Config, settings: PeerSettings, now: float) -> float | None:
     """Return the time from which this member moves the round on, or None if it leaves the round as it is."""
-    deadline = next_round_transition_time(view, config)
-    if deadline is None:
-        return None
-    due = deadline - store.unix_offset
     if view.phase is Phase.MERGING:
+        abort_at = view.sealed_at + config.merge_timeout - store.unix_offset
         current = store.round
         if current is None or current.inputs != view.inputs or not current.covers:
-            return due
+            return abort_at
         # A round that can be finalized is not aborted until every member has had a turn to finalize it.
         turns = finalization_delay(view.roster.bit_count() + 1, view, settings)
-        return max(due, min(current.covered_at.values()) + turns + settings.leader_timeout)
-    if should_avoid_suspension(view, config, view.wait_for & ~view.submitted, me):
-        if not holds_joined_draft(view, store, me):
-            return None
-        # This member is slow, or it refuses the roster, which only a new round can change.
-        return max(due, view.opened_at + config.collect_timeout - store.unix_offset)
-    if view.closed or not store.wait.limit:
+        return max(abort_at, min(current.covered_at.values()) + turns + settings.leader_timeout)
+    due = collection_deadline(view, store, config, now)
+    if due is None or view.closed or not store.wait.limit:
         return due
-    is_anyone_working = store.wait.own_phase in BUSY_PHASES or working_members(view, store, now)
-    if is_anyone_working or lacks_promised_members(view, store, config, now):
+    if store.wait.own_phase in BUSY_PHASES or working_members(view, store, now):
         return None
     return max(due, store.wait.busy_until + config.grace)  # The last member to finish still has to submit.
 

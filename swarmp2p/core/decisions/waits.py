@@ -35,14 +35,14 @@ from swarmp2p.core.decisions.holds import (
     wait_for_signers,
     wait_for_work,
 )
-from swarmp2p.core.decisions.updates import own_usable_model_update
+from swarmp2p.core.decisions.updates import holds_joined_draft, own_usable_model_update
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap
 from swarmp2p.core.merge_plan import plan_round
 from swarmp2p.core.pacing import is_overdue, ready_members, training_start_time
 from swarmp2p.core.presence import has_left, online_signers
 from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
-from swarmp2p.core.round_rules import count_awaited_members, next_round_transition_time
+from swarmp2p.core.round_rules import count_awaited_members, next_round_transition_time, should_avoid_suspension
 from swarmp2p.core.types import Address, Bitmap, Keccak, Phase, bitmap_of
 from swarmp2p.core.wait_reasons import Wait, WaitReason
 
@@ -55,7 +55,7 @@ def find_wait(
     The arguments are those of `decide_peer_actions`. With an empty `store`, the result is what the chain alone shows.
     """
     if not view.seal_at and (absent := count_awaited_members(view, config)):
-        return Wait(WaitReason.JOINING, until=_collection_deadline(view, store, config, now), count=absent)
+        return Wait(WaitReason.JOINING, until=collection_deadline(view, store, config, now), count=absent)
     if store.submission is not None:
         return store.submission.hold
     if store.head_missing is not None:
@@ -91,10 +91,18 @@ def lacks_promised_members(view: View, store: LocalState, config: Config, now: f
     return answered < expected
 
 
-def _collection_deadline(view: View, store: LocalState, config: Config, now: float) -> float | None:
+def collection_deadline(view: View, store: LocalState, config: Config, now: float) -> float | None:
     """Return the time at which a collecting round goes on with the updates that it has, or None if it never does."""
     due = next_round_transition_time(view, config)
-    return None if due is None or lacks_promised_members(view, store, config, now) else due - store.unix_offset
+    if due is None or lacks_promised_members(view, store, config, now):
+        return None
+    me = view.member(store.me)
+    if me is not None and should_avoid_suspension(view, config, view.wait_for & ~view.submitted, me):
+        if not holds_joined_draft(view, store, me):
+            return None
+        # This member is slow, or it refuses the roster, which only a new round can change.
+        due = max(due, view.opened_at + config.collect_timeout)
+    return due - store.unix_offset
 
 
 def _wait_while_collecting(view: View, store: LocalState, config: Config, now: float) -> Wait | None:
@@ -105,7 +113,7 @@ def _wait_while_collecting(view: View, store: LocalState, config: Config, now: f
         return None
     if store.wait.limit and (work := wait_for_work(view, store, now)):
         return work
-    until = _collection_deadline(view, store, config, now)
+    until = collection_deadline(view, store, config, now)
     # Members that are ready may be holding back their submissions. They are named only if no other member is the cause.
     missing = view.wait_for & ~ready_members(view, store) or view.wait_for & ~view.submitted
     if missing and lacks_promised_members(view, store, config, now):
