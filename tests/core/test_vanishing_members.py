@@ -3,10 +3,23 @@
 from dataclasses import replace
 
 from swarmp2p.common.identity import keccak256
+from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
 from swarmp2p.core.decisions.waits import find_wait
 from swarmp2p.core.local_state_updates import update_state_from_contract
+from swarmp2p.core.messages import Objection
 from swarmp2p.core.wait_reasons import WaitReason
-from tests.core.builders import CONFIG, PEER_SETTINGS, T0, a_store, collecting
+from tests.core.builders import (
+    CONFIG,
+    PEER_SETTINGS,
+    T0,
+    a_store,
+    bodies,
+    collecting,
+    in_round,
+    member,
+    merging,
+    wanted,
+)
 
 MASKED = replace(CONFIG, mask_group=1, min_updates=3)
 
@@ -21,3 +34,13 @@ def test_a_closed_round_names_no_limit_if_it_cannot_do_without_the_missing_membe
     assert (needed.reason, needed.until) == (WaitReason.UPDATES, None)
     spare = wait_of(collecting(4, 0b0111, closed=True, threshold=4), a_store(), MASKED)
     assert (spare.reason, spare.until) == (WaitReason.UPDATES, T0 + MASKED.grace)
+
+
+def test_a_sparse_swarm_waits_for_a_slow_update_but_not_for_a_placeholder():
+    members = [member(index) for index in range(9)]
+    members[5] = member(5, digest=LOST_UPDATE_DIGEST)
+    view = merging(9, members=tuple(members))
+    store = a_store()
+    in_round(view, store).failing_since = {4: T0, 5: T0}
+    actions = wanted(view, store, T0 + PEER_SETTINGS.fetch_timeout)
+    assert [objection.member for objection in bodies(actions, Objection)] == [5]

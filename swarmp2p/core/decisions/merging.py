@@ -16,6 +16,7 @@ from swarmp2p.core.decisions.models import (
 )
 from swarmp2p.core.decisions.timers import count_elapsed_intervals
 from swarmp2p.core.decisions.turns import finalization_delay, skipped_members, turn_of
+from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
 from swarmp2p.core.local_state import LocalState, RoundMergeState
 from swarmp2p.core.local_state_updates import (
     model_slice_digest_with_quorum,
@@ -206,7 +207,8 @@ class _AggregationActionPlanner:
                 continue
             due = since + self.settings.fetch_timeout
             is_author_offline = offline_members(self.view, self.store) >> index & 1
-            if self.is_sparse and not is_author_offline:
+            is_placeholder = any(m.index == index and m.digest == LOST_UPDATE_DIGEST for m in self.current.members)
+            if self.is_sparse and not is_author_offline and not is_placeholder:
                 # The request may be queuing at the hub or the relay, which is not the author's fault.
                 due = max(due, self.current.seal_seen_at + longest_wait_for_planned_transfers(self.config))
             if self.now < due:
