@@ -13,6 +13,8 @@ from tests.core.builders import (
     PEER_SETTINGS,
     T0,
     a_store,
+    address,
+    attestation,
     bodies,
     collecting,
     in_round,
@@ -44,3 +46,22 @@ def test_a_sparse_swarm_waits_for_a_slow_update_but_not_for_a_placeholder():
     in_round(view, store).failing_since = {4: T0, 5: T0}
     actions = wanted(view, store, T0 + PEER_SETTINGS.fetch_timeout)
     assert [objection.member for objection in bodies(actions, Objection)] == [5]
+
+
+def test_a_merge_waits_for_the_member_that_has_signed_only_some_slices():
+    view = merging(2)
+    store = a_store()
+    current = in_round(view, store)
+    current.add(attestation(0, 0b11))
+    current.add(attestation(1, 0b10))
+    wait = wait_of(view, store)
+    assert (wait.reason, [awaited.address for awaited in wait.members]) == (WaitReason.MERGE, [address(1)])
+
+
+def test_a_reserve_names_a_failed_download_only_while_its_author_is_offline():
+    view = merging(4, roster=0b0111, submitted=0b0111)
+    store = a_store(3, offline=frozenset({address(1)}))
+    in_round(view, store).failing_since = {1: T0}
+    assert wait_of(view, store).reason is WaitReason.DOWNLOADS
+    store.offline = frozenset()
+    assert wait_of(view, store).reason is WaitReason.MERGE

@@ -36,8 +36,8 @@ from swarmp2p.core.decisions.holds import (
     wait_for_work,
 )
 from swarmp2p.core.decisions.updates import holds_joined_draft, own_usable_model_update
-from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.local_state_updates import excluded_updates_bitmap
+from swarmp2p.core.local_state import LocalState, RoundMergeState
+from swarmp2p.core.local_state_updates import excluded_updates_bitmap, recomputed_slices_by_signer
 from swarmp2p.core.merge_plan import plan_round
 from swarmp2p.core.pacing import is_overdue, ready_members, training_start_time
 from swarmp2p.core.presence import has_left, online_signers
@@ -166,7 +166,7 @@ def _wait_while_merging(view: View, store: LocalState, config: Config, now: floa
 
     signers = online_signers(view, store, now)
     plan = plan_round(view, store, config, keccak)
-    failing = attesters = 0
+    failing = attesters = full_attesters = 0
     if (current := store.round) is not None and current.matches_view(view):
         if current.covers:
             return wait_for(WaitReason.TRANSACTION, 0)
@@ -174,6 +174,9 @@ def _wait_while_merging(view: View, store: LocalState, config: Config, now: floa
         failing = bitmap_of(current.failing_since) & ~excluded
         addresses = {address for signed in current.attestations(excluded).values() for address in signed}
         attesters = bitmap_of(member.index for member in view.members if member.address in addresses)
+        full_attesters = _attesters_of_all_slices(view, current, excluded)
+        if not any(member.address == store.me for member in current.members):
+            failing &= ~signers  # A reserve stops retrying its downloads when the authors are back.
     if (shortfall := config.q - (signers | attesters).bit_count()) > 0:
         return wait_for(WaitReason.SIGNERS, view.roster & ~signers, shortfall)
     only_training = view.roster & ~bitmap_of(plan.all_mergers())
@@ -182,7 +185,19 @@ def _wait_while_merging(view: View, store: LocalState, config: Config, now: floa
         return wait_for(WaitReason.MERGERS, only_training, config.q - plan.merger_count)
     if failing:
         return wait_for(WaitReason.DOWNLOADS, failing)
-    return wait_for(WaitReason.MERGE, bitmap_of(plan.all_mergers()) & view.roster & ~attesters)
+    mergers = bitmap_of(plan.all_mergers()) & view.roster
+    # A merger that was restarted may have signed for only some of its slices.
+    return wait_for(WaitReason.MERGE, mergers & ~attesters or mergers & ~full_attesters)
+
+
+def _attesters_of_all_slices(view: View, current: RoundMergeState, excluded: Bitmap) -> Bitmap:
+    addresses = {
+        address
+        for signed in current.attestations(excluded).values()
+        for address, slices in recomputed_slices_by_signer(signed).items()
+        if slices.bit_count() == view.k
+    }
+    return bitmap_of(member.index for member in view.members if member.address in addresses)
 
 
 def _wait_after_stop(view: View, store: LocalState, config: Config, settings: PeerSettings, now: float) -> Wait | None:
