@@ -3,11 +3,14 @@
 from dataclasses import replace
 
 from swarmp2p.common.identity import keccak256
+from swarmp2p.core.decisions.holds import describe_member
 from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
 from swarmp2p.core.decisions.waits import find_wait
 from swarmp2p.core.local_state_updates import update_state_from_contract
 from swarmp2p.core.messages import Objection
-from swarmp2p.core.wait_reasons import WaitReason
+from swarmp2p.core.pacing import record_progress
+from swarmp2p.core.progress import Progress, WorkPhase
+from swarmp2p.core.wait_reasons import MemberState, WaitReason
 from tests.core.builders import (
     CONFIG,
     PEER_SETTINGS,
@@ -65,3 +68,10 @@ def test_a_reserve_names_a_failed_download_only_while_its_author_is_offline():
     assert wait_of(view, store).reason is WaitReason.DOWNLOADS
     store.offline = frozenset()
     assert wait_of(view, store).reason is WaitReason.MERGE
+
+
+def test_a_suspended_member_is_not_described_as_training():
+    store = a_store()
+    record_progress(store, address(1), Progress(3, WorkPhase.TRAINING, 50), T0)
+    assert describe_member(collecting(), store, member(1), T0).state is MemberState.TRAINING
+    assert describe_member(collecting(out=0b10), store, member(1), T0).state is MemberState.UNKNOWN

@@ -194,6 +194,10 @@ def describe_member(view: View, store: LocalState, member: Member, now: float) -
         state = MemberState.LEFT
     elif member.address in store.offline:
         state = MemberState.OFFLINE
+    elif phase is WorkPhase.TRAINING and view.out >> member.index & 1:
+        state = (
+            MemberState.UNKNOWN
+        )  # A suspended member claims to train until it may submit, however long ago it finished.
     elif phase is WorkPhase.UNAVAILABLE or phase in BUSY_PHASES:
         state = MemberState[phase.name]
     elif phase is WorkPhase.READY and view.phase is Phase.COLLECTING and not view.closed:
