@@ -186,6 +186,7 @@ def main(arguments: list[str]) -> int:
         "simulator": partial(simulator, swarms),
         "scores": partial(simulator, swarms // 2, "--scores"),
         "waiting": partial(simulator, swarms // 4, "--scores", "--waiting"),
+        "fleet": partial(simulator, 1_000, "--fleet"),
         "kills": partial(kills, seeds),
     }
     if unknown := [name for name in options.checks if name not in checks]:

@@ -9,14 +9,17 @@ from itertools import pairwise
 
 from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY
 from swarmp2p.core.contract_model import MAX_MEMBERS
+from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.testing.protocol_sim.capacities import planned_scenario
+from swarmp2p.testing.protocol_sim.fleet import fleet_scenario
 from swarmp2p.testing.protocol_sim.masking_invariants import SECURE_AGGREGATION_MUTANTS
-from swarmp2p.testing.protocol_sim.mutants import MUTANTS
+from swarmp2p.testing.protocol_sim.mutants import FLEET_MUTANTS, MUTANTS
 from swarmp2p.testing.protocol_sim.scenario import Outcome, make_scenario_with_member_count, random_scenario
 from swarmp2p.testing.protocol_sim.scores import scored_scenario
 from swarmp2p.testing.protocol_sim.waiting import waiting_scenario
 from swarmp2p.testing.protocol_sim.world import (
     MIN_FINALIZED_ROUND_FRACTION,
+    ScenarioFactory,
     Totals,
     run_simulation_for_seed,
     run_simulations_for_seeds,
@@ -29,7 +32,9 @@ DEFAULT_SIMULATED_ROUND_COUNT = 3
 def main(arguments: list[str] | None = None) -> int:
     """Run the simulator's command line, and return 0 if all invariants hold and enough rounds finalize, or else 1."""
     options = _parse_arguments(arguments)
-    make_scenario = partial(scored_scenario, masked=options.masked) if options.scores else None
+    make_scenario: ScenarioFactory | None = fleet_scenario if options.fleet else None
+    if options.scores:
+        make_scenario = partial(scored_scenario, masked=options.masked)
     if options.capacities:
         make_scenario = partial(planned_scenario, masked=options.masked)
     if options.members:
@@ -89,6 +94,9 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--waiting", action="store_true", help="let members wait for each other, and some hang or feign work"
     )
+    parser.add_argument(
+        "--fleet", action="store_true", help="let devices come and go, and check the reasons and lengths of all waits"
+    )
     parser.add_argument("--masked", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
         "--plant", metavar="FAULT", help="inject the named protocol bug to confirm that the simulator detects it"
@@ -116,6 +124,11 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     )
     sized.add_argument("--faults", action="store_true", help="add Byzantine members, crashes and network outages")
     options = parser.parse_args(arguments)
+    if options.fleet and any((options.masked, options.scores, options.capacities, options.waiting, options.members)):
+        parser.error(
+            "--fleet chooses each swarm's features from its seed, so it cannot be used with --secure-aggregation, "
+            "--scores, --capacities, --waiting or --members"
+        )
     if options.members is None:
         if options.away or options.delay or options.faults or options.rounds != DEFAULT_SIMULATED_ROUND_COUNT:
             parser.error("--rounds, --away, --delay and --faults require --members")
@@ -137,6 +150,8 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     if options.swarms is None:
         options.swarms = 1 if options.members else 100
     faults = SECURE_AGGREGATION_MUTANTS if options.masked else MUTANTS
+    if options.fleet:
+        faults = FLEET_MUTANTS
     if options.plant is not None and options.plant not in faults:
         parser.error(f"unknown fault for --plant: {options.plant} (choose from {', '.join(sorted(faults))})")
     return options
@@ -156,10 +171,27 @@ def _print_rounds(outcome: Outcome, round_trip: float, cpu_seconds: float) -> No
     print(f"CPU time of the simulation: {cpu_seconds:.1f} s")
 
 
+def _print_fleet_checks(totals: Totals) -> None:
+    print("Waits checked for invariant 13:")
+    for reason in WaitReason:
+        print(f"  {reason.value:32} {totals.wait_checks[reason.value]}")
+    print("Times checked for invariant 14:")
+    for name in sorted({check.name for check in totals.timed_checks}):
+        checks = [check for check in totals.timed_checks if check.name == name]
+        closest = max(checks, key=lambda check: check.seconds / check.bound)
+        longest = max(checks, key=lambda check: check.seconds)
+        print(
+            f"  {name:32} {len(checks)} (closest to its bound: {closest.seconds:.0f} of {closest.bound:.0f} s, "
+            f"longest: {longest.seconds:.0f} of {longest.bound:.0f} s)"
+        )
+
+
 def _print_summary(totals: Totals, options: argparse.Namespace) -> None:
     print("Injected faults:")
     for name, count in sorted(totals.faults.items()):
         print(f"  {name:32} {count}")
+    if options.fleet:
+        _print_fleet_checks(totals)
     print("Swarms by stop reason: " + ", ".join(f"{name} {count}" for name, count in sorted(totals.ends.items())))
     print(
         f"Simulated {totals.swarms} swarms ({totals.events} events). {totals.finalized} rounds completed and "
@@ -170,6 +202,7 @@ def _print_summary(totals: Totals, options: argparse.Namespace) -> None:
     )
     replay_flags = " --scores" if options.scores else ""
     replay_flags += " --capacities" if options.capacities else ""
+    replay_flags += " --fleet" if options.fleet else ""
     replay_flags += " --waiting" if options.waiting else ""
     replay_flags += (" --secure-aggregation" if options.masked else "") + (
         f" --plant {options.plant}" if options.plant else ""

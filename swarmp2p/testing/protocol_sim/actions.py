@@ -9,7 +9,7 @@ from dataclasses import replace
 from swarmp2p.core import actions as act
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.chain_view import Member
-from swarmp2p.core.errors import ContentUnavailable, TransactionFailed
+from swarmp2p.core.errors import ContentUnavailable, SwarmError, TransactionFailed
 from swarmp2p.core.local_state import (
     ModelValidationReport,
     PublishedModelUpdate,
@@ -60,12 +60,22 @@ async def simulate_local_training(peer: SimPeer, action: act.Train) -> None:
     secure aggregation.
     """
     await (PAUSE_FOREVER if peer.is_hung else peer.learner.wait_until_idle())
+    has_finished = peer.has_finished_training
+    if not peer.has_data and not has_finished:
+        peer.world.faults["round without data"] += 1
+        # A real peer looks for new data every second, which has the same result.
+        peer.store.sits_out_until = peer.data_returns_at + peer.plan.skew
+        return
+    if peer.store.sits_out_until is not None:
+        peer.store.sits_out_until = None
+        peer.notify_change()
+    peer.world.faults["untrained update"] += has_finished
     trained = 0
-    while count := peer.interval.next_part_size(trained, peer.learner.batch_time):
+    while not has_finished and (count := peer.interval.next_part_size(trained, peer.learner.batch_time)):
         await peer.learner.train(count)
         trained += count
     peer.trained += 1
-    update = PublishedModelUpdate(action.base, b"", peer.store.weight)
+    update = PublishedModelUpdate(action.base, b"", peer.store.weight, trained=not has_finished)
     await (hold_update_until_masking(peer, update) if peer.config.mask_group else publish_update(peer, update))
 
 
@@ -86,13 +96,14 @@ async def publish_update(peer: SimPeer, update: PublishedModelUpdate) -> None:
 async def hold_update_until_masking(peer: SimPeer, update: PublishedModelUpdate) -> None:
     """Keep the trained weights in memory until they are masked for secure aggregation."""
     key = new_mask_key(peer)
+    peer.store.masking_partners = peer.masking_partners
     await SimulatedSleep(0.0)  # Crash point: the weights are trained but not yet kept as the draft.
     peer.world.content_facts.base[key] = update.base
     peer.draft_weights = make_unmasked_update(peer.address, peer.trained, key, update.weight, peer.config.chunks)
     peer.record_outcome(
         peer_action_outcomes.record_unmasked_trained_weights,
         peer.store,
-        WeightsAwaitingMasking(update.base, key, update.weight),
+        WeightsAwaitingMasking(update.base, key, update.weight, update.trained),
     )
 
 
@@ -115,6 +126,10 @@ async def mask_pending_update(peer: SimPeer, action: act.MaskDraft) -> None:
     roster = masking_group_public_keys(view, peer.config, peer.address)
     await SimulatedSleep(peer.rng.uniform(0.01, 0.1))
     require_enough_owners_in_masking_group(roster, peer.world.by_address, peer.config)
+    if peer.world.plan.has_masking_partners:
+        if peer.masking_partners - roster.keys():
+            raise SwarmError("The round has closed without one of this member's masking partners.")
+        peer.masking_partners = frozenset(roster.keys() - {peer.address})
     if draft_weights is None or draft_weights is not peer.draft_weights or peer.view.round != action.round:
         return
     facts = peer.world.content_facts
@@ -345,7 +360,8 @@ async def simulate_model_loading(peer: SimPeer, action: act.Apply) -> None:
         await SimulatedSleep(peer.rng.uniform(0.02, 0.2) + peer.plan.validation_time)
         world.faults["model taken over early"] += peer.view.head != action.digest
     if action.digest == peer.view.head and action.digest != store.applied:
-        reports = action.round > 0 and (store.report is None or store.report.head != action.digest)
+        is_new = store.report is None or store.report.head != action.digest
+        reports = action.round > 0 and is_new and not peer.plan.is_observer
         peer.record_outcome(
             peer_action_outcomes.record_global_model_applied,
             peer.store,

@@ -84,8 +84,10 @@ class InvariantChecker:
             self._check_progress_possible(model)
 
     def _on_enrolled(self, account: Address, *_: object) -> None:
-        self._active.add(account)
         self._enrolled[account] = self._world.loop.now
+        if self._world.by_address[account].plan.is_observer:
+            return
+        self._active.add(account)
         if self._current_round.number == 1 and self._current_round.sealed is None:
             self._current_round.waited_for.add(account)
 
@@ -165,7 +167,7 @@ class InvariantChecker:
                 )
 
     def _should_be_awaited(self, peer: SimPeer, round_: int) -> bool:
-        """Return whether a peer is honest, has a fast link, and was live for the two rounds before this one.
+        """Return whether a peer is honest, has a fast link, and could train during the two rounds before this one.
 
         Such a peer has had time to fetch the round's model.
         """
@@ -174,6 +176,8 @@ class InvariantChecker:
             peer.honest
             and not peer.plan.slow_link_time
             and earlier is not None
+            and peer.is_able_to_train
+            and not earlier.opened < peer.data_returns_at <= self._world.loop.now
             and max(peer.live_since, self._enrolled.get(peer.address, float("inf"))) <= earlier.opened
             and self._last_idled_round.get(peer.address, 0) < round_ - 2
         )
@@ -425,4 +429,4 @@ class InvariantChecker:
     def _live_honest_peers(self, model: ContractModel, seconds: float) -> list[SimPeer]:
         world = self._world
         live = [p for p in world.peers if world.loop.now - p.live_since > seconds]
-        return [p for p in live if p.honest and self._can_fetch_head(p, live, model.head)]
+        return [p for p in live if p.honest and p.is_able_to_train and self._can_fetch_head(p, live, model.head)]

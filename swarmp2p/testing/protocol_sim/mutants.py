@@ -5,16 +5,18 @@ Each one reproduces a flaw that a draft of the protocol had (docs/reference/prot
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import Any
 
 from swarmp2p.core import local_state_updates, next_peer_actions
 from swarmp2p.core.actions import SendReady
+from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_model import ContractModel, Reverted
-from swarmp2p.core.decisions import merging, models, updates
+from swarmp2p.core.decisions import holds, merging, models, updates, waits
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate, RoundMergeState
 from swarmp2p.core.types import Address, Bitmap, Digest, Phase
+from swarmp2p.core.wait_reasons import AwaitedMember, Wait
 
 
 def _extend_round_and_stop_waiting(self: ContractModel) -> None:
@@ -91,6 +93,28 @@ def _submits_stale_update(
     return _original_own_usable_model_update(view, store, config, me, model)
 
 
+def _no_reserves(_: Any) -> Bitmap:
+    return 0
+
+
+def _no_wait(*_: Any) -> None:
+    return None
+
+
+def _always_true(*_: Any) -> bool:
+    return True
+
+
+def _lists_all_members(view: View, store: LocalState, members: Bitmap, now: float) -> tuple[AwaitedMember, ...]:
+    return holds.list_awaited(view, store, members | view.submitted, now)
+
+
+def _announces_early_limit(*arguments: Any) -> Wait | None:
+    wait = _original_wait_while_collecting(*arguments)
+    return wait if wait is None or wait.until is None or not wait.members else replace(wait, until=wait.until - 30)
+
+
+_original_wait_while_collecting = waits._wait_while_collecting
 _original_extend_round = ContractModel.extend
 _original_can_end_update_collection = ContractModel.sealable
 _original_finalize = ContractModel.finalize
@@ -162,6 +186,26 @@ MUTANTS = {
 The first six are listed in docs/reference/protocol.md, section 10. The others show that the remaining checkers also
 detect bugs.
 """
+
+FLEET_MUTANTS = {
+    "no-reserves": Mutant(
+        "members without an update do not end a round whose authors have gone",
+        ((merging._AggregationActionPlanner, "find_reserves", _no_reserves),),
+    ),
+    "endless-wait": Mutant(
+        "every round waits without a limit for its missing members",
+        ((waits, "lacks_promised_members", _always_true),),
+    ),
+    "wrong-members": Mutant(
+        "a wait also names members that have done their part", ((waits, "list_awaited", _lists_all_members),)
+    ),
+    "silent-merge": Mutant("a peer names no reason while a round merges", ((waits, "_wait_while_merging", _no_wait),)),
+    "early-limit": Mutant(
+        "a wait for members names a limit that is too early",
+        ((waits, "_wait_while_collecting", _announces_early_limit),),
+    ),
+}
+"""The mutants that break invariant 13 or 14, by their `--plant` name."""
 
 
 @contextmanager

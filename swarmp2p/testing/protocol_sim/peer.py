@@ -15,10 +15,10 @@ from random import Random
 from typing import Any, ParamSpec, TypeAlias
 
 from swarmp2p.common.journal import CrashRecoveryJournal
-from swarmp2p.core.actions import Action, Hold
+from swarmp2p.core.actions import TRAINING_ACTIONS, Action, Apply, FetchFile, Finish, Hold, SendReport
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import SwarmError
-from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.local_state import LocalState, PendingSubmission
 from swarmp2p.core.messages import RoundMessage, Signed
 from swarmp2p.core.pacing import current_stage
 from swarmp2p.core.presence import OFFLINE_AFTER, record_presence
@@ -105,6 +105,8 @@ class SimActionTaskReconciler(ActionTaskReconciler):
 
     def _end_task(self, task: ActionTask, error: SwarmError | None = None) -> None:
         del self._tasks[task]
+        if isinstance(task.action, OWN_WORK_ACTIONS):
+            self._peer.worked_at = self._peer.world.loop.now
         task.coroutine.close()
         if self.on_action_ended(task.action, error, cancelled=task.cancelled):
             self._peer.notify_change()
@@ -155,6 +157,8 @@ FETCH_ROUND_TRIPS = 2
 """The round trips to fetch a distant piece on an open connection: one for its leaf list and one for its chunks."""
 DECISIONS_PER_IDEMPOTENCE_CHECK = 16
 """The interval, in decisions, at which a decision is repeated to check that it gives the same result."""
+OWN_WORK_ACTIONS = (*TRAINING_ACTIONS, FetchFile, Apply, SendReport, Finish)
+"""The actions with which a peer does its own part in a round, as opposed to helping with the merge."""
 
 
 class SimEnvironment:
@@ -178,6 +182,8 @@ class SimEnvironment:
         self.by_address: dict[Address, SimPeer] = {}
         self.revoked: frozenset[Address] = frozenset()
         """The members that the swarm's operator has given up."""
+        self.withdrawn_places = 0
+        """The number of promised members whose unused tickets the operator has revoked. Only the founder knows it."""
         self._is_observation_scheduled = False
         self._show = show
         self._hash = hashlib.sha256()
@@ -280,13 +286,20 @@ class SimPeer:
         self.is_dead = False
         """Whether the peer has crashed for good."""
         self.trained = 0
+        self.submissions = 0
+        self.masking_partners: frozenset[Address] = frozenset()
+        """The members with which the peer has masked before, if it keeps a record of them on its disk."""
+        self.worked_at = float("-inf")
+        """The time at which the latest of the peer's `OWN_WORK_ACTIONS` ended."""
+        self.score_sent_at = float("inf")
         self._clock_ahead = 0.0
         self._outages = list(plan.outages)
         self._reset()
 
     def _reset(self) -> None:
         self.store = LocalState(self.address, weight=self.id + 1, unix_offset=self._clock_ahead)
-        self.store.max_submission_delay = self.store.wait.limit = self.world.plan.wait_limit
+        self._apply_terms()
+        self.announced_submission: PendingSubmission | None = None
         self.last_notice: Progress | None = None
         self.last_notice_at = 0.0
         self.view: View = self.world.chain.state()
@@ -309,6 +322,36 @@ class SimPeer:
         """The time at which the peer's next state request reaches a distant chain."""
         self._last_reported_block = -1
         """The block number in the distant chain's last response."""
+
+    def _apply_terms(self) -> None:
+        plan = self.world.plan
+        store = self.store
+        store.wait.limit = plan.wait_limit
+        store.wait.interval = plan.interval
+        store.max_submission_delay = plan.wait_limit or plan.submission_delay
+        store.pace = plan.pace
+        store.may_train = not self.plan.is_observer
+
+    @property
+    def has_data(self) -> bool:
+        return not self.world.start + self.plan.data_ends_at <= self.world.loop.now < self.data_returns_at
+
+    @property
+    def data_returns_at(self) -> float:
+        return self.world.start + self.plan.data_returns_at
+
+    @property
+    def has_finished_training(self) -> bool:
+        return self.world.chain.model.merged_rounds >= self.plan.finishes_after
+
+    @property
+    def is_able_to_train(self) -> bool:
+        return self.has_data and not self.has_finished_training and not self.plan.is_observer
+
+    def has_worked_within(self, seconds: float) -> bool:
+        """Return whether the peer is running one of the `OWN_WORK_ACTIONS`, or did so in the last `seconds`."""
+        is_working = any(isinstance(action, OWN_WORK_ACTIONS) for action in self.tasks.running)
+        return is_working or self.world.loop.now - self.worked_at <= seconds
 
     @property
     def honest(self) -> bool:
@@ -392,6 +435,14 @@ class SimPeer:
             return
         self._outages.remove(outage)
         self.disconnect(outage.duration) if outage.network else self.crash(outage.duration)
+
+    def record_accepted_submission(self) -> None:
+        """Count a submission that the contract has accepted, and begin an outage that is planned for this moment."""
+        self.submissions += 1
+        for outage in self._outages:
+            if outage.after_submission == self.submissions:
+                self.world.faults["switched off after submitting"] += 1
+                self.world.loop.call_later(self.rng.uniform(0.0, 0.5), self._begin_outage, outage)
 
     def set_clock_error(self, ahead: float) -> None:
         """Make the machine's wall clock run `ahead` seconds ahead from now on."""
@@ -548,6 +599,11 @@ class SimPeer:
             self._decision_scheduled = True
             self.world.loop.call_later(self.rng.uniform(0.01, 0.08), self._decide, self.store)
 
+    @property
+    def is_about_to_decide(self) -> bool:
+        """Whether the local state has changed since the last decision, so that its derived facts may be outdated."""
+        return self._decision_scheduled
+
     def _wake_later(self, at: float) -> None:
         if at < self._wake_at:
             self._wake_at = at
@@ -582,15 +638,16 @@ class SimPeer:
         self.misbehave()
 
     def observe_presence(self) -> bool:
-        """Record which members are online or revoked, and return whether that has changed."""
+        """Record which members are online or given up, and return whether that has changed."""
         world = self.world
         store = self.store
-        before = (store.offline, store.unseen, store.revoked)
+        before = (store.offline, store.unseen, store.revoked, store.withdrawn_places)
         record_presence(self.view, store, self._reachable_members(), self.monotonic_time(), OFFLINE_AFTER)
         store.revoked = world.revoked
+        store.withdrawn_places = world.withdrawn_places if self is world.peers[0] else 0
         if store.missing_since.keys() - store.offline:
             world.schedule_observation()
-        return (store.offline, store.unseen, store.revoked) != before
+        return (store.offline, store.unseen, store.revoked, store.withdrawn_places) != before
 
     def _reachable_members(self) -> set[Address]:
         plan = self.world.plan

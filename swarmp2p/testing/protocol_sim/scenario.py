@@ -98,6 +98,8 @@ class Outage:
     at_time: float = 0.0
     """The seconds after the start of the simulation at which the outage begins, or 0 to use `at_crash_point`."""
     network: bool = False
+    after_submission: int = 0
+    """The number of the peer's accepted submissions right after which the outage begins, or 0 to use another field."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +121,7 @@ class PeerScenario:
     slow_link_time: float = 0.0
     """The additional seconds that this peer needs to fetch a merged model because of a slow link."""
     joins_at: float = 0.0
-    """The seconds after the start at which the peer enrolls, or 0 for a founder."""
+    """The seconds after the start at which the peer enrolls, which is 0 for a founder and may be infinite."""
     starts_at: float = 0.0
     """The seconds between the peer's enrollment and the start of its process."""
     skew: float = 0.0
@@ -140,6 +142,12 @@ class PeerScenario:
     """The round from which the peer's learner never returns. One more than the last round is the final validation."""
     feigns_work: bool = False
     """Whether the peer then sends the false notices that keep the others waiting longest."""
+    is_observer: bool = False
+    data_ends_at: float = math.inf
+    """The seconds after the start from which the peer has no data, until `data_returns_at`."""
+    data_returns_at: float = math.inf
+    finishes_after: float = math.inf
+    """The number of merges after which the peer's learner has finished training."""
 
 
 @dataclass(slots=True)
@@ -180,6 +188,14 @@ class Scenario:
     """The seconds for which members wait for one that is working, or 0 if the grace period is a deadline."""
     hides_outages: bool = False
     """Whether lost members still seem connected while a swarm with a deadline trains, so that only timeouts help."""
+    submission_delay: int = 0
+    """The seconds by which the members of a swarm with a deadline extend the contract's grace period."""
+    pace: int = 0
+    """The seconds from a merge to the next round's training."""
+    has_masking_partners: bool = False
+    """Whether each member masks only together with all those with which it has masked before, as in a table's fit."""
+    is_fleet: bool = False
+    """Whether this is a `fleet_scenario`, in which invariants 13 and 14 are checked."""
 
 
 def fake_digest(*parts: object) -> Digest:
@@ -444,6 +460,15 @@ def _add_outages(rng: Random, peers: list[PeerScenario], config: Config) -> None
                 peer.outages.append(Outage(duration, at_crash_point=rng.randint(1, 150)))
 
 
+@dataclass(frozen=True, slots=True)
+class TimedCheck:
+    """A time in seconds that was measured for invariant 14, with its bound."""
+
+    name: str
+    seconds: float
+    bound: float
+
+
 @dataclass(slots=True)
 class Outcome:
     """The result of simulating one swarm."""
@@ -465,3 +490,6 @@ class Outcome:
     head: Digest = b""
     merges: list[tuple[float, int]] = field(default_factory=list)
     """The time since the start in seconds, and the number of included updates, for each merge."""
+    wait_checks: Counter[str] = field(default_factory=Counter)
+    """The number of waits that were checked for invariant 13, by reason."""
+    timed_checks: list[TimedCheck] = field(default_factory=list)

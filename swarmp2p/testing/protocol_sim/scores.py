@@ -1,7 +1,7 @@
 """The exchange of validation scores in the simulator, the lies about them, and the check of invariant 12.
 
-It takes place only in a `scored_scenario`, which has the strict rule. In the others, all honest members agree on each
-model, and only vote.
+It takes place only in a `scored_scenario` and in some fleets, with the strict rule. In the others, all honest members
+agree on each model, and only vote.
 """
 
 from dataclasses import replace
@@ -43,6 +43,7 @@ def share_comparison(peer: SimPeer) -> bool:
     gain = float(true_score(peer, view.head) - true_score(peer, view.best)) if view.judged_round else None
     comparison = ScoreComparison(view.head_round, view.best_round, gain, peer.store.weight)
     peer.store.comparisons[peer.address] = comparison
+    peer.score_sent_at = world.loop.now
     for other in world.peers:
         sent = None if other is peer else _falsify(peer, comparison)
         if sent is not None and peer.online and peer.rng.random() >= world.plan.loss:
@@ -97,7 +98,7 @@ class BestModelChecker:
         if model.judged_round == self._judged_round:
             return
         if self._best is not None:
-            honest = [peer for peer in world.peers if peer.honest]
+            honest = [peer for peer in world.peers if peer.honest and not peer.plan.is_observer]
             gains = [true_score(peer, model.head) - true_score(peer, self._best) for peer in honest]
             if model.best != self._best and max(gains) < 0:
                 world.record_violation("Invariant 12: the best model is worse for every honest member")

@@ -3,6 +3,7 @@
 This module also runs many such swarms across several processes.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from concurrent.futures import ProcessPoolExecutor
@@ -12,8 +13,10 @@ from functools import partial
 from random import Random
 from typing import TypeAlias
 
+from swarmp2p.core.actions import SendUpdate
 from swarmp2p.core.contract_model import Block, ContractModel
 from swarmp2p.core.messages import Invite, RoundMessage
+from swarmp2p.core.progress import NOTICE_INTERVAL
 from swarmp2p.core.types import Phase
 from swarmp2p.testing.protocol_sim.actions import ACTION_HANDLERS
 from swarmp2p.testing.protocol_sim.byzantine import ByzantinePeer
@@ -21,22 +24,26 @@ from swarmp2p.testing.protocol_sim.capacities import announce
 from swarmp2p.testing.protocol_sim.chain import RegisterNodeKeyCall, SimChain, Transaction
 from swarmp2p.testing.protocol_sim.invariants import InvariantChecker
 from swarmp2p.testing.protocol_sim.masking_invariants import SECURE_AGGREGATION_MUTANTS, MaskingInvariantChecker
-from swarmp2p.testing.protocol_sim.mutants import MUTANTS, inject_mutant
+from swarmp2p.testing.protocol_sim.mutants import FLEET_MUTANTS, MUTANTS, inject_mutant
 from swarmp2p.testing.protocol_sim.peer import SimEnvironment, SimPeer, hash_with_sha256_instead_of_keccak
 from swarmp2p.testing.protocol_sim.scenario import (
     FAR_FUTURE_TIMESTAMP,
     SIMULATION_START_UNIX_TIME,
     Outcome,
     Scenario,
+    TimedCheck,
     fake_digest,
     random_scenario,
 )
 from swarmp2p.testing.protocol_sim.scores import BestModelChecker
+from swarmp2p.testing.protocol_sim.time_bounds import TimeBoundChecker
+from swarmp2p.testing.protocol_sim.wait_invariants import WaitChecker
 from swarmp2p.testing.protocol_sim.waiting import (
     OPERATOR_REACTION_TIME,
     give_up_member,
     keep_reporting_progress,
     report_progress,
+    send_all_notices,
 )
 
 
@@ -82,14 +89,16 @@ class SwarmSimulation(SimEnvironment):
 
     def _schedule_peer(self, peer: SimPeer) -> None:
         plan = peer.plan
+        max_weight = 0 if plan.is_observer else 1 << 31
         invite = Invite(
-            peer.address, 0, 1 << 31, FAR_FUTURE_TIMESTAMP, 0, self.plan.config.purpose, FAR_FUTURE_TIMESTAMP
+            peer.address, 0, max_weight, FAR_FUTURE_TIMESTAMP, 0, self.plan.config.purpose, FAR_FUTURE_TIMESTAMP
         )
         joins = self.start + plan.joins_at
         self.loop.call_at(joins + peer.chain_latency, self.chain.submit, Transaction(peer.address, invite))
         self.loop.call_at(joins + 2 * peer.chain_latency + plan.starts_at, peer.start)
-        if self.plan.wait_limit:
-            self.loop.call_at(joins, keep_reporting_progress, peer)
+        self._schedule_notices(peer)
+        if self.plan.wait_limit and plan.joins_at == math.inf:
+            self.loop.call_later(OPERATOR_REACTION_TIME, give_up_member, self, peer)
         for jump in plan.jumps:
             self.loop.call_at(self.start + jump.at_time, peer.set_clock_error, jump.ahead)
             self.loop.call_at(self.start + jump.at_time + jump.duration, peer.set_clock_error, 0.0)
@@ -98,6 +107,10 @@ class SwarmSimulation(SimEnvironment):
         self.faults["liar"] += bool(plan.misbehaviors)
         for behavior in plan.misbehaviors:
             self.faults[f"liar: {behavior.name.lower().replace('_', ' ')}"] += 1
+
+    def _schedule_notices(self, peer: SimPeer) -> None:
+        if self.plan.wait_limit:
+            self.loop.call_at(self.start + peer.plan.joins_at, keep_reporting_progress, peer)
 
     def _on_mined(self, transaction: Transaction, error: str) -> None:
         peer = self.by_address[transaction.sender]
@@ -111,6 +124,8 @@ class SwarmSimulation(SimEnvironment):
             self._best_model_checker.check(self.chain.model)
         if isinstance(transaction.call, RegisterNodeKeyCall) and not error:
             peer.change_key(transaction.call.key)
+        if isinstance(transaction.call, SendUpdate) and not error:
+            peer.record_accepted_submission()
 
     def _on_chain_changed(self) -> None:
         for peer in self.peers:
@@ -123,11 +138,56 @@ class SwarmSimulation(SimEnvironment):
 
     def on_switching(self, peer: SimPeer) -> None:
         super().on_switching(peer)
-        if peer.is_dead and self.plan.wait_limit:
+        if peer.is_dead and self.plan.wait_limit and peer.address not in self.revoked:
             self.loop.call_later(OPERATOR_REACTION_TIME, give_up_member, self, peer)
 
     def on_signing(self, peer: SimPeer, body: RoundMessage) -> None:
         self.checker.check_signing(peer, body)
+
+
+class FleetSimulation(SwarmSimulation):
+    """One simulated run of a `fleet_scenario`, whose peers send all notices, and which checks invariants 13 and 14."""
+
+    def __init__(self, plan: Scenario, show: Callable[[str], None] | None = None) -> None:
+        super().__init__(plan, show)
+        self._wait_checker = WaitChecker(self, self.checker.outcome.wait_checks)
+        self._bound_checker = TimeBoundChecker(self, self.checker.outcome)
+
+    def _schedule_peer(self, peer: SimPeer) -> None:
+        super()._schedule_peer(peer)
+        for seconds in (peer.plan.data_ends_at, peer.plan.data_returns_at):
+            self.loop.call_at(self.start + seconds, self._record_switch)
+
+    def _schedule_notices(self, peer: SimPeer) -> None:
+        if peer.up:
+            send_all_notices(peer, repeats=True)
+        self.loop.call_later(NOTICE_INTERVAL, self._schedule_notices, peer)
+
+    def _on_mined(self, transaction: Transaction, error: str) -> None:
+        super()._on_mined(transaction, error)
+        if not error:
+            self._wait_checker.record_change()
+            self._bound_checker.record_change()
+            if isinstance(transaction.call, Invite):
+                self._record_switch()
+
+    def _record_switch(self) -> None:
+        self._wait_checker.record_switch()
+        self._bound_checker.record_switch()
+
+    def on_switching(self, peer: SimPeer) -> None:
+        super().on_switching(peer)
+        self._record_switch()
+        for other in self.peers:
+            if peer.live and other.live and other is not peer:  # A member that has just connected knows nothing.
+                send_all_notices(other, repeats=True)
+
+    def on_deciding(self, peer: SimPeer) -> None:
+        send_all_notices(peer)
+
+    def on_signing(self, peer: SimPeer, body: RoundMessage) -> None:
+        super().on_signing(peer, body)
+        self._wait_checker.record_signature(peer, body)
 
 
 MIN_FINALIZED_ROUND_FRACTION = 0.99
@@ -149,6 +209,8 @@ class Totals:
     """The (seed, description) of each invariant violation."""
     stalled: list[tuple[int, int]] = field(default_factory=list)
     """The (seed, round) of each eligible round that was not finalized."""
+    wait_checks: Counter[str] = field(default_factory=Counter)
+    timed_checks: list[TimedCheck] = field(default_factory=list)
 
     def add(self, outcome: Outcome) -> None:
         """Add one swarm's outcome to the totals."""
@@ -158,6 +220,8 @@ class Totals:
         self.eligible += outcome.eligible
         self.events += outcome.events
         self.faults += outcome.faults
+        self.wait_checks += outcome.wait_checks
+        self.timed_checks += outcome.timed_checks
         self.ends[outcome.end] += 1
         self.failed += [(outcome.seed, violation) for violation in outcome.violations]
         self.stalled += [(outcome.seed, round_) for round_ in outcome.stalled]
@@ -192,16 +256,16 @@ def run_simulation_for_seed(
 
     Args:
         seed: The random seed.
-        mutant: The name of a bug to inject, from `MUTANTS` or, if `masked` is set, from `SECURE_AGGREGATION_MUTANTS`.
+        mutant: The name of a bug to inject, from `MUTANTS`, `SECURE_AGGREGATION_MUTANTS` or `FLEET_MUTANTS`.
         show: A function that is called with each line of the trace.
         masked: Whether the swarm uses secure aggregation.
         make_scenario: A function that builds the scenario from the seed. The default is `random_scenario`.
     """
-    mutants = SECURE_AGGREGATION_MUTANTS if masked else MUTANTS
+    plan = random_scenario(seed, masked=masked) if make_scenario is None else make_scenario(seed)
+    simulation = FleetSimulation if plan.is_fleet else SwarmSimulation
+    mutants = MUTANTS | SECURE_AGGREGATION_MUTANTS | FLEET_MUTANTS
     with inject_mutant(mutants[mutant]) if mutant else nullcontext():
-        return SwarmSimulation(
-            random_scenario(seed, masked=masked) if make_scenario is None else make_scenario(seed), show
-        ).run()
+        return simulation(plan, show).run()
 
 
 def run_simulations_for_seeds(
