@@ -173,6 +173,22 @@ def test_members_that_exchange_scores_choose_the_best_model_with_members_of_a552
     assert not any("Traceback" in node.said for node in nodes)
 
 
+@pytest.mark.parametrize(
+    ("members", "rule"),
+    [
+        ("6ea9773b current current", "weighted_mean/1"),
+        *long_cases([("current 6ea9773b current", "weighted_mean;wire=masked")]),
+    ],
+)
+def test_members_of_6ea9773b_train_in_a_swarm_that_waits_for_working_members(swarm, members, rule):
+    releases = members.split()
+    grace = 50 if "masked" in rule else 86_400
+    assert swarm.found(releases[0], 3, rule=rule, grace=grace, offline_grace=50).wait_limit
+    nodes = [swarm.start(index, release) for index, release in enumerate(releases)]
+    swarm.check_result(nodes, tolerance=0.01 if "masked" in rule else 1e-6)
+    assert not any("Traceback" in node.said for node in nodes)
+
+
 def test_members_of_a5528a94_do_not_wait_for_a_member_that_only_trains(swarm):
     """A failover would take an hour. The two other current members stand in, because only they know the plan."""
     swarm.found("a5528a94", 5, f=1, merge_timeout=3600)

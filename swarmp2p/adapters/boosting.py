@@ -25,15 +25,7 @@ from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.boosting.losses import Loss
 from swarmp2p.ml.boosting.masked_format import unpack
-from swarmp2p.ml.boosting.model import (
-    VERSION,
-    Stage,
-    is_masked_fit,
-    read_count,
-    read_scaling,
-    read_stage,
-    read_version,
-)
+from swarmp2p.ml.boosting.model import VERSION, Stage, is_masked_fit, read_count, read_scaling, read_stage, read_version
 from swarmp2p.ml.boosting.omissions import Fact
 from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR
 from swarmp2p.ml.boosting.schedule import PROBE, Schedule
@@ -43,9 +35,7 @@ from swarmp2p.ml.disclosure.training_rows import TrainingTable
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.weights_description import TABLE_METADATA_KEY, WeightsWithMetadata
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
-from swarmp2p.ml.tabular.extreme_values import (
-    describe_extreme_columns,
-)
+from swarmp2p.ml.tabular.extreme_values import describe_extreme_columns
 from swarmp2p.ml.tabular.patient_split import number_patients
 from swarmp2p.ml.tabular.scaling import FloatArray, ScaledColumn, live_scalers
 from swarmp2p.peer.options import parse_integer_option

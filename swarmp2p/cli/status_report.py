@@ -153,6 +153,8 @@ def _describe_activity(member: Mapping[str, Any]) -> str:
     """Say what a member does for the current round. Its own notice is more precise than what the contract shows."""
     if member["expires"] < time.time():
         return f"expired at {format_timestamp(member['expires'])}"
+    if member["suspended"]:
+        return "suspended"
     work: str | None = member["work"]
     if work not in (None, "ready"):
         return str(work)
@@ -203,4 +205,5 @@ def _member_status(member: Member, view: View, *, holds_index: bool) -> dict[str
         "last_round": member.last_round,
         "submitted": holds_index and bool(view.submitted >> member.index & 1),
         "waited_for": holds_index and bool(view.wait_for >> member.index & 1),
+        "suspended": holds_index and bool(view.out >> member.index & 1),
     }

@@ -30,10 +30,7 @@ STOPPED     no report on the final head was sent        SendReport, or Hold     
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import (
-    Config,
-    PeerSettings,
-)
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.decisions.deadlines import (
     decide_idling_of_offline_members,
     decide_round_advance,
@@ -51,10 +48,7 @@ from swarmp2p.core.decisions.updates import (
     postpone_training,
 )
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.types import (
-    Keccak,
-    Phase,
-)
+from swarmp2p.core.types import Keccak, Phase
 
 
 def decide_peer_actions(

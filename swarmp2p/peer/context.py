@@ -11,10 +11,7 @@ from swarmp2p import timeouts
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import (
-    Config,
-    PeerSettings,
-)
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.swarm_size import is_large, is_sparse
 from swarmp2p.core.types import Address, Digest

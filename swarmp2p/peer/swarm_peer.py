@@ -14,9 +14,7 @@ from multiformats import CID
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.identity import parse_address
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
-from swarmp2p.control.terms.ballot import (
-    Ballot,
-)
+from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import PeerSettings

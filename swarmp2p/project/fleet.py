@@ -36,10 +36,7 @@ from swarmp2p.peer.hosting.creating import load_own_swarm
 from swarmp2p.peer.hosting.experiments import has_experiment, is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.home_description import is_usual_manifest
 from swarmp2p.peer.hosting.keywords import CreateKeywords
-from swarmp2p.peer.hosting.node_settings import (
-    NodeSettings,
-    open_or_create_home,
-)
+from swarmp2p.peer.hosting.node_settings import NodeSettings, open_or_create_home
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.status.status_text import list_first_names

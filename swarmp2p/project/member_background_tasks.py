@@ -45,11 +45,7 @@ from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
 from swarmp2p.project.member_name_sync import MemberNameExchangeService
-from swarmp2p.project.program_versions import (
-    ScriptChangeSignatureTally,
-    ScriptChangeSyncService,
-    TrainingScriptStore,
-)
+from swarmp2p.project.program_versions import ScriptChangeSignatureTally, ScriptChangeSyncService, TrainingScriptStore
 from swarmp2p.project.reviews.document import warn_of_unapproved_ports_and_paths
 from swarmp2p.project.reviews.network import NetworkSettings
 from swarmp2p.project.reviews.program_kinds import kind_in, kind_of

@@ -39,11 +39,7 @@ from swarmp2p.project.member_background_tasks import (
     MemberNodeServices,
     describe_script_change_status,
 )
-from swarmp2p.project.program_versions import (
-    ScriptChangeSignatureTally,
-    TrainingScriptStore,
-    script_change_sort_key,
-)
+from swarmp2p.project.program_versions import ScriptChangeSignatureTally, TrainingScriptStore, script_change_sort_key
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.document import SCRIPT_CHANGE_REVIEW_KIND, build_script_change_review
 from swarmp2p.sandbox.dry_run import TrainingScriptRunner

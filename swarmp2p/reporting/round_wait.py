@@ -57,7 +57,8 @@ class RoundWait:
         # A project's peer does not know the tickets, so their names are added here.
         report = None if tickets else _read_report(peer_status or {}, view)
         if report is None and (wait := find_wait(view, store, config, terms.settings, time.time(), keccak256)):
-            report = report_wait(wait, view, config, name_of=name_of, tickets=tickets)
+            revoked = _read_revoked_names(home, config) if missing else []
+            report = report_wait(wait, view, config, name_of=name_of, tickets=tickets, revoked=revoked)
         required = sorted(owners_needed_for_masking(view, store, config))
         return cls(report, missing, tickets, tuple(map(name_of, required)))
 
@@ -78,6 +79,14 @@ def _read_partners(home: Path, terms: Manifest, config: Config) -> frozenset[Add
         with suppress(SwarmError, OSError):
             return frozenset(read_masking_partners(home, terms.contract, RosterFile(home, config.founders[0]).current))
     return frozenset()
+
+
+def _read_revoked_names(home: Path, config: Config) -> list[str]:
+    from swarmp2p.peer.files.roster_file import RosterFile  # Slow to import.
+
+    with suppress(SwarmError, OSError):
+        return RosterFile(home, config.founders[0]).current.names_without_successor
+    return []
 
 
 def _read_unused_tickets(home: Path, manifest_file: Path, view: View, config: Config) -> tuple[str, ...]:

@@ -69,12 +69,7 @@ from swarmp2p.sandbox.host_channel import (
 from swarmp2p.sandbox.job import JobLauncher, ScriptJob
 from swarmp2p.sandbox.output_directory import recover_script_output_after_crash
 from swarmp2p.sandbox.pretrained_models import find_model_cache
-from swarmp2p.sandbox.process import (
-    SANDBOX_RESULTS_COPIES_DIR,
-    ScriptProcess,
-    ScriptRunConfig,
-    check_sandbox_engine,
-)
+from swarmp2p.sandbox.process import SANDBOX_RESULTS_COPIES_DIR, ScriptProcess, ScriptRunConfig, check_sandbox_engine
 from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT, ScriptStarter, TrainingScriptProxyLearner
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.sandbox.site_settings import read_local_sandbox_settings, validate_site_settings

@@ -37,12 +37,7 @@ from swarmp2p.sandbox.host_channel import (
     TrainingScriptIpcChannel,
     replace_with_link_or_copy,
 )
-from swarmp2p.sandbox.ipc import (
-    MERGED_MODEL_FILE,
-    PREDICTION_INPUT_FILE,
-    ChannelClosedError,
-    JsonIpcMessage,
-)
+from swarmp2p.sandbox.ipc import MERGED_MODEL_FILE, PREDICTION_INPUT_FILE, ChannelClosedError, JsonIpcMessage
 from swarmp2p.sandbox.message_codec import decode_message, encode_message
 from swarmp2p.sandbox.messages import SwarmProgress
 from swarmp2p.sandbox.per_case_results import decode_per_case_results, has_per_case_results

@@ -7,30 +7,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.ml.merge.apply_rules import (
-    MergedModelAdoptionRule,
-)
+from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_draft
-from swarmp2p.ml.merge.tensors import (
-    WeightsWithMetadata,
-    detect_array_framework,
-    read_weights,
-    write_weights,
-)
+from swarmp2p.ml.merge.tensors import WeightsWithMetadata, detect_array_framework, read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
-from swarmp2p.simulation.data import (
-    Metrics,
-    ModelMergeSettings,
-    parse_metrics,
-)
+from swarmp2p.simulation.data import Metrics, ModelMergeSettings, parse_metrics
 from swarmp2p.simulation.executor import SimulatedMemberExecutor, open_simulation_worker_pool
 from swarmp2p.simulation.history import History
-from swarmp2p.simulation.members import (
-    MemberFactory,
-    MemberModelEvaluation,
-    SimulatedMember,
-)
+from swarmp2p.simulation.members import MemberFactory, MemberModelEvaluation, SimulatedMember
 from swarmp2p.simulation.simulated_swarm import SimulatedSwarm
 
 

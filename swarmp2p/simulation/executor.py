@@ -15,10 +15,7 @@ from typing import TypeVar
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.simulation.gpus import select_gpus
-from swarmp2p.simulation.members import (
-    MemberFactory,
-    ModelEvaluator,
-)
+from swarmp2p.simulation.members import MemberFactory, ModelEvaluator
 from swarmp2p.simulation.parent_process import follow_parent
 from swarmp2p.simulation.simulated_swarm import SimulatedSwarm
 

@@ -7,15 +7,10 @@ from tempfile import TemporaryDirectory
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
-from swarmp2p.simulation.data import (
-    MergedModelSequence,
-)
+from swarmp2p.simulation.data import MergedModelSequence
 from swarmp2p.simulation.executor import open_simulation_worker_pool
 from swarmp2p.simulation.history import History, SimulatedRound
-from swarmp2p.simulation.members import (
-    MemberFactory,
-    summarize_evaluations,
-)
+from swarmp2p.simulation.members import MemberFactory, summarize_evaluations
 from swarmp2p.simulation.rounds import run_rounds
 from swarmp2p.simulation.simulated_swarm import SimulatedSwarm
 

@@ -12,21 +12,11 @@ from swarmp2p.ml.auto_method.advice import suggest_auto
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod
 from swarmp2p.peer.learner import make_deduplicating_warner
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
-from swarmp2p.simulation.data import (
-    MergedModelSequence,
-    Metrics,
-    ModelMergeSettings,
-    SimulatedModelUpdate,
-)
+from swarmp2p.simulation.data import MergedModelSequence, Metrics, ModelMergeSettings, SimulatedModelUpdate
 from swarmp2p.simulation.executor import SimulatedMemberExecutor
 from swarmp2p.simulation.history import SimulatedRound
-from swarmp2p.simulation.inner_swarms import (
-    InnerSwarms,
-)
-from swarmp2p.simulation.members import (
-    MemberModelEvaluation,
-    SimulatedMember,
-)
+from swarmp2p.simulation.inner_swarms import InnerSwarms
+from swarmp2p.simulation.members import MemberModelEvaluation, SimulatedMember
 from swarmp2p.simulation.simulated_swarm import SimulatedSwarm
 
 INVALID_UPDATE_HINT = "Check the training for exploding gradients or a learning rate that is too high."

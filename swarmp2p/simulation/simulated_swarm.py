@@ -11,10 +11,7 @@ from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.auto_method.model_files import add_method_tensors
 from swarmp2p.ml.auto_method.momentum import effective_apply_rule
-from swarmp2p.ml.merge.apply_rules import (
-    check_training_during_merge_allowed,
-    parse_model_adoption_rule,
-)
+from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
 from swarmp2p.ml.merge.registry import require_rule_suits_update_codec, rule_from_draft
 from swarmp2p.ml.merge.tensors import (
@@ -29,16 +26,8 @@ from swarmp2p.peer.learner import is_subprocess_learner, require_agreed_privacy_
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
 from swarmp2p.peer.round.update_limit import should_limit_updates
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
-from swarmp2p.simulation.data import (
-    Metrics,
-    ModelMergeSettings,
-    weighted_mean_metrics,
-)
-from swarmp2p.simulation.inner_swarms import (
-    InnerSwarms,
-    NestedSwarmLayout,
-    create_nested_swarm_layout,
-)
+from swarmp2p.simulation.data import Metrics, ModelMergeSettings, weighted_mean_metrics
+from swarmp2p.simulation.inner_swarms import InnerSwarms, NestedSwarmLayout, create_nested_swarm_layout
 from swarmp2p.simulation.members import (
     MemberFactory,
     MemberModelEvaluation,

@@ -15,10 +15,7 @@ from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMod
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
-from swarmp2p.ml.merge.tensors import (
-    ArrayFramework,
-    read_weights,
-)
+from swarmp2p.ml.merge.tensors import ArrayFramework, read_weights
 from swarmp2p.ml.merge.training_methods import parse_training_method
 from swarmp2p.ml.tied_tensors import with_aliases
 from swarmp2p.peer.auto_learner import AutoLearner
@@ -27,22 +24,12 @@ from swarmp2p.peer.options import parse_integer_option, require_known_keywords
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.simulation.baselines import add_baselines_to_history, prepare_plain_training_for_baselines
 from swarmp2p.simulation.best_model import BestModelSelector
-from swarmp2p.simulation.data import (
-    MergedModelSequence,
-)
+from swarmp2p.simulation.data import MergedModelSequence
 from swarmp2p.simulation.executor import SimulatedMemberExecutor, move_learners_to_workers, open_simulation_worker_pool
 from swarmp2p.simulation.history import History, SimulatedRound
-from swarmp2p.simulation.inner_swarms import (
-    InnerSwarms,
-    max_simulated_member_count,
-)
+from swarmp2p.simulation.inner_swarms import InnerSwarms, max_simulated_member_count
 from swarmp2p.simulation.leave_one_out import add_held_out_results_to_history, require_members_can_be_held_out
-from swarmp2p.simulation.members import (
-    MemberFactory,
-    MemberModelEvaluation,
-    ModelEvaluator,
-    summarize_evaluations,
-)
+from swarmp2p.simulation.members import MemberFactory, MemberModelEvaluation, ModelEvaluator, summarize_evaluations
 from swarmp2p.simulation.partitions import Partition, partition_data
 from swarmp2p.simulation.rng import IsolatedRng
 from swarmp2p.simulation.rounds import run_rounds

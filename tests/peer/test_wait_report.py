@@ -21,7 +21,7 @@ def test_every_reason_has_a_text_that_survives_the_status_file(reason):
     each = report(Wait(reason, (AwaitedMember(address(1), MemberState.OFFLINE),), 70.0, count=2), unix_offset=30)
     assert WaitReport.from_json(json.loads(json.dumps(each.to_json())) | {"key of a later release": 1}) == each
     assert (each.until, each.is_problem) == (100, True)
-    assert each.text in each.describe(3, now=40)
+    assert each.text in each.describe(3, now=40) or reason is WaitReason.MODEL
 
 
 def test_members_have_their_names_and_states_and_long_lists_are_cut():
@@ -47,4 +47,19 @@ def test_the_first_round_says_how_to_start_without_a_member():
     assert "--revoke" in each.hint
     assert not report(replace(joining, until=600)).hint, "It starts by itself."
     assert not report(joining, collecting(1, 0b1)).hint, "Too few members are left."
-    assert "found the swarm again" in report(joining, config=replace(CONFIG, min_updates=4)).hint
+    assert "cannot start with fewer" in report(joining, config=replace(CONFIG, min_updates=4)).hint
+    assert not report(joining, tickets=["east", "west"]).hint, "Either of them is enough."
+
+
+def test_a_founder_that_has_not_joined_is_named():
+    config = replace(CONFIG, founders=(address(0), address(2)))
+    assert report(Wait(WaitReason.JOINING, count=1), collecting(2), config).text.endswith("(not joined yet: east)")
+
+
+def test_a_revoked_site_is_no_problem_unless_it_has_a_new_ticket():
+    joining = Wait(WaitReason.JOINING, count=1)
+    view = collecting(3, 0b111, extend_at=1)
+    each = report(joining, view, revoked=["east"])
+    assert (each.text, each.is_problem) == ("1 of 4 members to join (revoked: east)", False)
+    assert "revoke(" not in each.hint
+    assert report(joining, view, revoked=["east"], tickets=["east"]).is_problem

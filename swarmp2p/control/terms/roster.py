@@ -132,6 +132,12 @@ class Roster:
         return [admission for key, admission in self.admissions.items() if key not in self.revoked]
 
     @cached_property
+    def names_without_successor(self) -> list[str]:
+        """The names on revoked tickets, unless a key in good standing has been admitted under the same name since."""
+        replaced = {admission.name for admission in self.current_admissions}
+        return sorted({revocation.name for revocation in self.facts(Revocation)} - replaced)
+
+    @cached_property
     def expiries(self) -> dict[Address, int]:
         """The time until which each admitted key may be a member."""
         renewed = {renewal.key: renewal.expires for renewal in self.facts(Renewal)}

@@ -3,26 +3,16 @@
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import (
-    Config,
-    PeerSettings,
-)
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.decisions.timers import current_backoff_attempt
 from swarmp2p.core.decisions.turns import finalization_delay, skipped_members, transaction_stagger_delay, turn_of
 from swarmp2p.core.decisions.waits import collection_deadline
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.model_slices import (
-    shuffle_members,
-)
-from swarmp2p.core.pacing import (
-    working_members,
-)
+from swarmp2p.core.model_slices import shuffle_members
+from swarmp2p.core.pacing import working_members
 from swarmp2p.core.progress import BUSY_PHASES
 from swarmp2p.core.round_rules import count_consecutive_missed_rounds
-from swarmp2p.core.types import (
-    Keccak,
-    Phase,
-)
+from swarmp2p.core.types import Keccak, Phase
 
 
 def decide_round_advance(

@@ -3,21 +3,11 @@
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import (
-    Config,
-    PeerSettings,
-)
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.pacing import (
-    FINAL_REPORT_TIMEOUT,
-    holders_of_final_model,
-    working_members,
-)
+from swarmp2p.core.pacing import FINAL_REPORT_TIMEOUT, holders_of_final_model, working_members
 from swarmp2p.core.presence import has_left, is_online
-from swarmp2p.core.types import (
-    Status,
-    ValidationReportFlag,
-)
+from swarmp2p.core.types import Status, ValidationReportFlag
 
 MIN_FINAL_MODEL_DOWNLOAD_RATE = 16_000
 """The slowest download of the final model, in bytes per second, for which other members keep waiting."""

@@ -18,12 +18,7 @@ from swarmp2p.core.finishing import (
 )
 from swarmp2p.core.local_state import LocalState, PendingSubmission
 from swarmp2p.core.model_votes import awaited_comparisons
-from swarmp2p.core.pacing import (
-    is_waiting_for_straggler,
-    remaining_patience,
-    training_start_time,
-    working_members,
-)
+from swarmp2p.core.pacing import is_waiting_for_straggler, remaining_patience, training_start_time, working_members
 from swarmp2p.core.presence import has_left, is_online, offline_members, online_signers
 from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
 from swarmp2p.core.types import Address, Bitmap, Phase, bitmap_of
@@ -195,9 +190,8 @@ def describe_member(view: View, store: LocalState, member: Member, now: float) -
     elif member.address in store.offline:
         state = MemberState.OFFLINE
     elif phase is WorkPhase.TRAINING and view.out >> member.index & 1:
-        state = (
-            MemberState.UNKNOWN
-        )  # A suspended member claims to train until it may submit, however long ago it finished.
+        # A suspended member claims to train until it may submit, however long ago it finished.
+        state = MemberState.UNKNOWN
     elif phase is WorkPhase.UNAVAILABLE or phase in BUSY_PHASES:
         state = MemberState[phase.name]
     elif phase is WorkPhase.READY and view.phase is Phase.COLLECTING and not view.closed:

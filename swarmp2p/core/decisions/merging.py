@@ -6,14 +6,8 @@ from dataclasses import dataclass
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import (
-    Config,
-    PeerSettings,
-    large_swarm_extra_peer_delay_factor,
-)
-from swarmp2p.core.decisions.models import (
-    merge_whole_model,
-)
+from swarmp2p.core.config import Config, PeerSettings, large_swarm_extra_peer_delay_factor
+from swarmp2p.core.decisions.models import merge_whole_model
 from swarmp2p.core.decisions.timers import count_elapsed_intervals
 from swarmp2p.core.decisions.turns import finalization_delay, skipped_members, turn_of
 from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
@@ -25,27 +19,12 @@ from swarmp2p.core.local_state_updates import (
 )
 from swarmp2p.core.merge_plan import MergePlan, merge_backoff, plan_round
 from swarmp2p.core.messages import Attestation, Claim, Objection
-from swarmp2p.core.model_slices import (
-    aggregator_count_per_slice,
-    count_recomputations_per_slice,
-    shuffle_members,
-)
+from swarmp2p.core.model_slices import aggregator_count_per_slice, count_recomputations_per_slice, shuffle_members
 from swarmp2p.core.pacing import failover_timer_start, longest_wait_for_planned_transfers
 from swarmp2p.core.presence import offline_members, online_signers
-from swarmp2p.core.round_rules import (
-    min_updates_in_merge,
-    should_avoid_suspension,
-)
+from swarmp2p.core.round_rules import min_updates_in_merge, should_avoid_suspension
 from swarmp2p.core.swarm_size import is_sparse
-from swarmp2p.core.types import (
-    NO_DIGEST,
-    Bitmap,
-    Digest,
-    Keccak,
-    UpdateObjectionReason,
-    bitmap_of,
-    iter_bits,
-)
+from swarmp2p.core.types import NO_DIGEST, Bitmap, Digest, Keccak, UpdateObjectionReason, bitmap_of, iter_bits
 
 STARTUP_GOSSIP_WARMUP_SECONDS = 5.0
 """Seconds after startup during which a peer may not yet receive every member's messages."""

@@ -3,21 +3,10 @@
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import (
-    Config,
-    PeerSettings,
-)
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.local_state import LocalState, RoundMergeState
-from swarmp2p.core.local_state_updates import (
-    excluded_updates_bitmap,
-    model_slice_digest_with_quorum,
-)
-from swarmp2p.core.types import (
-    Bitmap,
-    Digest,
-    Phase,
-    bitmap_of,
-)
+from swarmp2p.core.local_state_updates import excluded_updates_bitmap, model_slice_digest_with_quorum
+from swarmp2p.core.types import Bitmap, Digest, Phase, bitmap_of
 
 HELPER_FINISH_TIMEOUT = 10.0
 """Seconds after a round's end for which its helper keeps merging, before it fetches the result instead."""

@@ -1,21 +1,12 @@
 """The order in which members send a transaction that any of them may send."""
 
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import (
-    PeerSettings,
-    large_swarm_extra_peer_delay_factor,
-)
+from swarmp2p.core.config import PeerSettings, large_swarm_extra_peer_delay_factor
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.model_slices import (
-    shuffle_members,
-)
+from swarmp2p.core.model_slices import shuffle_members
 from swarmp2p.core.presence import offline_members
 from swarmp2p.core.swarm_size import is_large
-from swarmp2p.core.types import (
-    Bitmap,
-    Keccak,
-    bitmap_of,
-)
+from swarmp2p.core.types import Bitmap, Keccak, bitmap_of
 
 _MAX_FINALIZATION_STAGGER_FACTOR = 16
 

@@ -3,25 +3,12 @@
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.config import (
-    Config,
-    PeerSettings,
-)
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate
-from swarmp2p.core.pacing import (
-    ready_members,
-)
+from swarmp2p.core.pacing import ready_members
 from swarmp2p.core.progress import BUSY_PHASES
-from swarmp2p.core.round_rules import (
-    should_avoid_suspension,
-)
-from swarmp2p.core.types import (
-    Digest,
-    Phase,
-    Status,
-    UpdateObjectionReason,
-    ValidationReportFlag,
-)
+from swarmp2p.core.round_rules import should_avoid_suspension
+from swarmp2p.core.types import Digest, Phase, Status, UpdateObjectionReason, ValidationReportFlag
 
 LOST_UPDATE_DIGEST = b"swarmp2p lost update".ljust(32, b"\0")
 """The digest of no file, with which a member that has lost its draft completes a closed round."""

@@ -29,6 +29,7 @@ from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.decisions.ending import exit_time, members_without_final_model
 from swarmp2p.core.decisions.holds import (
     claimed_phase,
+    find_hold,
     list_awaited,
     needs_every_member,
     wait_for_owners,
@@ -56,8 +57,8 @@ def find_wait(
     """
     if not view.seal_at and (absent := count_awaited_members(view, config)):
         return Wait(WaitReason.JOINING, until=collection_deadline(view, store, config, now), count=absent)
-    if store.submission is not None:
-        return store.submission.hold
+    if (pending := store.submission) is not None:  # The members' states may have changed since the last decision.
+        return find_hold(pending.action, view, store, config, now) or pending.hold
     if store.head_missing is not None:
         return Wait(WaitReason.MODEL)
     if view.phase is Phase.COLLECTING:

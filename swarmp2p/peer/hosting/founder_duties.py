@@ -17,7 +17,6 @@ from swarmp2p.control.terms.roster_facts import (
     Completion,
     Fact,
     Renewal,
-    Revocation,
     VoteOrder,
 )
 from swarmp2p.core.chain_view import Member
@@ -116,7 +115,7 @@ class FounderDuties:
         """
         ctx = self._ctx
         view = ctx.view
-        revoked_names = {revocation.name for revocation in ctx.site.roster.current.facts(Revocation)}
+        revoked_names = ctx.site.roster.current.names_without_successor
         if view.round != 1 or not revoked_names:
             return
         awaited = await trio.to_thread.run_sync(unused_ticket_names, ctx.site.home.path, view, ctx.site.roster)

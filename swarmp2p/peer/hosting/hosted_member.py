@@ -44,11 +44,7 @@ from swarmp2p.peer.hosting.home_description import (
 )
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
-from swarmp2p.peer.hosting.membership import (
-    Membership,
-    fetch_renewal,
-    watch_slow_start,
-)
+from swarmp2p.peer.hosting.membership import Membership, fetch_renewal, watch_slow_start
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
 from swarmp2p.peer.hosting.relay_changes import store_listed_relays
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange

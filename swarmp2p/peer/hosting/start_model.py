@@ -20,13 +20,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
-from swarmp2p.core.errors import (
-    ChainUnreachable,
-    ConfigError,
-    ContentUnavailable,
-    PeerUnreachable,
-    WrongChain,
-)
+from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PeerUnreachable, WrongChain
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.peer.chain.chain_watcher import dial_registered_multiaddrs

@@ -12,18 +12,9 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.hosting.issued_tickets import (
-    TICKETS_DIR,
-    IssuedTicket,
-    read_issued_tickets,
-    save_issued_ticket,
-)
-from swarmp2p.peer.hosting.ticket_messages import (
-    FILE_DOWNLOAD_CHUNK_BYTES as FILE_DOWNLOAD_CHUNK_BYTES,
-)
-from swarmp2p.peer.hosting.ticket_messages import (
-    MEMBER_NAME_PATTERN,
-)
+from swarmp2p.peer.hosting.issued_tickets import TICKETS_DIR, IssuedTicket, read_issued_tickets, save_issued_ticket
+from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_CHUNK_BYTES as FILE_DOWNLOAD_CHUNK_BYTES
+from swarmp2p.peer.hosting.ticket_messages import MEMBER_NAME_PATTERN
 
 
 def require_valid_member_name(name: str) -> str:

@@ -11,12 +11,7 @@ import math
 from swarmp2p import timeouts
 from swarmp2p.core.best_model import ScoreComparison, VotingRule, find_outlier
 from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.model_votes import (
-    cast_vote,
-    is_current_comparison,
-    should_send_comparison,
-    usable_comparisons,
-)
+from swarmp2p.core.model_votes import cast_vote, is_current_comparison, should_send_comparison, usable_comparisons
 from swarmp2p.core.progress import SCORE_TIMEOUT
 from swarmp2p.core.types import Address, ValidationReportFlag
 from swarmp2p.core.wait_reasons import WaitReason

@@ -32,20 +32,12 @@ from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
 from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.model_comparison import ModelComparison, save_comparison
-from swarmp2p.peer.learner import (
-    Learner,
-    extract_test_predictions,
-    has_finished_training,
-    parse_metrics,
-)
+from swarmp2p.peer.learner import Learner, extract_test_predictions, has_finished_training, parse_metrics
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.round.best_score import to_millionths
 from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner, save_learner_weights
-from swarmp2p.peer.status.score_warnings import (
-    MERGES_BEFORE_LOCAL_MODEL_EVALUATION,
-    warn_if_merged_model_much_worse,
-)
+from swarmp2p.peer.status.score_warnings import MERGES_BEFORE_LOCAL_MODEL_EVALUATION, warn_if_merged_model_much_worse
 
 MAX_TRAINING_PROGRESS_DURING_MERGE = 0.5
 """The fraction of an interval that may be trained before the merged model is known.

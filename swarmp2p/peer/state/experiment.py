@@ -1,9 +1,7 @@
 """The state that lives as long as a training, which may continue in several contracts."""
 
 from swarmp2p.control.terms.roster_facts import Origin
-from swarmp2p.core.config import (
-    UNLIMITED_ROUNDS,
-)
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.peer.files.roster_file import RosterFile
 

@@ -3,10 +3,7 @@
 from typing import Protocol
 
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.config import (
-    Config,
-    PeerSettings,
-)
+from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.local_state import LocalState
 
 

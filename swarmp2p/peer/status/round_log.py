@@ -5,6 +5,7 @@ is about to end.
 """
 
 import logging
+import re
 from collections.abc import Callable, Mapping
 
 import trio
@@ -248,6 +249,11 @@ def _members_objecting_to_update(
     return bitmap_of(member.index for member in members if member is not None)
 
 
+def _replace_addresses(ctx: Context, text: str) -> str:
+    """Return `text` with the members' names in place of their addresses."""
+    return re.sub(r"\b0x([0-9a-f]{40})\b", lambda found: ctx.name_of(bytes.fromhex(found[1])), text)
+
+
 async def log_round_outcomes(
     context: Context, current_error: Callable[[], SwarmError | None], timer: WorkTimer
 ) -> None:
@@ -256,10 +262,19 @@ async def log_round_outcomes(
     `current_error` returns the unresolved error of the peer's latest action, if any.
     """
     ctx, rounds, expiry, missed_rounds = context, RoundSummarizer(), MembershipExpiryReminder(), MissedRoundTracker()
+    suspended = ctx.view.out
     while True:
         error = current_error()
         if summary := rounds.check(ctx.view, ctx.store, str(error or "")):
-            _log.log(logging.WARNING if rounds.should_warn else logging.INFO, "%s", summary)
+            _log.log(logging.WARNING if rounds.should_warn else logging.INFO, "%s", _replace_addresses(ctx, summary))
+        if newly_suspended := ctx.view.out & ~suspended:
+            names = _replace_addresses(ctx, format_members(ctx.view, newly_suspended))
+            _log.warning(
+                "Secure aggregation failed in round %d, so the next rounds do not wait for %s",
+                ctx.view.round - 1,
+                names,
+            )
+        suspended = ctx.view.out
         warnings = [expiry.check(ctx.view.member(ctx.store.me), ctx.clock())]
         if ctx.may_train:
             hindered = not isinstance(error, ContentUnavailable | None) or bool(

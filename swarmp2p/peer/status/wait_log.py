@@ -40,6 +40,7 @@ def report_current_wait(ctx: Context, tickets: Sequence[str] = ()) -> WaitReport
         name_of=lambda key: ctx.name_of(key, read_names()),
         me=ctx.store.me,
         tickets=tickets,
+        revoked=ctx.site.roster.current.names_without_successor if wait.reason is WaitReason.JOINING else (),
         unix_offset=ctx.clock.unix_offset,
     )
 
@@ -61,6 +62,7 @@ class WaitLog:
         self._is_wait_usual = is_wait_usual
         self._schedule = LogReminderSchedule()
         self._checked_at = -math.inf
+        self._last_hint = ""
         self.isolation = IsolationMonitor(context)
 
     def check(self) -> None:
@@ -77,13 +79,15 @@ class WaitLog:
         if self.isolation.check(now) or elapsed is None:
             return
         if (report := report_current_wait(ctx, self._read_tickets())) is not None:
+            is_new_hint = report.hint not in ("", self._last_hint)
+            self._last_hint = report.hint
             _log.log(
                 logging.WARNING if self._deserves_warning(report) else logging.INFO,
                 "Round %d is still waiting for %s (%s so far)%s",
                 ctx.view.round,
                 report.text,
                 format_duration(elapsed),
-                report.hint and f". {report.hint}",
+                f". {report.hint}" if is_new_hint else "",
             )
 
     def _deserves_warning(self, report: WaitReport) -> bool:

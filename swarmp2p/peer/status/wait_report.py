@@ -82,6 +82,8 @@ class WaitReport:
     def describe(self, round_: int, now: float) -> str:
         """Return a sentence without its full stop, which includes the limit. `now` is the Unix time."""
         limit = "" if self.until is None or self.until <= now else f", for up to {format_duration(self.until - now)}"
+        if self.reason == WaitReason.MODEL.value:
+            return "This member is downloading the latest model"
         if self.reason == WaitReason.MASKING_PARTNERS.value:
             return f"Training waits for {self.text}"
         if self.reason in (reason.value for reason in _FIRST_ROUND_REASONS):
@@ -97,6 +99,7 @@ def report_wait(
     name_of: Callable[[Address], str],
     me: Address = b"",
     tickets: Sequence[str] = (),
+    revoked: Sequence[str] = (),
     unix_offset: float = 0.0,
 ) -> WaitReport:
     """Put a wait into words.
@@ -108,6 +111,7 @@ def report_wait(
         name_of: Returns the display name of a node key or an owner.
         me: The node key of the member whose wait it is.
         tickets: The names on the tickets whose holders have not joined, as far as this site knows them.
+        revoked: The names of the sites that the founder has revoked, and that have no successor in the swarm.
         unix_offset: The seconds to add to the wait's limit to get Unix time.
     """
 
@@ -123,8 +127,17 @@ def report_wait(
         s="" if wait.count == 1 else "s",
         promised=config.initial_members,
     )
-    if wait.reason is WaitReason.JOINING and tickets:
-        text += f" (not joined yet: {list_first_names(tickets)})"
+    hint = _find_hint(wait, view, config, len(tickets))
+    is_problem = wait.reason in _PROBLEMS
+    if wait.reason is WaitReason.JOINING:
+        absent = tickets or [name_of(founder) for founder in config.founders if view.owned_by(founder) is None]
+        if absent:
+            text += f" (not joined yet: {list_first_names(absent)})"
+        elif len(revoked) >= wait.count and view.extend_at:
+            text += f" (revoked: {list_first_names(revoked)})"
+            is_problem = False
+            # Only the founder knows whether there is another ticket.
+            hint = hint and "Unless the founder has issued another ticket, the round starts after `collect_timeout`."
     states = {member.state for member in wait.members}
     # A member without data is normal, unless the round cannot continue without it.
     is_blocked = MemberState.UNAVAILABLE in states and wait.until is None
@@ -134,18 +147,20 @@ def report_wait(
         text=text,
         members=tuple(f"0x{member.address.hex()}" for member in wait.members),
         until=None if wait.until is None else round(wait.until + unix_offset),
-        hint=_find_hint(wait, view, config),
-        is_problem=wait.reason in _PROBLEMS or is_anyone_absent,
+        hint=hint,
+        is_problem=is_problem or is_anyone_absent,
     )
 
 
-def _find_hint(wait: Wait, view: View, config: Config) -> str:
+def _find_hint(wait: Wait, view: View, config: Config, tickets: int) -> str:
     if wait.reason is WaitReason.MERGERS:
         return "Restart enough of them without `merge = false`."
     if wait.reason not in _FIRST_ROUND_REASONS or wait.until is not None:
         return ""
-    if config.min_updates >= config.initial_members:
-        return "A round needs all of them. To train with fewer members, found the swarm again."
+    if tickets > wait.count > 0:  # There are more tickets than places, so no particular site is needed.
+        return ""
+    if config.min_updates >= config.initial_members and view.count:
+        return f"Every merge needs {config.min_updates} members, so the round cannot start with fewer."
     if view.count < config.min_updates:  # Giving a member up would not help yet.
         return ""
     return (

@@ -14,9 +14,7 @@ from swarmp2p.ml.merge.method_tensors import uses_auto
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.files.saved_models import list_saved_models
-from swarmp2p.project.diagnostics.check_result import (
-    CheckResult,
-)
+from swarmp2p.project.diagnostics.check_result import CheckResult
 
 OTHER_FILES_BYTES = 50 * 10**6
 """The disk space to allow for a node's journal, its record of the chain and the bytecode of its training script."""

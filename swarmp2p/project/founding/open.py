@@ -66,11 +66,7 @@ from swarmp2p.project.founding.partner_ticket_server import (
     find_swarm_purpose_file,
 )
 from swarmp2p.project.program_versions import TrainingScriptStore
-from swarmp2p.project.reviews.document import (
-    MembershipConditions,
-    model_contains_feature_scaler,
-    write_founder_review,
-)
+from swarmp2p.project.reviews.document import MembershipConditions, model_contains_feature_scaler, write_founder_review
 from swarmp2p.project.reviews.network import NetworkSettings
 from swarmp2p.project.reviews.party_contacts import MEMBER_CONTACTS_FILE, MemberContactDetails, read_member_contacts
 from swarmp2p.project.reviews.program_kinds import kind_in

@@ -7,6 +7,7 @@ import trio
 
 from swarmp2p.core.types import Phase
 from swarmp2p.peer import main_loop
+from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.train import LocalUpdateTrainer
 from tests.peer.hosting.virtual_fleet import open_fleet
 from tests.peer.virtual_swarm import merges_of
@@ -37,7 +38,7 @@ async def test_the_first_round_waits_for_the_third_site(tmp_path, virtual_time, 
         assert south.status().wait_reason == "1 of 3 members to join"
         reminders = [warning for warning in warnings_about_waiting(caplog) if "east" in warning]
         assert len(reminders) == 5, "The intervals double."
-        assert "revoke(NAME)" in reminders[-1]
+        assert sum("revoke(NAME)" in reminder for reminder in reminders) == 1
         await fleet.join("east")
         result = await fleet.founder.run()
     assert [each.merges for each in result.contributions] == [2, 2, 2]
@@ -112,6 +113,25 @@ async def test_members_without_an_update_end_a_round_whose_author_has_gone(
         grace_and_fetch_timeout = 10 + 5
         assert fleet.view.opened_at - abandoned.block_timestamp < grace_and_fetch_timeout + 10
         assert all(fleet.view.member(fleet.address(name)).last_round < abandoned.round for name in reserves)
+
+
+async def test_a_failed_secure_aggregation_is_logged_with_the_name_of_its_cause(
+    tmp_path, virtual_time, monkeypatch, caplog
+):
+    mask = SecureAggregationMasker.mask
+    hanging = set()
+
+    async def mask_unless_hanging(self, action):
+        await trio.sleep(1000 if self._ctx.store.me in hanging else 0)
+        await mask(self, action)
+
+    monkeypatch.setattr(SecureAggregationMasker, "mask", mask_unless_hanging)
+    async with open_fleet(
+        tmp_path, "press", "drill", "lathe", rule="weighted_mean;codec=masked", min_updates=3
+    ) as fleet:
+        hanging.add(fleet.address("lathe"))
+        await fleet.merge()
+    assert "so the next rounds do not wait for lathe" in caplog.text
 
 
 async def test_a_healthy_fleet_names_its_pause_and_warns_of_nothing(tmp_path, virtual_time, caplog):
