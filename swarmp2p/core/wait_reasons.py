@@ -21,6 +21,8 @@ class WaitReason(Enum):
     """Members are still downloading, validating or training, in a swarm without a deadline."""
     UPDATES = "updates"
     """The round lacks the updates of some of the `Wait.count` members that it waits for."""
+    TRAINERS = "trainers"
+    """This member has finished training, and lets the members that still train submit first."""
     MASKING_PARTNERS = "masking_partners"
     """Secure aggregation cannot continue without these members."""
     SUSPENSION = "suspension"

@@ -261,10 +261,10 @@ def test_only_the_first_two_members_merge_a_slice_as_their_own(position, is_own)
     assert [action.own for action in of(act.Merge, wanted(view, store, 10))] == [is_own]
 
 
-def test_a_member_objects_once_to_each_unusable_update_except_its_own():
+def test_a_member_objects_once_to_each_unusable_update():
     store = peer()
     current = in_round(merging(6), store, 0)
-    current.failing_since = {ME: 0, 3: 0}
+    current.failing_since = {3: 0}
     current.blamed = 0b110000
     current.add(objection(ME, 4, UpdateObjectionReason.UNAVAILABLE))
     assert bodies(wanted(merging(6), store, 5), Objection) == [

@@ -118,6 +118,12 @@ def test_a_masked_round_is_not_joined_without_a_partner(absence):
     assert [each.address for each in wait.members] == [address(3)]
 
 
+def test_a_masked_round_is_not_joined_while_a_partner_has_no_data():
+    store = with_partners()
+    record_progress(store, address(3), Progress(3, WorkPhase.UNAVAILABLE, 50), T0)
+    assert hold(collecting(), store, config=MASKED).members == (AwaitedMember(address(3), MemberState.UNAVAILABLE),)
+
+
 @pytest.mark.parametrize(
     ("view", "config"),
     [

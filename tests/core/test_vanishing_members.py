@@ -51,6 +51,14 @@ def test_a_sparse_swarm_waits_for_a_slow_update_but_not_for_a_placeholder():
     assert [objection.member for objection in bodies(actions, Objection)] == [5]
 
 
+def test_the_author_of_a_lost_update_objects_to_it_too():
+    view = merging(3)
+    store = a_store()
+    in_round(view, store).failing_since = {0: T0}
+    actions = wanted(view, store, T0 + PEER_SETTINGS.fetch_timeout)
+    assert [objection.member for objection in bodies(actions, Objection)] == [0]
+
+
 def test_a_merge_waits_for_the_member_that_has_signed_only_some_slices():
     view = merging(2)
     store = a_store()

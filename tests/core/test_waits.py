@@ -100,6 +100,12 @@ def test_the_first_round_starts_without_a_member_that_says_that_it_cannot_train(
     assert [each.state for each in find(first_round(3), store, LATER, THREE).members] == [MemberState.UNAVAILABLE]
 
 
+def test_the_limit_leaves_the_last_member_time_to_submit():
+    store = without_deadline(withdrawn_places=1)
+    store.wait.busy_until = LATER
+    assert find(first_round(2), store, LATER, THREE).until == LATER + THREE.grace
+
+
 def test_a_member_that_trains_waits_for_nothing():
     assert find(collecting(), a_store(wait=WaitRecord(own_phase=WorkPhase.TRAINING))) is None
 

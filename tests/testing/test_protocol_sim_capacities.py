@@ -14,7 +14,7 @@ from swarmp2p.testing.protocol_sim.scenario import PLAN_ATTACKS, Scenario
 @pytest.mark.integration
 def test_false_and_disputed_plans_break_no_invariant() -> None:
     totals = Totals()
-    for seed in range(12):
+    for seed in (*range(12), 22):  # In the last one, a leader withholds the updates that it should forward.
         masked = seed % 6 == 5
         totals.add(run_simulation_for_seed(seed, masked=masked, make_scenario=partial(planned_scenario, masked=masked)))
     assert totals.failed == totals.stalled == []

@@ -9,8 +9,6 @@ from swarmp2p.core.decisions.turns import finalization_delay, skipped_members, t
 from swarmp2p.core.decisions.waits import collection_deadline
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_slices import shuffle_members
-from swarmp2p.core.pacing import working_members
-from swarmp2p.core.progress import BUSY_PHASES
 from swarmp2p.core.round_rules import count_consecutive_missed_rounds
 from swarmp2p.core.types import Keccak, Phase
 
@@ -52,12 +50,7 @@ def _advance_time(view: View, store: LocalState, config: Config, settings: PeerS
         # A round that can be finalized is not aborted until every member has had a turn to finalize it.
         turns = finalization_delay(view.roster.bit_count() + 1, view, settings)
         return max(abort_at, min(current.covered_at.values()) + turns + settings.leader_timeout)
-    due = collection_deadline(view, store, config, now)
-    if due is None or view.closed or not store.wait.limit:
-        return due
-    if store.wait.own_phase in BUSY_PHASES or working_members(view, store, now):
-        return None
-    return max(due, store.wait.busy_until + config.grace)  # The last member to finish still has to submit.
+    return collection_deadline(view, store, config, now)
 
 
 def decide_idling_of_offline_members(

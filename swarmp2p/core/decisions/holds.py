@@ -113,7 +113,7 @@ def _wait_for_trainers(view: View, store: LocalState, config: Config, now: float
     )
     until = training_start_time(view, store) - store.unix_offset + patience
     members = list_awaited(view, store, training & view.wait_for & ~view.submitted, now)
-    return Wait(WaitReason.UPDATES, members, until, count=view.wait_for.bit_count()) if now < until else None
+    return Wait(WaitReason.TRAINERS, members, until) if now < until else None
 
 
 def _wait_for_masking_partners(view: View, store: LocalState, config: Config, now: float) -> Wait | None:
@@ -127,10 +127,13 @@ def _wait_for_masking_partners(view: View, store: LocalState, config: Config, no
         or needs_every_member(view, config)
     ):
         return None
+
+    def is_about_to_join(member: Member) -> bool:
+        is_able = is_online(store, member) and claimed_phase(view, store, member, now) is not WorkPhase.UNAVAILABLE
+        return is_able and bool(view.wait_for >> member.index & 1)
+
     expected = {
-        member.owner
-        for member in view.members
-        if view.submitted >> member.index & 1 or (view.wait_for >> member.index & 1 and is_online(store, member))
+        member.owner for member in view.members if view.submitted >> member.index & 1 or is_about_to_join(member)
     }
     return wait_for_owners(view, store, store.masking_partners - expected, now)
 

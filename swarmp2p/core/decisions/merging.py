@@ -182,12 +182,13 @@ class _AggregationActionPlanner:
         """
         wanted: list[Action] = []
         for index, since in sorted(self.current.failing_since.items()):
-            if index == self.me.index or ("objection", index, UpdateObjectionReason.UNAVAILABLE) in self.own_messages:
+            # A member that has lost its own update objects too, because the quorum may need its signature.
+            if ("objection", index, UpdateObjectionReason.UNAVAILABLE) in self.own_messages:
                 continue
             due = since + self.settings.fetch_timeout
             is_author_offline = offline_members(self.view, self.store) >> index & 1
             is_placeholder = any(m.index == index and m.digest == LOST_UPDATE_DIGEST for m in self.current.members)
-            if self.is_sparse and not is_author_offline and not is_placeholder:
+            if self.is_sparse and not (is_author_offline or is_placeholder or index == self.me.index):
                 # The request may be queuing at the hub or the relay, which is not the author's fault.
                 due = max(due, self.current.seal_seen_at + longest_wait_for_planned_transfers(self.config))
             if self.now < due:

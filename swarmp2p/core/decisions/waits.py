@@ -40,7 +40,7 @@ from swarmp2p.core.decisions.updates import holds_joined_draft, own_usable_model
 from swarmp2p.core.local_state import LocalState, RoundMergeState
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap, recomputed_slices_by_signer
 from swarmp2p.core.merge_plan import plan_round
-from swarmp2p.core.pacing import is_overdue, ready_members, training_start_time
+from swarmp2p.core.pacing import is_overdue, ready_members, training_start_time, working_members
 from swarmp2p.core.presence import has_left, online_signers
 from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
 from swarmp2p.core.round_rules import count_awaited_members, next_round_transition_time, should_avoid_suspension
@@ -69,7 +69,7 @@ def find_wait(
 
 
 def lacks_promised_members(view: View, store: LocalState, config: Config, now: float) -> bool:
-    """Return whether the first round must not go on without the members that the swarm was founded for.
+    """Return whether the first round must not continue without the members that the swarm was founded for.
 
     The contract would allow that after `collect_timeout`, but sites often start days apart, and a short training could
     be over by then. A swarm with a deadline does not wait. Neither does any swarm wait for a member that says that it
@@ -93,7 +93,7 @@ def lacks_promised_members(view: View, store: LocalState, config: Config, now: f
 
 
 def collection_deadline(view: View, store: LocalState, config: Config, now: float) -> float | None:
-    """Return the time at which a collecting round goes on with the updates that it has, or None if it never does."""
+    """Return the time at which a collecting round continues with the updates that it has, or None if that is still open."""
     due = next_round_transition_time(view, config)
     if due is None or lacks_promised_members(view, store, config, now):
         return None
@@ -103,7 +103,11 @@ def collection_deadline(view: View, store: LocalState, config: Config, now: floa
             return None
         # This member is slow, or it refuses the roster, which only a new round can change.
         due = max(due, view.opened_at + config.collect_timeout)
-    return due - store.unix_offset
+    if view.closed or not store.wait.limit:
+        return due - store.unix_offset
+    if store.wait.own_phase in BUSY_PHASES or working_members(view, store, now):
+        return None
+    return max(due - store.unix_offset, store.wait.busy_until + config.grace)  # The last to finish still has to submit.
 
 
 def _wait_while_collecting(view: View, store: LocalState, config: Config, now: float) -> Wait | None:

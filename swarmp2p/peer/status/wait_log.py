@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 CHECK_INTERVAL = 1.0
 """Seconds between two checks for a due reminder, however often the peer decides."""
-_WAITS_FOR_UPDATES = (WaitReason.WORK, WaitReason.UPDATES, WaitReason.MASKING_PARTNERS)
+_WAITS_FOR_UPDATES = (WaitReason.WORK, WaitReason.UPDATES, WaitReason.TRAINERS, WaitReason.MASKING_PARTNERS)
 
 
 def current_wait(ctx: Context) -> Wait | None:

@@ -18,6 +18,7 @@ _PHRASES: Mapping[WaitReason, str] = {
     WaitReason.MODEL: "this member's download of the latest model",
     WaitReason.WORK: "{names}",
     WaitReason.UPDATES: "{listed} of {count} members: {names}",
+    WaitReason.TRAINERS: "{names}, because this member has finished training",
     WaitReason.MASKING_PARTNERS: "{names}, because secure aggregation needs every site",
     WaitReason.SUSPENSION: "{names}, suspended after a failed secure aggregation",
     WaitReason.TOO_FEW_UPDATES: "{count} more update{s}, because too few members are active",
@@ -31,7 +32,7 @@ _PHRASES: Mapping[WaitReason, str] = {
     WaitReason.FINAL_MODEL: "{names} to get the final model",
 }
 _PHRASES_WITHOUT_NAMES: Mapping[WaitReason, str] = {
-    WaitReason.UPDATES: "the members that are still training",
+    WaitReason.TRAINERS: "the members that are still training",
     WaitReason.SIGNERS: "{count} more member{s} to come online and merge the round",
     WaitReason.MERGE: "the mergers to agree",
     WaitReason.FINAL_MODEL: "any member that still needs the final model",

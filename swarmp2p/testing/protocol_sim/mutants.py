@@ -120,7 +120,7 @@ _original_can_end_update_collection = ContractModel.sealable
 _original_finalize = ContractModel.finalize
 _original_slice_merge_assignment = merging._AggregationActionPlanner.duty
 _original_own_usable_model_update = updates.own_usable_model_update
-_original_decide_update_collection = next_peer_actions.decide_update_collection
+_original_decide_update_collection = updates.decide_update_collection
 _original_failed_members_bitmap = local_state_updates.unusable_model_updates_bitmap
 
 

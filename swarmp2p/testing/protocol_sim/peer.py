@@ -5,6 +5,7 @@ The effects of its actions are simulated (see `actions`), and it may crash at an
 """
 
 import hashlib
+import math
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Mapping
 from dataclasses import dataclass, replace
@@ -285,6 +286,9 @@ class SimPeer:
         """The time since which the peer has been running and online without interruption, or infinity if it is not."""
         self.is_dead = False
         """Whether the peer has crashed for good."""
+        self.crashed_at = -math.inf
+        self.last_uptime = math.inf
+        """The seconds for which the peer was live before its latest crash."""
         self.trained = 0
         self.submissions = 0
         self.masking_partners: frozenset[Address] = frozenset()
@@ -394,6 +398,8 @@ class SimPeer:
     def crash(self, duration: float) -> None:
         """Lose all in-memory state, and restart after `duration` seconds unless that is infinite."""
         self.up = False
+        self.crashed_at = self.world.loop.now
+        self.last_uptime = self.world.loop.now - self.live_since
         self.live_since = float("inf")
         self.is_dead = duration == float("inf")
         self.tasks.close_all()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from swarmp2p.core.decisions.waits import find_wait
 from swarmp2p.core.messages import Attestation, Objection, RoundMessage
 from swarmp2p.core.presence import OFFLINE_AFTER
+from swarmp2p.core.progress import NOTICE_INTERVAL, NOTICE_LIFETIME_IN_INTERVALS
 from swarmp2p.core.types import Address, Bitmap, Phase, iter_bits
 from swarmp2p.core.wait_reasons import MemberState, Wait, WaitReason
 from swarmp2p.peer.task_reconciler import MAX_RETRY_DELAY
@@ -54,6 +55,7 @@ class WaitChecker:
         """The limit that a peer first gave for each of its waits in this quiet period."""
         self._attested_at: dict[tuple[int, SimPeer], float] = {}
         """The time of each peer's latest attestation in a round, or infinity if that one lacks a slice."""
+        self._attested_exclusions: dict[tuple[int, SimPeer], Bitmap] = {}
         self._objected_at: dict[int, float] = {}
         self._judges: dict[WaitReason, Callable[[_Statement], bool]] = {
             WaitReason.JOINING: self._are_members_yet_to_join,
@@ -62,6 +64,7 @@ class WaitChecker:
             WaitReason.MODEL: self._is_model_missing,
             WaitReason.WORK: self._are_members_working,
             WaitReason.UPDATES: self._are_updates_missing,
+            WaitReason.TRAINERS: self._are_trainers_missing,
             WaitReason.MASKING_PARTNERS: self._are_partners_missing,
             WaitReason.SUSPENSION: self._are_members_suspended,
             WaitReason.TOO_FEW_UPDATES: self._are_updates_too_few,
@@ -93,6 +96,7 @@ class WaitChecker:
         if isinstance(body, Attestation):
             has_all_slices = body.mask.bit_count() == len(body.slices)
             self._attested_at[body.round, peer] = self._world.loop.now if has_all_slices else math.inf
+            self._attested_exclusions[body.round, peer] = body.excluded
         elif isinstance(body, Objection):
             self._objected_at[body.round] = self._world.loop.now
 
@@ -219,11 +223,21 @@ class WaitChecker:
         if self._model.phase is Phase.STOPPED:
             pending = {peer for peer in self._trainers() if not self._has_reported(peer)}
         working = {peer for peer in pending if peer.live and peer.has_worked_within(RETRY_DELAY)}
+        working |= {peer for peer in pending if self._has_vanished_unnoticed(peer)}
         return _is_part_of(statement.named, working - {statement.peer})
+
+    def _has_vanished_unnoticed(self, peer: SimPeer) -> bool:
+        """Return whether a device ran too briefly to be seen online, so that only its notice's lifetime ends the wait."""
+        notice_expires_at = peer.crashed_at + NOTICE_LIFETIME_IN_INTERVALS * NOTICE_INTERVAL
+        has_valid_notice = self._world.loop.now < notice_expires_at + NEWS_DELAY
+        return not peer.live and peer.last_uptime < NEWS_DELAY and has_valid_notice
 
     def _are_updates_missing(self, statement: _Statement) -> bool:
         is_count_right = statement.wait.count == len(self._peers(self._model.wait_for))
         return is_count_right and _is_part_of(statement.named, self._missing_members())
+
+    def _are_trainers_missing(self, statement: _Statement) -> bool:
+        return statement.peer.has_finished_training and _is_part_of(statement.named, self._missing_members())
 
     def _are_partners_missing(self, statement: _Statement) -> bool:
         needed = self._trainers()
@@ -276,13 +290,15 @@ class WaitChecker:
 
     def _are_signatures_missing(self, statement: _Statement) -> bool:
         round_ = self._model.round
+        # Members that have signed merges with different exclusions still lack each other's signatures.
+        is_one_merge = len({self._attested_exclusions[round_, peer] for peer in self._attesters() if peer.live}) <= 1
 
         def has_signed(peer: SimPeer) -> bool:
             # A later objection can change the merge. Members repeat their signatures only while they run.
             signed_at = self._attested_at.get((round_, peer), math.inf)
             delivered_at = signed_at + peer.settings.announce_interval + NEWS_DELAY
             is_current = self._objected_at.get(round_, -math.inf) < signed_at
-            return peer.live and is_current and delivered_at < self._world.loop.now
+            return peer.live and is_current and is_one_merge and delivered_at < self._world.loop.now
 
         can_be_signed = self._model.phase is Phase.MERGING and min(self._signer_shortfalls()) <= 0
         return can_be_signed and _is_part_of(statement.named, {p for p in self._trainers() if not has_signed(p)})

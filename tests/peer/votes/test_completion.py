@@ -189,7 +189,9 @@ async def test_finished_members_do_not_start_the_grace_period(tmp_path: Path) ->
                     trio.from_thread.run(others_are_ready)
 
         async def others_are_ready() -> None:
-            while not all("1 of 3 members: carol" in (peer.status().wait_reason or "") for peer in peers):
+            while not all(
+                "carol, because this member has finished" in (peer.status().wait_reason or "") for peer in peers
+            ):
                 await trio.sleep(0.01)
             seen.append(swarm.chain.model.state().submitted)
 
