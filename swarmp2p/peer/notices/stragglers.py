@@ -127,6 +127,8 @@ class StragglerTracker:
         pending = ctx.store.submission
         if pending is None or not isinstance(pending.action, SendUpdate) or ctx.view.closed:
             return
+        if pending.action.round != ctx.view.round:  # The next decision will discard it.
+            return
         now = ctx.monotonic_time()
         if pending is not self._hinted:
             self._hinted = pending
