@@ -26,6 +26,11 @@ def current_experiment(home: Path) -> str:
     return str(read_saved_command_state(home / EXPERIMENT_FILE).get("current", DEFAULT_EXPERIMENT))
 
 
+def list_earlier_model_sources(home: Path) -> list[str]:
+    """Return the experiments whose saved models stand in until the current one has saved its own, the nearest first."""
+    return [*map(str, read_saved_command_state(home / EXPERIMENT_FILE).get("earlier_models", ()))]
+
+
 def experiment_folder(home: Path, name: str) -> Path:
     """Return the directory that holds an experiment's files while it is not the current one."""
     return home / EXPERIMENTS_FOLDER / require_valid_experiment_name(name)

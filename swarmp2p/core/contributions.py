@@ -102,6 +102,11 @@ class Contribution:
         return f"{self.name}: {', '.join(filter(None, [merges, self.describe_shares(), self.describe_role()]))}"
 
 
+def ignores_weights(rule: str) -> bool:
+    """Return whether the merge rule with this ID gives all updates the same influence."""
+    return rule.partition("/")[0] in UNWEIGHTED_RULES
+
+
 def format_share(share: float) -> str:
     return "under 1%" if 0 < share < 0.01 else f"{share:.0%}"
 
@@ -134,14 +139,13 @@ def list_contributions(
         for owner, member in tally.members.items()
     }
     total_weight = _total_weight(tally, name_by_owner)
-    ignores_weights = rule.partition("/")[0] in UNWEIGHTED_RULES
     may_withhold = is_endless and tally.merges <= MAX_WITHHELD_MERGES
     contributions = []
     for text, member in tally.members.items():
         owner = bytes.fromhex(text)
         role, since = _find_role(member, notices.get(owner), tally.head_round, may_withhold=may_withhold)
         missed = member.possible_merges - member.merges
-        shares = member.equal_shares if ignores_weights else member.weighted_shares
+        shares = member.equal_shares if ignores_weights(rule) else member.weighted_shares
         is_expected = role == "trains" and not is_paced
         contributions.append(
             Contribution(

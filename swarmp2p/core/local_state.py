@@ -373,6 +373,12 @@ class LocalState:
     """The time on the monotonic clock at which to look for new data again, or None if the learner last had some."""
     comparisons: dict[Address, ScoreComparison] = field(default_factory=dict)
     """Each member's latest comparison of a merged model with the best one, including this member's."""
+    paused_until: float = 0.0
+    """The Unix time until which the founder has paused the contract, because it hands the training over to another."""
+    votes_on_initial_model: bool = False
+    """Whether the initial model comes from an earlier contract, which has not compared it with the best one."""
+    is_new_to_vote: bool = False
+    """Whether the others may have compared models before this peer started, and it has not voted since."""
     needs_scores: bool = True
     """Whether the others' comparisons can change this member's vote on the head."""
     capacities: dict[Address, CapacityAnnouncement] = field(default_factory=dict)

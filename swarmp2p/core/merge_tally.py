@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from swarmp2p.core import contract_events as events
-from swarmp2p.core.types import Address, StopReason
+from swarmp2p.core.types import Address, StopReason, ValidationReportFlag
 
 
 @dataclass(slots=True)
@@ -58,6 +58,23 @@ class MergeTally:
     has_judged: bool = False
     has_returned_unjudged: bool = False
     """Whether the head was restored before any model was judged. The contract's state then shows it as judged."""
+    initial_reports: int = 0
+    """The number of reports on the initial model, once its round has had enough of them to judge it."""
+    initial_improvements: int = 0
+    improvements: int = 0
+    uncounted_merges: int = 0
+    """The merges in earlier contracts that lead to the model, but are missing from the other counts."""
+    merge_runs: list[tuple[int, int, int]] = field(default_factory=list)
+    """All rounds that have merged, as the arguments of ranges. The rounds 2, 4, 6 and 7 give (2, 7, 2) and (7, 8, 1)."""
+
+    @property
+    def last_merged_round(self) -> int:
+        """The round of the contract's last merge, even if that was discarded."""
+        return self.merge_runs[-1][1] - 1 if self.merge_runs else 0
+
+    def count_merges_until(self, round_: int) -> int:
+        """Count the contract's merges up to and including a round, with the discarded ones."""
+        return sum(len(range(start, min(stop, round_ + 1), step)) for start, stop, step in self.merge_runs)
 
     def restarted(self) -> "MergeTally":
         return MergeTally([*self.discarded])
@@ -108,9 +125,20 @@ class MergeTally:
                 member = self.members.setdefault(owner, MemberTally(event.address.hex()))
                 member.weight = max(member.weight, event.weight)
                 self.updates.append((owner, event.index, event.weight, event.digest.hex()))
-            case events.Merged() if not any(first <= event.round <= last for first, last in self.discarded):
-                self.return_to(event.parent_round)
-                self._count_merge(event)
+            case events.Merged():
+                self._number_merge(event.round)
+                if not any(first <= event.round <= last for first, last in self.discarded):
+                    self.return_to(event.parent_round)
+                    self._count_merge(event)
+
+    def _number_merge(self, round_: int) -> None:
+        if self.merge_runs:
+            start, stop, step = self.merge_runs[-1]
+            last = stop - 1
+            if last == start or round_ - last == step:
+                self.merge_runs[-1] = (start, round_ + 1, round_ - last)
+                return
+        self.merge_runs.append((round_, round_ + 1, 1))
 
     def _count_merge(self, merge: events.Merged) -> None:
         self.merges += 1
@@ -139,15 +167,18 @@ class MergeTally:
             case events.Opened():
                 self.threshold = event.threshold
                 self.reports = 0
+                self.improvements = 0
             case events.Extended():
                 self.threshold = event.threshold
             case events.Updated():
                 self.reports += bool(event.flags)
+                self.improvements += bool(event.flags & ValidationReportFlag.IMPROVED)
             case events.Reported():
                 self.reports += 1
                 self._judge()
             case events.Sealed() | events.Joined() | events.Stopped(reason=StopReason.TARGET | StopReason.PATIENCE):
                 self._judge()
+                self._count_votes_on_initial_model()
             case events.Merged():
                 self.reports = 0
                 self.is_head_new = True
@@ -158,6 +189,11 @@ class MergeTally:
 
     def _judge(self) -> None:
         self.has_judged |= self.is_head_new and self.reports >= self.threshold
+
+    def _count_votes_on_initial_model(self) -> None:
+        if not (self.merge_runs or self.initial_reports) and self.reports >= self.threshold:
+            self.initial_reports = self.reports
+            self.initial_improvements = self.improvements
 
 
 def tally_events(history: Sequence[events.SwarmContractEvent], model_round: int) -> MergeTally:

@@ -16,16 +16,19 @@ def is_best_judged(view: View, contracts: int, tally: MergeTally | None = None) 
     return view.merged_rounds > 0 and round_of_best_model(view, contracts) <= view.judged_round
 
 
-def explain_missing_judgment(view: View, contracts: int, tally: MergeTally | None = None) -> str:
-    """Say why there is no best model, or that the final model was not compared with it. Otherwise, return ""."""
+def explain_missing_judgment(
+    view: View, contracts: int, tally: MergeTally | None = None, last_judged: int | None = None
+) -> str:
+    """Say why there is no best model, or that the final model was not compared with it. Otherwise, return "".
+
+    `last_judged` is the training's number for `view.judged_round`, if it is known.
+    """
     has_stopped = view.phase is Phase.STOPPED
     if is_best_judged(view, contracts, tally):
         if not has_stopped or view.judged_round == view.head_round:
             return ""
-        return (
-            f"Too few members have validated the models after round {view.judged_round}, so the latest model may be "
-            "better than the best one."
-        )
+        models = "the last models" if last_judged is None else f"the models after round {last_judged}"
+        return f"Too few members have validated {models}, so the latest model may be better than the best one."
     if not view.merged_rounds or (view.merged_rounds == 1 and not has_stopped):
         return "No model has been validated yet, so the latest one is used."
     return "Too few members validate to choose a best model, so the latest one is used."

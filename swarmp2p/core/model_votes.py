@@ -47,24 +47,26 @@ def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
     could cost this member its place in the round.
     """
     is_stopped = view.phase is Phase.STOPPED
-    if (
-        _find_usable(view, store, view.member(store.me), view.head_round) is None
-        or view.judged_round == view.head_round
-    ):
-        return []
-    if view.seal_at and not is_stopped:
+    if not is_vote_open(view, store) or (view.seal_at and not is_stopped):
         return []
     pending = view.active & ~view.reported if is_stopped else view.wait_for & ~view.submitted
     senders = score_senders(view)
-    return [
-        member.address
-        for member in view.members
-        if pending >> member.index & 1
-        and member.address not in store.offline
-        and (last := store.comparisons.get(member.address)) is not None
-        and last.round < view.head_round
-        and (member.address in senders or _promises_another(view, last))
-    ]
+
+    def is_awaited(member: Member) -> bool:
+        last = store.comparisons.get(member.address)
+        if last is None:  # A peer that has just started cannot know who sends comparisons, and has missed any so far.
+            may_vote = (pending | view.reported) >> member.index & 1
+            return store.is_new_to_vote and member.address in senders and bool(may_vote)
+        will_send = member.address in senders or _promises_another(view, last)
+        return bool(pending >> member.index & 1) and last.round < view.head_round and will_send
+
+    return [member.address for member in view.members if member.address not in store.offline and is_awaited(member)]
+
+
+def is_vote_open(view: View, store: LocalState) -> bool:
+    """Return whether this member has compared the head with the best model, and the swarm has yet to decide."""
+    is_unjudged = view.judged_round != view.head_round or (store.votes_on_initial_model and not view.merged_rounds)
+    return is_unjudged and _find_usable(view, store, view.member(store.me), view.head_round) is not None
 
 
 def cast_vote(view: View, store: LocalState, rule: VotingRule, flags: ValidationReportFlag) -> ValidationReportFlag:
@@ -73,7 +75,10 @@ def cast_vote(view: View, store: LocalState, rule: VotingRule, flags: Validation
     Members that are still awaited are not awaited again until they send another comparison.
     """
     known = usable_comparisons(view, store)
-    if store.me not in known or not flags & ValidationReportFlag.HAS_REPORT:
+    if not flags & ValidationReportFlag.HAS_REPORT:
+        return flags
+    store.is_new_to_vote = False
+    if store.me not in known:
         return flags
     if not rule.is_strict:
         # The member with the most data is often the slowest to validate. Without its comparison of the previous model as

@@ -81,6 +81,10 @@ def decide_peer_actions(
     if view.phase is Phase.STOPPED:
         actions += decide_after_swarm_stopped(view, store, config, settings, me, now)
         return tuple(hold_submissions(actions, view, store, config, now))
+    if (
+        now + store.unix_offset < store.paused_until
+    ):  # The successor starts from the head, so a later merge would be lost.
+        return (*actions, act.Wake(store.paused_until - store.unix_offset))
     if me.expires >= now + store.unix_offset:
         if view.phase is Phase.COLLECTING:
             actions += decide_update_collection(view, store, config, settings, me, now)

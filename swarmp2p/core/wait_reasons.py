@@ -13,6 +13,8 @@ class WaitReason(Enum):
     """The first round lacks `Wait.count` of the promised members, who have not joined yet."""
     PROMISED_MEMBERS = "promised_members"
     """The first round lacks the updates of promised members that have joined, but are not at work."""
+    HANDOVER = "handover"
+    """The founder is handing the training over to another contract."""
     PAUSE = "pause"
     """The swarm has a pace, and the next round's training has not begun."""
     MODEL = "model"

@@ -12,8 +12,10 @@ from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config, PeerSettings
+from swarmp2p.core.handover import with_earlier_best
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.swarm_size import is_large, is_sparse
+from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.exchange import Fetcher
 from swarmp2p.dataplane.content.exchange.delta import DeltaBaseRef, DeltaEncodingBaseFile
@@ -88,6 +90,7 @@ class Context:
 
     # The progress of the rounds
     view: View
+    """The contract's state, with the best model of the whole training. `contract_view` has the contract's own."""
     store: LocalState
     """The peer's local protocol state. Files are kept in `content`."""
     files: KeptFiles
@@ -105,6 +108,8 @@ class Context:
         self._thread_limiter = trio.CapacityLimiter(4)
         self._changed = trio.Event()
         self._view_changed = trio.Event()
+        self.contract_view = self.view
+        self.view = with_earlier_best(self.view, self.experiment.earlier.best)
         self.clock.sync_with_chain(self.view)
         self.models = ModelCatalog(
             self.config, self.rule, self.contract, self.content, lambda: self.view, lambda: self.store.round
@@ -122,6 +127,15 @@ class Context:
             names = self.hooks.member_names()
         member = self.view.member(key)
         return names.get(member.owner if member else key, f"0x{key.hex()}")
+
+    def summarize(self) -> TrainingSummary:
+        """Return the account of the whole training. Any thread may call this."""
+        return self.experiment.summarize(self.contract_view)
+
+    @property
+    def was_founded_strict(self) -> bool:
+        """Whether the experiment began with the strict voting rule of release 0.5.0. A custom control layer need not say."""
+        return self.experiment.earlier.has_strict_votes or getattr(self.contract, "has_strict_votes", False)
 
     @property
     def may_train(self) -> bool:
@@ -195,7 +209,8 @@ class Context:
 
     def set_view(self, view: View) -> None:
         """Store a new snapshot (view) of the swarm contract's state, and wake the tasks that are waiting for a change."""
-        self.view = view
+        self.contract_view = view
+        self.view = with_earlier_best(view, self.experiment.earlier.best)
         self.clock.sync_with_chain(view)
         self._view_changed.set()
         self._view_changed = trio.Event()
@@ -277,4 +292,4 @@ class Context:
 
     def emit(self, kind: str, round_: int, **data: Any) -> None:
         """Send an event to all subscribers."""
-        self.hooks.events.send(Event(kind, round_, self.clock(), data))
+        self.hooks.events.send(Event(kind, self.experiment.origin.earlier_rounds + round_, self.clock(), data))

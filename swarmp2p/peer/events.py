@@ -51,6 +51,7 @@ def _accepts_older_pickles(cls: type[_RecordT]) -> type[_RecordT]:
     return cls
 
 
+@_accepts_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class Round(_CidReprMixin, _JsonMixin):
     """The summary of a completed training round whose merged model this peer has loaded."""
@@ -83,11 +84,14 @@ class Round(_CidReprMixin, _JsonMixin):
     """The number of rounds that the swarm has merged so far."""
     max_rounds: int = 0
     """The number of merged rounds after which the swarm stops."""
+    total_rounds: int = 0
+    """The same as `merged_rounds`, but with the rounds before any `start_from`."""
 
     def __str__(self) -> str:
         metrics_text = "".join(f", {name} {value:.3g}" for name, value in self.metrics.items())
-        limit = "" if self.max_rounds == UNLIMITED_ROUNDS else f" of {self.max_rounds}"
-        return f"merged model {self.merged_rounds}{limit}, from {self.included} updates{metrics_text}"
+        earlier = max(0, self.total_rounds - self.merged_rounds)
+        limit = "" if self.max_rounds == UNLIMITED_ROUNDS else f" of {earlier + self.max_rounds}"
+        return f"merged model {earlier + self.merged_rounds}{limit}, from {self.included} updates{metrics_text}"
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -138,6 +142,12 @@ class Result(_CidReprMixin, _JsonMixin):
     """Whether enough members have validated a model for the swarm to choose the best one."""
     model_warning: str = field(default="", compare=False)
     """An explanation if `best` or `head` is clearly worse on this member's validation data than the other, or else empty."""
+    total_rounds: int = field(default=0, compare=False)
+    """The number of merged rounds since the start of the training. Unlike `rounds`, it includes those before `start_from`."""
+    head_round: int | None = field(default=None, compare=False)
+    """Which of the `total_rounds` merged `head`, or None if this peer lacks the history."""
+    best_round: int | None = field(default=None, compare=False)
+    """Which of the `total_rounds` merged `best`, or None if this peer lacks the history."""
 
 
 @_accepts_older_pickles

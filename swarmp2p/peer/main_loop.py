@@ -151,7 +151,13 @@ class PeerMainLoop:
         self._capacities = CapacityExchange(ctx, self._delivery)
         self._scores = ScoreExchange(ctx, self._delivery)
         loader = ModelLoader(
-            ctx, line, self._overlap_trainer, self._scores, applied, self._training.step_ahead_residual
+            ctx,
+            line,
+            self._overlap_trainer,
+            self._scores,
+            applied,
+            self._training.step_ahead_residual,
+            self.contributions.count_votes_on_initial_model,
         )
         self._handlers: dict[type[Action], Callable[[Any], Awaitable[None]]] = {
             act.Train: self._training.train,
@@ -242,6 +248,7 @@ class PeerMainLoop:
         ctx.store.unix_offset = ctx.clock.unix_offset
         ctx.store.last_served_at = ctx.monotonic_time() - ctx.live.idle_time()
         ctx.store.may_train = ctx.may_train
+        ctx.store.paused_until = ctx.experiment.paused_until
         if self._load_phase != (ctx.view.round, ctx.view.phase):
             self._load_phase = (ctx.view.round, ctx.view.phase)
             self._load_factor = timeouts.load_factor()

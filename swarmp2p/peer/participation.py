@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 import trio
 
 from swarmp2p.core.decisions.ending import members_without_final_model
-from swarmp2p.core.model_judgment import is_best_judged
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.chain.chain_watcher import publish_own_multiaddr_changes
@@ -193,6 +192,7 @@ class Participation:
             training=learner.training_seconds - self._trained_before,
             merged_rounds=ctx.experiment.total_merges(ctx.view.merged_rounds),
             max_rounds=ctx.experiment.total_merges(ctx.view.max_rounds),
+            total_rounds=ctx.summarize().rounds,
         )
         self._applied_at = now
         self._trained_before = learner.training_seconds
@@ -215,14 +215,17 @@ class Participation:
     def result(self) -> Result:
         """Return the result of the stopped swarm."""
         ctx = self.context
-        tracker = self.main_loop.contributions
+        summary = ctx.summarize()
         return Result(
             reason=ctx.view.stop_reason.name.lower(),
             head=self.models.cid(self.models.current("latest")),
             best=self.models.cid(self.models.current("best")),
             rounds=ctx.experiment.total_merges(ctx.view.merged_rounds),
             without_final_model=self._name_members_without_final_model(),
-            contributions=tracker.list_contributions(),
-            is_best_judged=is_best_judged(ctx.view, ctx.config.contracts, tracker.tally),
+            contributions=self.main_loop.contributions.list_contributions(),
+            is_best_judged=summary.is_best_judged,
             model_warning=self.models.explain_worse_model(),
+            total_rounds=summary.rounds,
+            head_round=summary.latest.round,
+            best_round=summary.best.round,
         )

@@ -356,7 +356,7 @@ async def _enroll_and_create_context(
     )
     context = Context(
         site=site,
-        experiment=Experiment(layers.roster, manifest.contract),
+        experiment=Experiment(layers.roster, manifest.contract, layers.config),
         hooks=hooks,
         on_step=options.on_step,
         manifest=manifest,

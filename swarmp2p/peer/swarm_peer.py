@@ -101,7 +101,7 @@ class SwarmPeer:
         self._participation = Participation(context, self._rounds, self._models, last_round)
         self._models.use(context)
         self._rounds.resume()
-        left.set_view(left.view)  # This wakes the callers that wait for the swarm.
+        left.set_view(left.contract_view)  # This wakes the callers that wait for the swarm.
 
     @classmethod
     @accepts_old_names(*PEER_OPTIONS)
@@ -521,7 +521,12 @@ class SwarmPeer:
         ctx = self._ctx
         records = self._founder_records
         tickets = {} if records is None else records.tickets.all()
-        return list_members(ctx.site.roster.current, ctx.manifest, ctx.view, ctx.clock.read_in_any_thread(), tickets)
+        hosted = self._participation.hosted
+        has_validators = hosted is not None and bool(hosted.description.settings.genesis)
+        now = ctx.clock.read_in_any_thread()
+        return list_members(
+            ctx.site.roster.current, ctx.manifest, ctx.view, now, tickets, has_validators=has_validators
+        )
 
     def orders(self) -> list[Order]:
         """List the founder's orders, each with its state and what it still waits for.

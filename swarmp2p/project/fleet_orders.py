@@ -21,7 +21,9 @@ from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
 from swarmp2p.peer.hosting.outdated_founder import (
+    cancel_recovery,
     has_nothing_to_continue,
+    is_recovery_ordered,
     order_recovery,
     outdated_error,
     read_missing_merge,
@@ -94,7 +96,9 @@ class FleetOrders:
         view = await self._read_view()
         tickets = self._records.tickets.all()
         roster = self._records.roster.current
-        for line in _format_members(list_members(roster, self._manifest, view, time.time(), tickets)):
+        has_validators = self._records.has_validators
+        members = list_members(roster, self._manifest, view, time.time(), tickets, has_validators=has_validators)
+        for line in _format_members(members):
             self._report(line)
         for order in list_orders(roster, self._manifest, view):
             if order.action != "revoke" or order.waits_for:
@@ -114,13 +118,12 @@ class FleetOrders:
                     await self._write_tickets(contract, request.replace)
                 pending = await self._wait_for_effect(contract, request)
         except ChainUnreachable:
-            if request.action == CONTINUE and self._has_next_part():  # The founder restarts its chain for that.
-                self._report("The swarm continues.")
-                return
-            raise SwarmWaiting(
-                "The order is stored, but the fleet's blockchain does not answer.",
-                f"{_START_NODE_HINT}, which passes the order on, and writes any new ticket.",
-            ) from None
+            if request.action not in (CONTINUE, ROLLBACK) or not self._has_next_part():
+                raise SwarmWaiting(
+                    "The order is stored, but the fleet's blockchain does not answer.",
+                    f"{_START_NODE_HINT}, which passes the order on, and writes any new ticket.",
+                ) from None
+            pending = []  # The founder restarts its chain for a handover.
         if pending:
             raise SwarmWaiting(
                 " ".join(map(str, pending)),
@@ -142,24 +145,26 @@ class FleetOrders:
         """Order the running founder to recover once its members have proved it out of date, and wait until it has."""
         home = self._home
         contract = self._manifest.contract
-        is_ordered = False
         if running_since(home) is None and read_missing_merge(home, contract) is None:
             raise ConfigError(
                 "The members can report only to a running founder.", f"{_START_NODE_HINT}, and try again."
             )
         self._report("Waiting for the devices.")
-        with trio.move_on_after(2 * CONFIRMATION_TIMEOUT):
-            while (is_outdated := read_missing_merge(home, contract) is not None) or not is_ordered:
-                if has_nothing_to_continue(home):
-                    self._report(str(outdated_error(home)))
-                    return
-                if is_outdated and not is_ordered:
-                    order_recovery(home)
-                    is_ordered = True
-                await trio.sleep(_POLL_INTERVAL)
-            self._report("The swarm has recovered. The founder's log names the model from which it continues.")
-            return
-        if is_ordered:
+        order_recovery(home)  # With the order in place, the founder and the devices have nothing to warn of.
+        try:
+            with trio.move_on_after(2 * CONFIRMATION_TIMEOUT):
+                while is_recovery_ordered(home):  # The founder drops the order once it runs the next part.
+                    if has_nothing_to_continue(home):
+                        self._report(str(outdated_error(home)))
+                        return
+                    await trio.sleep(_POLL_INTERVAL)
+                self._report("The swarm has recovered. The founder's log names the model from which it continues.")
+                return
+        finally:
+            is_outdated = read_missing_merge(home, contract) is not None
+            if not is_outdated:
+                cancel_recovery(home)
+        if is_outdated:
             raise SwarmWaiting(
                 "The order is stored, but has not taken effect yet.", "Keep the founder and the devices running."
             )

@@ -67,14 +67,18 @@ class RecordTally:
         self._saved_round = 0
         self._progress: _Progress | None = None
 
-    async def read(self, view: View, rpc: RpcClient | None = None) -> MergeTally | None:
-        """Return the tally of the head in `view`, or None if the record does not reach it and `rpc` cannot add the rest."""
+    async def read(self, view: View, rpc: RpcClient | None = None, *, is_exact: bool = False) -> MergeTally | None:
+        """Return the tally of the head in `view`, or None if the record does not reach it and `rpc` cannot add the rest.
+
+        With `is_exact`, it also has the events of the current round.
+        """
         progress = await trio.to_thread.run_sync(self._read_record, view, abandon_on_cancel=True)
         self._progress = progress
         tally = progress.tally
         if self._saves and abs(tally.round - self._saved_round) >= CHECKPOINT_INTERVAL_ROUNDS:
             await trio.to_thread.run_sync(self._save, progress)
-        if tally.round >= view.round and tally.head_round >= view.head_round:
+        lacks_events = is_exact and progress.block < view.block_number
+        if tally.round >= view.round and tally.head_round >= view.head_round and not lacks_events:
             return tally
         if rpc is not None and (view.round - tally.round) * len(view.members) <= MAX_UPDATES_FROM_CHAIN:
             try:
@@ -148,9 +152,10 @@ class RecordTally:
         with suppress(*_READ_ERRORS):
             file = read_saved_command_state(self._checkpoint)
             fields = file["checkpoint"]
-            if file["checksum"] == _checksum(fields):
+            if file["checksum"] == _checksum(fields) and "merge_runs" in fields["tally"]:  # Release 0.5.0 has none.
                 members = {owner: MemberTally(**each) for owner, each in fields["tally"]["members"].items()}
                 tally = MergeTally(**fields["tally"] | {"members": members})
+                tally.merge_runs = [(start, stop, step) for start, stop, step in tally.merge_runs]
                 self._saved_round = tally.round
                 return _Progress(**fields | {"tally": tally})
         return _Progress()

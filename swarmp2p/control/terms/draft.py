@@ -155,6 +155,10 @@ class Draft:
                     stored[key] = Setting(spec.form.write(value), Layer.STORED, f"the swarm's `{key}`")
         return self._with(stored)
 
+    def with_draft(self, other: "Draft") -> Self:
+        """Add all layers of another draft, which wins within a layer, and take its file."""
+        return replace(self._with(other.settings), file=other.file)
+
     def with_arguments(self, arguments: Mapping[str, Any]) -> Self:
         """Add the keywords of `create` among `arguments`, and any paths such as "metric.report"."""
         given = {}

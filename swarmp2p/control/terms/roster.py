@@ -6,10 +6,12 @@ The contract still decides who may submit, and the members' peers bring it in li
 
 import hashlib
 from collections.abc import Iterable
+from dataclasses import replace
 from enum import Enum
 from functools import cached_property
 from typing import TypeVar
 
+from swarmp2p.control.terms.handover_format import decode_handover
 from swarmp2p.control.terms.roster_facts import (
     STOP,
     Admission,
@@ -17,20 +19,25 @@ from swarmp2p.control.terms.roster_facts import (
     Completion,
     Entry,
     Fact,
+    Handover,
     HelpingFounder,
     Move,
     Origin,
+    Pause,
     PrivateUpdates,
     Relays,
     Renewal,
     Revocation,
     RoundLimit,
     SeatOffer,
+    StatedSettings,
     VoteOrder,
     Withdrawal,
 )
 from swarmp2p.core.chain_view import Member, View
-from swarmp2p.core.types import Address, Phase, Status, StopReason
+from swarmp2p.core.handover import EarlierModel, EarlierTraining
+from swarmp2p.core.merge_tally import MergeTally
+from swarmp2p.core.types import NO_DIGEST, Address, Digest, Phase, Status, StopReason
 
 FactT = TypeVar("FactT", bound=Fact)
 
@@ -154,11 +161,7 @@ class Roster:
 
     def has_helping_founder(self, contract: Address) -> bool:
         """Return whether a founder without a learner may be a swarm's hub. An experiment's first part decides that."""
-        origin = self.origin_of(contract)
-        while origin.source and not origin.start_from:
-            contract = origin.source
-            origin = self.origin_of(contract)
-        return HelpingFounder(contract) in self.facts(HelpingFounder)
+        return HelpingFounder(self.first_part(contract)) in self.facts(HelpingFounder)
 
     def namesakes(self, key: Address) -> list[Address]:
         """Return the other keys with the name of `key`, such as those of the devices that it has replaced."""
@@ -199,6 +202,42 @@ class Roster:
     def origin_of(self, contract: Address) -> Origin:
         """Return where a swarm's initial model comes from. For a new model, `source` is empty and the counts are 0."""
         return self.origins.get(contract) or Origin(contract, b"", 0)
+
+    def first_part(self, contract: Address) -> Address:
+        """Return the swarm with which a swarm's experiment began."""
+        while (origin := self.origin_of(contract)).source and not origin.start_from:
+            contract = origin.source
+        return contract
+
+    def stated_settings(self, contract: Address) -> StatedSettings | None:
+        """Return the chosen terms of a swarm's experiment. Release 0.5.0 did not record them."""
+        first = self.first_part(contract)
+        return next((fact for fact in self.facts(StatedSettings) if fact.contract == first), None)
+
+    def earlier_training(self, contract: Address, genesis: Digest = NO_DIGEST) -> EarlierTraining:
+        """Return what a swarm with the initial model `genesis` has inherited."""
+        if not (origin := self.origin_of(contract)).source:
+            return EarlierTraining()
+        fact = next((fact for fact in self.facts(Handover) if fact.contract == contract), None)
+        if fact is not None and (earlier := decode_handover(fact)) is not None:
+            return replace(earlier, revoked=self.revoked)
+        # Release 0.5.0 passed on only the number of merges.
+        merges = self._count_earlier_merges(contract)
+        number = 0 if origin.start_from.endswith(":best") else merges
+        initial = EarlierModel(genesis, number, MergeTally(uncounted_merges=number), origin.earlier_rounds)
+        return EarlierTraining(merges, initial)
+
+    def _count_earlier_merges(self, contract: Address) -> int:
+        merges: dict[Address, int] = {}
+        while contract not in merges and (origin := self.origin_of(contract)).source:
+            merges[contract] = origin.merges
+            contract = origin.source
+        return sum(merges.values())
+
+    @cached_property
+    def pauses(self) -> dict[Address, int]:
+        """The time until which each swarm is paused."""
+        return {pause.contract: pause.until for pause in self.facts(Pause)}
 
     def successors(self, contract: Address, *, only_ordered: bool = True) -> set[Address]:
         """Return the swarms to which the founder has gone on from this one, in any number of moves."""

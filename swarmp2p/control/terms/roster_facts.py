@@ -14,6 +14,8 @@ _ID_DIGITS = 16
 _MAX_INTEGER = 2**53
 
 STOP, ROLLBACK, CONTINUE = "stop", "rollback", "continue"
+RETURN = "return"
+"""The order to continue from a best model of an earlier contract. It needs a handover, and so nobody votes on it."""
 UNBOUND = -1
 """The ballot of an order that the founder's peer has not seen yet."""
 
@@ -193,6 +195,45 @@ class Origin(Fact):
 
 
 @dataclass(frozen=True, slots=True)
+class Handover(Fact):
+    """What a swarm inherits besides its initial model. `handover_format` converts it."""
+
+    KIND = "handover"
+    contract: bytes
+    merges: int
+    """The merges since the start of the training, across all experiments."""
+    initial: str
+    best: str
+    """The description of the best model, or empty if there is none by this swarm's metric."""
+    needs_vote: bool
+    has_strict_votes: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Pause(Fact):
+    """The members should not train or merge in a swarm before `until`, because the founder is handing it over."""
+
+    KIND = "pause"
+    id: int
+    contract: bytes
+    until: int
+
+    @property
+    def version(self) -> tuple[object, int]:
+        return self.contract, self.id
+
+
+@dataclass(frozen=True, slots=True)
+class StatedSettings(Fact):
+    """The terms that were chosen for the experiment that began with this contract, as JSON. The others were derived."""
+
+    KIND = "stated-settings"
+    contract: bytes
+    by_user: str
+    by_adapter: str
+
+
+@dataclass(frozen=True, slots=True)
 class SeatOffer(Fact):
     """A member whose ticket had no seat may take one, or has done so."""
 
@@ -217,6 +258,9 @@ _FACT_TYPES: dict[str, type[Fact]] = {
         RoundLimit,
         Move,
         Origin,
+        Handover,
+        Pause,
+        StatedSettings,
         SeatOffer,
     )
 }

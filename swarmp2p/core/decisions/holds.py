@@ -17,10 +17,11 @@ from swarmp2p.core.finishing import (
     members_still_training,
 )
 from swarmp2p.core.local_state import LocalState, PendingSubmission
-from swarmp2p.core.model_votes import awaited_comparisons
+from swarmp2p.core.model_votes import awaited_comparisons, is_vote_open
 from swarmp2p.core.pacing import is_waiting_for_straggler, remaining_patience, training_start_time, working_members
 from swarmp2p.core.presence import has_left, is_online, offline_members, online_signers
-from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
+from swarmp2p.core.progress import BUSY_PHASES, FOLLOWER_TIMEOUT, WorkPhase
+from swarmp2p.core.round_rules import count_awaited_members
 from swarmp2p.core.types import Address, Bitmap, Phase, bitmap_of
 from swarmp2p.core.wait_reasons import AwaitedMember, MemberState, Wait, WaitReason
 
@@ -75,7 +76,7 @@ def find_hold(
             or _hold_for_signers(view, store, config, now, held_since.get(WaitReason.SIGNERS, now))
         )
     if action.flags:
-        wait = wait or _wait_for_scores(view, store, now, held_since.get(WaitReason.SCORES, now))
+        wait = wait or _wait_for_scores(view, store, config, now, held_since.get(WaitReason.SCORES, now))
     return wait
 
 
@@ -171,10 +172,17 @@ def wait_for_signers(view: View, store: LocalState, config: Config, now: float, 
     return Wait(WaitReason.SIGNERS, list_awaited(view, store, vanished, now), until, count=shortfall)
 
 
-def _wait_for_scores(view: View, store: LocalState, now: float, since: float) -> Wait | None:
+def _wait_for_scores(view: View, store: LocalState, config: Config, now: float, since: float) -> Wait | None:
     """Give the others' scores of the head a moment to arrive, because this member's vote depends on them."""
-    until = since + store.wait.score_timeout
-    if not store.needs_scores or now >= until or not (senders := awaited_comparisons(view, store)):
+    if not store.needs_scores:
+        return None
+    timeout = store.wait.score_timeout
+    if store.votes_on_initial_model and view.round == 1 and is_vote_open(view, store):
+        timeout += FOLLOWER_TIMEOUT
+        if (absent := count_awaited_members(view, config)) and now < since + timeout:
+            return Wait(WaitReason.SCORES, until=since + timeout, count=absent)
+    until = since + timeout
+    if now >= until or not (senders := awaited_comparisons(view, store)):
         return None
     awaited = bitmap_of(member.index for member in view.members if member.address in senders)
     return Wait(WaitReason.SCORES, list_awaited(view, store, awaited, now), until)

@@ -33,7 +33,7 @@ def decide_update_collection(
     if update is not None:
         metric, flags = 0, ValidationReportFlag(0)
         if store.report is not None and store.report.head == view.head:
-            if view.head_round:
+            if view.head_round or store.votes_on_initial_model:
                 metric, flags = store.report.metric, store.report.flags
         elif settings.speculative and store.applied != view.head:
             return []  # The update was trained before the head was final, so the report on the head is not ready yet.

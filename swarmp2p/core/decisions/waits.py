@@ -5,6 +5,7 @@ round lacks something from others. `find_wait` names the first cause in the orde
 
 ```text
 phase       reason              the peer waits for                          the limit
+not STOPPED HANDOVER            the founder's next contract                 the end of the founder's pause
 COLLECTING  JOINING             promised members to join                    none, or collect_timeout with a deadline
 any         see holds           whatever holds back its submission
 any         MODEL               the download of the latest model            none
@@ -55,6 +56,8 @@ def find_wait(
 
     The arguments are those of `decide_peer_actions`. With an empty `store`, the result is what the chain alone shows.
     """
+    if now + store.unix_offset < store.paused_until and view.phase is not Phase.STOPPED:
+        return Wait(WaitReason.HANDOVER, until=store.paused_until - store.unix_offset)
     if not view.seal_at and (absent := count_awaited_members(view, config)):
         return Wait(WaitReason.JOINING, until=collection_deadline(view, store, config, now), count=absent)
     if (pending := store.submission) is not None:  # The members' states may have changed since the last decision.

@@ -93,10 +93,12 @@ class RpcProxy:
 
     Attributes:
         may_transact: Returns whether a caller may send transactions, and not only read.
+        is_ended: Returns whether a signed transaction, in hexadecimal, is for a training that has been handed over.
     """
 
     def __init__(self, forward: ForwardRpcRequestFunction, now: Callable[[], float] = time.time) -> None:
         self.may_transact: Callable[[Address], bool] = lambda caller: True
+        self.is_ended: Callable[[str], bool] = lambda transaction: False
         self._forward = forward
         self._now = now
         self._members: dict[Address, _MemberQuotaUsage] = {}
@@ -123,6 +125,9 @@ class RpcProxy:
         methods = [item.get("method") for item in requests if isinstance(item, dict)]
         if "eth_sendRawTransaction" in methods and not self.may_transact(member):
             return error_response(403, "on this chain, each member must send transactions through its own node")
+        sends = [item for item in requests if isinstance(item, dict) and item.get("method") == "eth_sendRawTransaction"]
+        if any(self.is_ended(str(item.get("params"))) for item in sends):  # Every release waits quietly after a 429.
+            return too_many_requests_response("the founder has handed this training over to another contract")
         usage.pending += 1
         try:
             status, response = await (

@@ -104,13 +104,13 @@ class ChainWatcher:
                 backoff.reset()
                 if removal_error is not None:
                     raise removal_error
-                if view != ctx.view:
+                if view != ctx.contract_view:
                     self.apply_view(view)
 
     async def _next_view(self) -> View:
         ctx = self._ctx
         if not (ctx.activity.is_idle and isinstance(ctx.contract, SwarmContract)):
-            return await ctx.contract.wait_for_change(ctx.view, CONTRACT_STATE_REFRESH_INTERVAL)
+            return await ctx.contract.wait_for_change(ctx.contract_view, CONTRACT_STATE_REFRESH_INTERVAL)
         refresh_at = trio.current_time() + IDLE_STATE_REFRESH_INTERVAL
         await ctx.contract.rpc.wait_while_idle(
             ctx.view.block_number, lambda: ctx.activity.is_idle and trio.current_time() < refresh_at
@@ -142,7 +142,7 @@ class ChainWatcher:
                 f"0x{ctx.store.me.hex()} is no longer a member of this swarm.",
                 "To rejoin, ask the swarm's members for a new invitation.",
             )
-        before = ctx.view
+        before = ctx.contract_view
         if before.phase is Phase.STOPPED and view.phase is not Phase.STOPPED and ctx.site.roster.current.orders:
             record_model_loading_started(ctx.store)  # The final model was loaded without momentum, so load it again.
         ctx.set_view(view)

@@ -13,6 +13,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Entry, Fact
 from swarmp2p.core.errors import ConfigError, MessageRefused
+from swarmp2p.core.handover import EarlierTraining
 from swarmp2p.core.types import NO_ADDRESS, Address
 
 ROSTER_FILE = "roster.json"
@@ -93,3 +94,10 @@ def read_roster_names(home: Path, terms: Manifest) -> dict[Address, str]:
     with suppress(ConfigError, OSError):
         return RosterFile(home, terms.founders[0]).current.names
     return {}
+
+
+def read_earlier_training(home: Path, terms: Manifest) -> EarlierTraining:
+    """Return what a swarm has inherited, as far as a home's roster says."""
+    with suppress(ConfigError, OSError):
+        return RosterFile(home, terms.founders[0]).current.earlier_training(terms.contract, terms.genesis)
+    return EarlierTraining()

@@ -6,20 +6,21 @@ every round to disk would slow down short rounds. An earlier, flushed model stay
 
 import logging
 import math
+import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from swarmp2p.common.experiment_names import find_experiment_files
+from swarmp2p.common.experiment_names import experiment_folder, find_experiment_files, list_earlier_model_sources
 from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
-from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
+from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
@@ -127,8 +128,41 @@ def list_saved_models(home: Path, kind: ModelKind) -> list[tuple[Digest, Path]]:
 
 
 def _list_newest_first(folder: Path, kind: ModelKind) -> list[Path]:
-    paths = (path for path in folder.glob(f"{kind}-*") if re.fullmatch(r"\w+-\d{12}-[0-9a-f]{64}", path.name))
-    return sorted(paths, reverse=True)
+    try:
+        names = os.listdir(folder)
+    except (FileNotFoundError, NotADirectoryError):  # A handover may move the directory at any time.
+        return []
+    return sorted(
+        (folder / name for name in names if re.fullmatch(rf"{kind}-\d{{12}}-[0-9a-f]{{64}}", name)), reverse=True
+    )
+
+
+class ServedModels(NamedTuple):
+    """The unverified files of one kind of model, newest first, with their experiment's directory and swarm."""
+
+    folder: Path
+    swarm: SavedSwarm
+    paths: list[Path]
+
+
+def find_served_models(home: Path, kind: ModelKind, experiment: str | None = None) -> ServedModels | None:
+    """Return an experiment's saved models, or until it has any, those of the experiment that it continues.
+
+    A handover moves the old models away before the successor has new ones. It first names their destination, so a reader
+    finds them at every instant, and after a crash.
+    """
+
+    def list_folders() -> Iterator[Path]:
+        yield (folder := find_experiment_files(home, experiment))
+        if folder == home:
+            yield from (experiment_folder(home, name) for name in list_earlier_model_sources(home))
+            yield home  # A failed founding moves them back.
+
+    for folder in list_folders():
+        paths = _list_newest_first(folder / SAVED_MODELS_FOLDER, kind)
+        if paths and (swarm := read_saved_swarm(folder)) is not None:
+            return ServedModels(folder, swarm, paths)
+    return None
 
 
 def explain_worse_saved_model(home: Path, used: Digest) -> str:
@@ -181,25 +215,24 @@ def load_weights(
     require_array_framework(framework)
     if Path(home).suffix == ".safetensors" and expand_user(home).is_file():
         return read_model(expand_user(home), rule_from_id(DEFAULT_RULE_ID), framework)
-    folder = find_experiment_files(expand_user(home), experiment) / SAVED_MODELS_FOLDER
-    swarm = read_saved_swarm(folder.parent)
     tried = None
-    while swarm and tried != (paths := _list_newest_first(folder, kind)):
-        tried = paths
-        for path in paths:
+    while tried != (found := find_served_models(expand_user(home), kind, experiment)) and found is not None:
+        tried = found
+        for path in found.paths:
             try:
                 if path.name.endswith((digest := hash_file(path).digest).hex()):
-                    _warn_once_if_worse(folder.parent, kind, digest)
-                    return read_model(path, rule_from_id(swarm.rule), framework)
-            except (OSError, RuntimeError):  # PyTorch reports a missing file as a RuntimeError.
+                    _warn_once_if_worse(found.folder, kind, digest)
+                    return read_model(path, rule_from_id(found.swarm.rule), framework)
+            except (OSError, RuntimeError, SwarmError):  # PyTorch reports a missing file as a RuntimeError.
                 if path.exists():
                     raise
                 break  # A running peer has replaced it.
             _log.warning("Skipping the damaged model %s", path)
-    if tried:
+    if found is not None:
+        folder = found.folder / SAVED_MODELS_FOLDER
         raise ContentCorrupt(f"The {kind} model in {folder} is damaged.", "Start the peer, which fetches it again.")
     raise ContentUnavailable(
-        f"There is no merged model in {folder.parent}.",
+        f"There is no merged model in {find_experiment_files(expand_user(home), experiment)}.",
         "Check the path, or run a peer with this home directory until it has received one.",
     )
 

@@ -60,6 +60,8 @@ class MemberTicketServer(TicketServer):
         exchange: RosterExchange,
         seats: Seats | None,
         report: Callable[[str], object],
+        *,
+        recovers: bool = False,
     ) -> None:
         super().__init__(manifest, ctx.site.home.path, ctx.site.key, ctx.manifest, report)
         self._ctx = ctx
@@ -69,7 +71,7 @@ class MemberTicketServer(TicketServer):
         self._tickets = records.tickets
         self._stored_tickets = {issued.digest for issued in self._tickets.all().values()}
         """The tickets that may be from a backup."""
-        self.histories = MemberHistories(ctx, exchange)
+        self.histories = MemberHistories(ctx, exchange, recovers=recovers)
         self._told_to_upgrade: set[Address] = set()
         self.set_founded(ctx.manifest, ctx.contract, ctx.clock)
 

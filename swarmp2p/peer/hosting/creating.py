@@ -22,7 +22,7 @@ from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE, write_file_readable_by_others
 from swarmp2p.control.admin.founding import Founded, complete_draft_manifest
 from swarmp2p.control.devchain.embedded.process import require_chain_extra
-from swarmp2p.control.terms.draft import Layer, changed_peer_settings
+from swarmp2p.control.terms.draft import Draft, Layer, changed_peer_settings
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
@@ -34,7 +34,7 @@ from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
 from swarmp2p.ml.auto_method.model_files import add_method_tensors
 from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
-from swarmp2p.ml.merge.tensors import copy_tensors, infer_weights_schema, read_schema
+from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.hosting.experiments import (
@@ -45,10 +45,12 @@ from swarmp2p.peer.hosting.experiments import (
     select_experiment,
 )
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.handover import sign_handover
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.local_chain import begin_validator_chain
+from swarmp2p.peer.hosting.model_conversion import convert_start_model
 from swarmp2p.peer.hosting.node_settings import (
     DEFAULT_LISTEN_ADDRESSES,
     INVITATION_FILE,
@@ -58,8 +60,9 @@ from swarmp2p.peer.hosting.node_settings import (
 from swarmp2p.peer.hosting.relay_changes import choose_relays
 from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.start_model import StartModel, catch_up_with_chain, find_start_model, parse_start_from
+from swarmp2p.peer.hosting.stated_settings import record_stated_settings
 from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
-from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, waiting_for
+from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, store_best_model, waiting_for
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
@@ -82,12 +85,14 @@ class _Departure:
 @asynccontextmanager
 async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIterator[HostedMember]:
     """Prepare a founder's home unless it already has the swarm, and start the founder."""
-    stated = SwarmDraft(arguments)
+    stated = SwarmDraft(arguments, has_learner=setup.options.learner is not None)
     relays = None if arguments.get("relay") is None else read_relay_strings(arguments["relay"])
     with open_or_create_home(setup.options.home) as home, ExitStack() as stack:
         departure = await _prepare_departure(home, setup, stated, arguments)
         start = None if departure is None else departure.start
-        stays = stack.enter_context(_in_experiment(home, setup.manifest, arguments.get("experiment")))
+        if start is not None:
+            stated.inherit_from(start.terms, FounderRecords(home.path, home.key).roster.current)
+        stays = stack.enter_context(_in_experiment(home, setup.manifest, arguments.get("experiment"), start))
         stored = load_own_swarm(setup.manifest, home.path, home.key.address)
         settings = NodeSettings.load(home.path)
         listen = setup.options.listen if "listen" in arguments else ()
@@ -99,7 +104,7 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         for address in listen:
             check_can_listen(parse_listen_address(address))
         earlier = next(iter(other_experiments(home.path)), None)
-        draft = stated.build(home.key.address, stored, earlier, None if start is None else start.terms)
+        draft = stated.build(home.key.address, stored, earlier)
         peer_settings = setup.options.settings
         if stated.draft.states("local.*"):
             peer_settings = replace(draft.settings, **changed_peer_settings(peer_settings))
@@ -113,7 +118,7 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         else:
             source = stated.draft.initial_model
             if start is not None:
-                source = await trio.to_thread.run_sync(_adapt_start_model, home, start, draft)
+                source = await _convert_start_model(home, setup, start, draft, stated.method_file)
                 if stated.draft.layer_of("members") is not Layer.ARGUMENTS:
                     draft = waiting_for(draft, start.trainers)
             await prepare_initial_model(home, setup, draft, source)
@@ -130,7 +135,9 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         settings.save(home.path)
         if relays is not None:
             await trio.to_thread.run_sync(choose_relays, home, relays)
-        found = partial(_found_and_invite_founder, home, setup, None if stored else draft, departure, stays)
+        found = partial(
+            _found_and_invite_founder, home, setup, None if stored else draft, stated.draft, departure, stays
+        )
         async with start_member(home, setup, found) as member:
             stays.set()
             yield member
@@ -155,26 +162,33 @@ async def _prepare_departure(
     return _Departure(terms, settings, changes_chain, start)
 
 
-def _adapt_start_model(home: Home, start: StartModel, draft: Manifest) -> Path:
-    """Return the file of an earlier experiment's model. The state of its merge rule stays only for the same rule."""
+async def _convert_start_model(
+    home: Home, setup: MemberSetup, start: StartModel, draft: Manifest, method_file: Path | None
+) -> Path:
+    """Write the initial model for the new rule, and for the training method of the founder's learner or model file."""
+    like = None
+    if (learner := setup.options.learner) is not None:
+        like = await LearnerThread(learner).call(
+            lambda own: LearnerCapabilities(own).read_weights(infer_weights_schema)
+        )
+    elif method_file is not None:
+        await trio.to_thread.run_sync(complete_draft_manifest, draft, method_file)  # This explains an unusable file.
+        like = read_schema(method_file)
     source = find_experiment_files(home.path, start.experiment) / start.file
-    rule = rule_from_id(start.terms.rule)
-    schema = read_schema(source)
-    weights = rule.weights_schema(schema)
-    if rule_from_draft(draft.rule).NAME == rule.NAME or len(weights.tensors) == len(schema.tensors):
-        return source
-    copy_tensors(source, home.path / INITIAL_MODEL_FILE, weights)
-    return home.path / INITIAL_MODEL_FILE
+    model = home.path / INITIAL_MODEL_FILE
+    rules = rule_from_id(start.terms.rule), rule_from_draft(draft.rule)
+    await trio.to_thread.run_sync(convert_start_model, source, model, *rules, like)
+    return model
 
 
 @contextmanager
-def _in_experiment(home: Home, manifest: Path, name: str | None) -> Iterator[trio.Event]:
+def _in_experiment(home: Home, manifest: Path, name: str | None, start: StartModel | None) -> Iterator[trio.Event]:
     """Select an experiment, and return to the previous one if the block fails before it has set the event."""
     previous = current_experiment(home.path) if manifest.exists() else None
     left = None if name in (None, previous) else load_own_swarm(manifest, home.path, home.key.address)
     if left is not None and name is not None and has_experiment(home.path, manifest, name):
         _record_return(home, left, name)
-    select_experiment(home.path, manifest, name)
+    select_experiment(home.path, manifest, name, source=None if start is None else start.experiment)
     stays = trio.Event()
     try:
         yield stays
@@ -232,8 +246,7 @@ async def _require_same_swarm(
     roster = FounderRecords(home.path, home.key).roster.current
     origin = roster.origin_of(stored.contract)
     differences = await trio.to_thread.run_sync(lambda: [*stated.differences_from(stored, model, origin)])
-    while origin.source and not origin.start_from:
-        origin = roster.origin_of(origin.source)
+    origin = roster.origin_of(roster.first_part(stored.contract))
     if (start := arguments.get("start_from")) is not None and ":".join(parse_start_from(start)) != origin.start_from:
         differences.append(f"`start_from` is {start}, but the swarm started from {origin.start_from or 'a new model'}")
     validators = arguments.get("validators")
@@ -244,7 +257,8 @@ async def _require_same_swarm(
     if differences:
         raise ConfigError(
             f"{home.path} already holds the swarm {stored.name!r}, with other settings: {'; '.join(differences)}.",
-            "Nothing was changed. Pass the original values to resume it, or a new name as `experiment` for another swarm.",
+            "Nothing was changed. Pass the original values to resume it, or a new name as `experiment` for another swarm. "
+            f"To keep the model, add start_from={current_experiment(home.path)!r}.",
         )
     if model.exists():
         await require_learner_fits(
@@ -314,24 +328,38 @@ def _choose_chain(home: Home, settings: NodeSettings, draft: Manifest, validator
 
 
 async def _found_and_invite_founder(
-    home: Home, setup: MemberSetup, draft: Manifest | None, departure: _Departure | None, is_founded: trio.Event
+    home: Home,
+    setup: MemberSetup,
+    draft: Manifest | None,
+    stated: Draft,
+    departure: _Departure | None,
+    is_founded: trio.Event,
 ) -> None:
     """Deploy the swarm if there is a `draft`, and make sure that the founder has an invitation."""
     records = FounderRecords(home.path, home.key)
+    start = None if departure is None else departure.start
+    plan = None
 
     def write(founded: Founded) -> None:
         if setup.options.learner is None:
             records.sign(HelpingFounder(founded.manifest.contract))
+        records.sign(record_stated_settings(stated, founded.manifest.contract))
+        if plan is not None:
+            sign_handover(records, plan, founded.manifest)
         if departure is not None:
             _record_departure(records, departure, founded.manifest, current_experiment(home.path))
         write_file_readable_by_others(setup.manifest, render(founded.manifest))
-        if departure is not None and departure.start is not None:
+        if start is not None:
             is_founded.set()  # If the old swarm ran again, this one would later resume from an outdated model.
-            setup.report(departure.start.news)
+            setup.report(start.news)
 
     if draft is not None:
         model = home.path / INITIAL_MODEL_FILE
         async with open_content_store(setup.options.content, home) as store:
+            if start is not None:
+                best = start.best_file and find_experiment_files(home.path, start.experiment) / start.best_file
+                rule = rule_from_draft(draft.rule)
+                plan = await trio.to_thread.run_sync(store_best_model, start.plan, best, model, rule, store)
             await retry_until_chain_reachable(lambda: deploy_experiment(home, draft, model, store, write))
     if not (home.path / INVITATION_FILE).exists():
         terms = load_manifest(setup.manifest)
@@ -342,8 +370,6 @@ async def _found_and_invite_founder(
 
 def _record_departure(records: FounderRecords, departure: _Departure, terms: Manifest, name: str) -> None:
     start = departure.start
-    if start is not None:
-        records.sign(replace(start.origin, contract=terms.contract))
     for previous in {departure.terms.contract, (start or departure).terms.contract}:
         records.record_move(previous, terms, name, is_ordered=departure.changes_chain or start is not None)
     roster = records.roster.current

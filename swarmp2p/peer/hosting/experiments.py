@@ -17,6 +17,7 @@ from swarmp2p.common.experiment_names import (
     EXPERIMENTS_FOLDER,
     current_experiment,
     experiment_folder,
+    list_earlier_model_sources,
     require_valid_experiment_name,
 )
 from swarmp2p.common.files import fsync_directory
@@ -32,6 +33,7 @@ from swarmp2p.common.project_dir import (
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.types import Address
+from swarmp2p.peer.files.roster_file import read_earlier_training
 from swarmp2p.peer.hosting.node_settings import CHAIN_SETTINGS_FILE, DEVICE_STATE_FILE, INVITATION_FILE, NodeSettings
 from swarmp2p.peer.hosting.stored_role import lost_file_error
 from swarmp2p.peer.status.status_file import STATUS_FILE
@@ -42,6 +44,8 @@ _FILES_OF_ONE_SWARM = (
     SAVED_MODELS_FOLDER,
     STATUS_FILE,
 )
+_MAX_EARLIER_MODEL_SOURCES = 8
+"""The handovers in a row that a member may follow without receiving a model."""
 
 
 class Restart(Exception):
@@ -75,8 +79,11 @@ def name_first_experiment(home: Path, name: str) -> None:
         save_command_state(home / EXPERIMENT_FILE, {"current": name})
 
 
-def select_experiment(home: Path, manifest: Path, name: str | None) -> None:
-    """Make an experiment the current one in a locked home. With None, that is the last one which was founded or joined."""
+def select_experiment(home: Path, manifest: Path, name: str | None, *, source: str | None = None) -> None:
+    """Make an experiment the current one in a locked home. With None, that is the last one which was founded or joined.
+
+    `source` is the experiment that it continues, if any, whose models the home serves until it has new ones.
+    """
     _finish_switch(home, manifest)
     state = read_saved_command_state(home / EXPERIMENT_FILE)
     current = current_experiment(home)
@@ -89,7 +96,15 @@ def select_experiment(home: Path, manifest: Path, name: str | None) -> None:
     if previous is None:
         name_first_experiment(home, target)
         return
-    save_command_state(home / EXPERIMENT_FILE, {"current": current, "previous": previous, "next": target})
+    earlier_models = [] if source is None else [source, current, *list_earlier_model_sources(home)]
+    if not manifest.exists() and target == previous:  # The founding has failed, so the models move back.
+        earlier_models = list_earlier_model_sources(home)
+    _switch(home, manifest, {"current": current, "previous": previous, "next": target}, earlier_models)
+
+
+def _switch(home: Path, manifest: Path, state: dict[str, str], earlier_models: list[str]) -> None:
+    names = [*dict.fromkeys(earlier_models)][:_MAX_EARLIER_MODEL_SOURCES]
+    save_command_state(home / EXPERIMENT_FILE, {**state, "earlier_models": names})
     _finish_switch(home, manifest)
 
 
@@ -118,8 +133,10 @@ def enter_staged_experiment(home: Home, manifest: Path, name: str, *, is_ordered
     forget_transactions(home)
     if left == name:
         left = next_part_name(home.path, name)
-    save_command_state(home.path / EXPERIMENT_FILE, {"current": left, "previous": left, "next": name})
-    _finish_switch(home.path, manifest)
+    staged = load_manifest(experiment_folder(home.path, name) / MANIFEST_FILE)
+    is_handover = read_earlier_training(home.path, staged).initial is not None
+    earlier_models = [left, *list_earlier_model_sources(home.path)] if is_handover else []
+    _switch(home.path, manifest, {"current": left, "previous": left, "next": name}, earlier_models)
 
 
 def read_followed_experiments(home: Path) -> list[str]:
@@ -147,7 +164,8 @@ def _finish_switch(home: Path, manifest: Path) -> None:
         _store_chain(home, folder)
         _move_manifest(manifest, folder / MANIFEST_FILE)
         _move_files(home, folder)
-        state = {"current": state["next"], "previous": state["previous"], "is_loading": True}
+        state["current"] = state.pop("next")
+        state["is_loading"] = True
         save_command_state(home / EXPERIMENT_FILE, state)
     if state.pop("is_loading", False):
         folder = experiment_folder(home, state["current"])

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TypeAlias
 
@@ -40,6 +40,7 @@ _log = logging.getLogger(__name__)
 FOUNDER_START_TIMEOUT = 30.0
 """Seconds for which a member waits for the answer of a founder whose chain it has just read."""
 _POLL_INTERVAL = 0.5
+_MAX_QUIET_INQUIRIES = 10
 
 StageMove: TypeAlias = Callable[[Home, str, LearnerThread | None], Awaitable[str | None]]
 """`joining.stage_move` for one member's setup."""
@@ -92,7 +93,8 @@ class Follower:
             try:
                 answer = await ask_for_standing(self._home, self._terms, roster.current, is_observer=self._is_observer)
             except FounderOutdated as error:
-                self._warn(str(error))
+                if not error.is_recovering:
+                    self._warn(str(error))
                 raise
             except FounderRunsOtherExperiment as other:
                 await trio.to_thread.run_sync(roster.add, verify_roster(other.entries, roster.founder))
@@ -162,12 +164,20 @@ class Follower:
         if not is_on_embedded_chain(self._terms):
             return
         history = await trio.to_thread.run_sync(OwnHistory, self._home.path, self._terms)
+        unconvinced = 0
         while await retry_until_chain_reachable(lambda: lacks_merge(contract, history.newest)):
             if self.context is not None:  # Its other tasks still use the chain.
                 raise FounderOutdated if self._stage_move is None else Restart
-            self._warn(str(FounderOutdated()))
-            with suppress(PeerUnreachable, ConfigError):
+            try:
                 await self.ask()
+            except FounderOutdated:  # The founder has answered, and `ask` has warned if that is due.
+                pass
+            except (PeerUnreachable, ConfigError):
+                self._warn(str(FounderOutdated()))
+            else:
+                unconvinced += 1
+                if unconvinced == _MAX_QUIET_INQUIRIES:  # The founder needs a second witness.
+                    self._warn(str(FounderOutdated()))
             await trio.sleep(DOUBT_CHECK_INTERVAL)
 
     def _warn(self, message: str) -> None:

@@ -62,7 +62,8 @@ class FounderRunsOtherExperiment(ConfigError):
 class FounderOutdated(PeerUnreachable):
     """The state of a member that knows more of the swarm's history than its founder."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_recovering: bool = False) -> None:
+        self.is_recovering = is_recovering
         super().__init__(
             "The founder lacks rounds that this member has recorded, as it does when restored from an older backup.",
             "This member keeps its model, and waits. Run `swarmp2p fleet --recover` at the founder.",
@@ -121,8 +122,8 @@ async def ask_for_standing(
         async with AsyncExitStack() as stack:
             client = TicketClient(ticket, home.key, stack)
             response = parse_ticket_message(StandingResponse, await client.ask(STANDING_ROUTE, **question))
-            if response.wants_history and await history.send(client, roster):
-                raise FounderOutdated
+            if response.wants_history and (verdict := await history.send(client, roster)).is_outdated:
+                raise FounderOutdated(is_recovering=verdict.is_recovering)
         standing = Standing(response.standing)
     except ValueError as error:
         raise ConfigError(f"The founder's answer about this membership is invalid: {error!s:.100}.") from None

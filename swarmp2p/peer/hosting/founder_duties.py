@@ -12,6 +12,7 @@ import trio
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.roster_facts import (
     CONTINUE,
+    RETURN,
     STOP,
     UNBOUND,
     Completion,
@@ -154,7 +155,7 @@ class FounderDuties:
     async def _follow_order(self) -> list[Fact]:
         view = self._ctx.view
         order = self._ctx.site.roster.current.open_order(self._ctx.manifest.contract)
-        if order is None or view.ballot < order.ballot:
+        if order is None or order.action == RETURN or view.ballot < order.ballot:
             return []
         if order.action == STOP:
             took_effect = view.phase is Phase.STOPPED

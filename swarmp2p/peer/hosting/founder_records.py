@@ -17,12 +17,15 @@ from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import (
     CONTINUE,
+    RETURN,
     ROLLBACK,
     STOP,
     UNBOUND,
     Admission,
+    Completion,
     Fact,
     Move,
+    Pause,
     Renewal,
     Revocation,
     RoundLimit,
@@ -33,6 +36,7 @@ from swarmp2p.control.terms.roster_facts import (
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.handover import has_own_best
 from swarmp2p.core.round_rules import round_of_best_model
 from swarmp2p.core.types import Address, Phase, StopReason
 from swarmp2p.peer.files.roster_file import RosterFile
@@ -224,6 +228,9 @@ class FounderRecords:
                 "Cannot roll back, because the swarm has stopped.",
                 "Export the best model, or continue the swarm, which starts from that model.",
             )
+        if self._has_earlier_best(contract, view):
+            self._order(contract, RETURN, view.max_rounds, view.head_round, view.ballot)
+            return
         if (best := round_of_best_model(view, contracts)) == view.head_round:
             raise ConfigError(
                 "Cannot roll back, because the latest model is the best one.",
@@ -240,20 +247,40 @@ class FounderRecords:
         limit = view.max_rounds if rounds is None else min(view.merged_rounds + int(rounds), UNLIMITED_ROUNDS)
         if limit <= view.merged_rounds:
             raise ConfigError(f"The swarm has merged all of its {limit} rounds.", "Pass the number of further rounds.")
-        if view.stop_reason is StopReason.MAX_ROUNDS and view.best != view.head:
+        has_earlier_best = self._has_earlier_best(contract, view)
+        if view.stop_reason is StopReason.MAX_ROUNDS and (view.best != view.head or has_earlier_best):
             self.sign(RoundLimit(self._next_id(), contract, limit, view.round))
+        elif has_earlier_best:
+            self._order(contract, RETURN, limit, view.round, view.ballot)
         else:
             self.reopen(contract, view, limit)
+
+    def _has_earlier_best(self, contract: Address, view: View) -> bool:
+        """Return whether the best model may be one that an earlier contract has merged, and not the latest one."""
+        earlier = self.roster.refresh().earlier_training(contract)
+        is_other_model = earlier.best is not None and (view.head_round > 0 or earlier.best.digest != view.head)
+        return is_other_model and not has_own_best(view)
+
+    def order_return_by_vote(self, contract: Address, view: View, limit: int) -> None:
+        """Replace an order to return to the best model with the vote that returns to the model of `view.best_round`."""
+        if view.phase is Phase.STOPPED:
+            self._order(contract, CONTINUE, limit, view.round, view.ballot)
+        elif view.best_round != view.head_round:
+            self._order(contract, ROLLBACK, view.best_round, view.head_round, view.ballot)
+        elif (order := self.roster.current.open_order(contract)) is not None:
+            self.sign(Completion(str(order.id), took_effect=False))
+
+    def pause(self, contract: Address, seconds: int) -> Pause:
+        """Keep the members from training and merging for a time. With 0, end such a pause."""
+        earlier = (fact.id + 1 for fact in self.roster.refresh().facts(Pause))
+        pause = Pause(max([self._next_id(), *earlier]), contract, seconds and int(self._now()) + seconds)
+        self.sign(pause)
+        return pause
 
     def reopen(self, contract: Address, view: View, limit: int) -> None:
         """Order the vote that reopens a stopped swarm. The contract then returns to the best model."""
         if view.best != view.head:
-            earlier = self.roster.current.origin_of(contract).earlier_rounds
-            _log.warning(
-                "The swarm continues from its best model, that of round %d, and discards the later rounds up to %d",
-                earlier + view.best_round,
-                earlier + view.head_round,
-            )
+            _log.warning("The swarm continues from its best model, and discards the rounds after that one")
         self._order(contract, CONTINUE, limit, view.round, view.ballot)
 
     def ask_for_rounds(self, contract: Address, view: View, rounds: int) -> None:

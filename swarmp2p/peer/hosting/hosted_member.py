@@ -32,6 +32,7 @@ from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting.approval import Approve
+from swarmp2p.peer.hosting.ending import refuse_merges_in_left_contracts
 from swarmp2p.peer.hosting.experiments import is_switch_unfinished, select_experiment
 from swarmp2p.peer.hosting.following import Follower, StageMove
 from swarmp2p.peer.hosting.founder_records import FounderRecords
@@ -205,7 +206,6 @@ async def start_member(
     reach = _open_reach(home, description, options)
     network = validator = follower = None
     has_started = trio.Event()
-    _warn_if_swarm_had_stopped(description)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(supervise_embedded_chain(description.path, settings.chain_port))
         uses_mdns = (options.mdns or reach.settings.mdns) and options.network is None
@@ -217,7 +217,13 @@ async def start_member(
             follower = Follower(home, load_manifest(setup.manifest), description, roster, setup.stage_move)
             has_seat = description.holds_listed_seat
             await stack.enter_async_context(
-                watch_slow_start(follower.ask, options.read_invitation(), has_started, has_seat=has_seat)
+                watch_slow_start(
+                    follower.ask,
+                    options.read_invitation(),
+                    has_started,
+                    has_seat=has_seat,
+                    on_silence=partial(_warn_if_swarm_had_stopped, description),
+                )
             )
         if seats is not None and description.holds_listed_seat:
             seat = _take_seat(home, replace(setup, options=options), reach, seats, roster, settings.validator_port)
@@ -243,6 +249,8 @@ async def start_member(
             resources = await stack.enter_async_context(opening)
         if not setup.serves_chain and resources.tls is not None:
             resources.tls.relay.rpc_proxy = None
+        if description.role is Role.FOUNDER and description.hosts_chain:
+            refuse_merges_in_left_contracts(resources.tls, roster.current, terms.contract)
         if follower is not None:
             await follower.wait_for_own_history(resources.contract)
         hooks = _add_hooks(setup.hooks, resources, description, follower, validator)
@@ -306,9 +314,11 @@ async def _start_founder(member: HostedMember, nursery: trio.Nursery, setup: Mem
     member.membership = Membership(ctx)
     can_restart = setup.stage_move is not None
     records = await member.membership.start_as_founder(nursery, setup.report, setup.rounds, can_restart=can_restart)
+    if not setup.is_errand and ctx.clock() < ctx.experiment.paused_until:  # The founder has come back to this swarm.
+        await trio.to_thread.run_sync(records.pause, ctx.manifest.contract, 0)
     member.tickets = _answer_tickets(ctx, setup, records, member.membership.exchange, seats)
     if member.tickets is not None and can_restart:
-        recovery = Recovery(ctx, records, member.tickets.histories, is_ordered=setup.recovers, rounds=setup.rounds)
+        recovery = Recovery(ctx, records, member.tickets.histories, setup.report, rounds=setup.rounds)
         nursery.start_soon(recovery.run)
 
 
@@ -380,7 +390,7 @@ def _open_reach(home: Home, description: HomeDescription, options: PeerOptions) 
 
 
 def _warn_if_swarm_had_stopped(description: HomeDescription) -> None:
-    if description.role is Role.TICKET_HOLDER and read_last_phase(description.path) == "stopped":
+    if read_last_phase(description.path) == "stopped":
         _log.warning(
             "This swarm has already finished, and load_weights(%r) reads its model. The peer waits for the "
             "blockchain, usually at the founder, in case the members have reopened the swarm. Start the founder, or "
@@ -409,7 +419,9 @@ def _answer_tickets(
     if context.tls is None:
         _log.warning("This founder cannot answer tickets, because they need the default network")
         return None
-    server = MemberTicketServer(context, setup.manifest, records, exchange, seats, setup.report)
+    server = MemberTicketServer(
+        context, setup.manifest, records, exchange, seats, setup.report, recovers=setup.recovers
+    )
     server.attach(context.tls.relay)
     return server
 

@@ -8,17 +8,21 @@ import base64
 import logging
 import math
 import shutil
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import trio
 
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment
+from swarmp2p.common.identity import Key
 from swarmp2p.control.audit.record import Record, load_record
+from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.terms.founder_agreement import require_all_founders_signed
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import parse_manifest
-from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.control.terms.roster_facts import Handover
+from swarmp2p.core.errors import MessageRefused, SwarmError, WrongChain
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.dataplane.content.unixfs import hash_file
@@ -26,7 +30,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.saved_models import Merge
 from swarmp2p.peer.hosting.accepted_models import list_accepted_models, measure_record
 from swarmp2p.peer.hosting.experiments import other_experiments
-from swarmp2p.peer.hosting.outdated_founder import RECOVERY_FOLDER, mark_outdated
+from swarmp2p.peer.hosting.outdated_founder import RECOVERY_FOLDER, is_recovery_ordered, mark_outdated
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain, lacks_merge
 from swarmp2p.peer.hosting.roster_exchange import MAX_ROSTER_MESSAGE_BYTES, RosterExchange, verify_roster
 from swarmp2p.peer.hosting.ticket_messages import (
@@ -66,7 +70,7 @@ class _Sender:
 
 
 class MemberHistories:
-    """The reports of one founder's members.
+    """The reports of one founder's members. With `recovers`, its program has ordered a recovery in advance.
 
     Attributes:
         folder: The directory of the uploads. Verified models are named by their digests, and records by their contracts.
@@ -74,7 +78,8 @@ class MemberHistories:
         last_upload_at: The trio time at which a piece of a file last arrived.
     """
 
-    def __init__(self, ctx: Context, exchange: RosterExchange) -> None:
+    def __init__(self, ctx: Context, exchange: RosterExchange, *, recovers: bool = False) -> None:
+        self._recovers = recovers
         self._ctx = ctx
         self._exchange = exchange
         self._senders: dict[Address, _Sender] = {}
@@ -86,6 +91,10 @@ class MemberHistories:
         self.heard: set[Address] = set()
         self.last_upload_at = -math.inf
         shutil.rmtree(self.folder, ignore_errors=True)
+
+    @property
+    def is_recovery_ordered(self) -> bool:
+        return self._recovers or is_recovery_ordered(self._ctx.site.home.path)
 
     @property
     def newest(self) -> ReportedSwarm | None:
@@ -132,7 +141,25 @@ class MemberHistories:
         has_just_left = (
             contract == origin.source and origin.start_from.endswith(":latest") and not ctx.view.merged_rounds
         )
-        return has_just_left and is_on_embedded_chain(self._own[contract]) and merge.merges > origin.merges
+        if not (has_just_left and is_on_embedded_chain(self._own[contract]) and merge.merges > origin.merges):
+            return False
+        return not await self._is_merge_after_handover(self._own[contract], merge)
+
+    async def _is_merge_after_handover(self, terms: Manifest, merge: Merge) -> bool:
+        """Return whether the members finished a merge only after the founder had taken its model.
+
+        Release 0.5.0 did not end the old training, so many such merges may follow its handover. A recovery keeps them.
+        """
+        ctx = self._ctx
+        roster = ctx.site.roster.current
+        if terms.contract in roster.pauses:  # The founder does not hold that chain, so no backup can have set it back.
+            return True
+        has_ended_training = any(fact.contract == ctx.manifest.contract for fact in roster.facts(Handover))
+        if not (has_ended_training and isinstance(ctx.contract, SwarmContract) and is_on_embedded_chain(ctx.manifest)):
+            return False
+        with suppress(WrongChain):
+            return not await lacks_merge(SwarmContract(ctx.contract.rpc, terms.contract, Key.generate().secret), merge)
+        return False
 
     def _require_sender(self, member: Address) -> _Sender:
         if member not in self._senders or member in self._ctx.site.revoked:
@@ -175,7 +202,9 @@ class MemberHistories:
             sender.wanted, sender.max_bytes = self._choose_file(swarm, request, sender)
             if not sender.wanted:
                 self.heard.add(member)
-            return HistoryResponse(sender.wanted, is_outdated=self.newest is not None)
+            return HistoryResponse(
+                sender.wanted, is_outdated=self.newest is not None, is_recovering=self.is_recovery_ordered
+            )
 
     def _find_swarm(self, member: Address, request: HistoryRequest) -> ReportedSwarm:
         ctx = self._ctx
@@ -232,7 +261,11 @@ class MemberHistories:
         swarm.is_ahead = is_genuine and await self._lacks(contract, last)
         if swarm.is_ahead and not self._has_warned:
             self._has_warned = True
-            _log.warning("%s", mark_outdated(ctx.site.home.path, ctx.manifest.contract, last))
+            error = mark_outdated(ctx.site.home.path, ctx.manifest.contract, last)
+            if self.is_recovery_ordered:
+                _log.info("%s", error.args[0])
+            else:
+                _log.warning("%s", error)
 
     def _choose_file(self, swarm: ReportedSwarm, request: HistoryRequest, sender: _Sender) -> tuple[str, int]:
         if ROSTER_UPLOAD not in sender.tried and request.roster_digest != self._ctx.site.roster.current.digest:

@@ -20,12 +20,12 @@ from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.approval import Approve, read_approved_rounds, review_further_rounds
 from swarmp2p.peer.hosting.following import FOUNDER_START_TIMEOUT, Follower
-from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, watch_standing
+from swarmp2p.peer.hosting.founder_contact import FIRST_INQUIRY_DELAY, FounderOutdated, watch_standing
 from swarmp2p.peer.hosting.founder_duties import FounderDuties
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.member_notices import MemberNotices, keep_founder_informed
 from swarmp2p.peer.hosting.membership_report import list_orders
-from swarmp2p.peer.hosting.more_rounds import MoreRounds, find_due_limit
+from swarmp2p.peer.hosting.more_rounds import MoreRounds, find_due_limit, find_order_to_return
 from swarmp2p.peer.hosting.orders import OrderService, find_order_to_continue
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
 from swarmp2p.peer.hosting.relay_changes import follow_relays, retire_relays
@@ -127,13 +127,16 @@ class Membership:
             return False
         if (order := find_order_to_continue(ctx)) is not None:
             return order.arg != ctx.experiment.refused_rounds
-        return find_due_limit(ctx) is not None
+        is_stopped = ctx.view.phase is Phase.STOPPED
+        return find_due_limit(ctx) is not None or (is_stopped and find_order_to_return(ctx) is not None)
 
     def _expects_move(self) -> bool:
         ctx = self._ctx
         follower = self._follower
         if follower is None or follower.is_left_behind:
             return False
+        if ctx.clock() < ctx.experiment.paused_until or find_order_to_return(ctx) is not None:
+            return True
         return find_due_limit(ctx) is not None and find_order_to_continue(ctx) is None
 
     def _find_doubt(self) -> object:
@@ -164,11 +167,30 @@ class Membership:
 
 @asynccontextmanager
 async def watch_slow_start(
-    ask_founder: AskFounder, invitation: Invitation | None, has_started: trio.Event, *, has_seat: bool
+    ask_founder: AskFounder,
+    invitation: Invitation | None,
+    has_started: trio.Event,
+    *,
+    has_seat: bool,
+    on_silence: Callable[[], None],
 ) -> AsyncIterator[None]:
-    """Ask the founder during a slow start, and end it with `NotAMember` if no member will provide the chain to this one."""
+    """Ask the founder during a slow start, and end it with `NotAMember` if no member will provide the chain to this one.
+
+    `on_silence` is called the first time that the founder does not answer.
+    """
+    has_been_silent = False
 
     async def inquire() -> None:
+        nonlocal has_been_silent
+        try:
+            await check_standing()
+        except PeerUnreachable as error:
+            if not (has_been_silent or isinstance(error, FounderOutdated)):
+                has_been_silent = True
+                on_silence()
+            raise
+
+    async def check_standing() -> None:
         if has_seat:  # The chain may still need a revoked seat.
             with suppress(NotAMember):
                 await ask_founder()

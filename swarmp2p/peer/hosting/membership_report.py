@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from swarmp2p.control.terms.ballot import votes_needed
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.roster import Roster
-from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP, Renewal, Revocation, VoteOrder
+from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP, Renewal, Revocation, VoteOrder
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.types import Address, Phase, Status
@@ -63,7 +63,13 @@ class Order:
 
 
 def list_members(
-    roster: Roster, manifest: Manifest, view: View, now: float, tickets: Mapping[str, IssuedInvitationTicket]
+    roster: Roster,
+    manifest: Manifest,
+    view: View,
+    now: float,
+    tickets: Mapping[str, IssuedInvitationTicket],
+    *,
+    has_validators: bool = False,
 ) -> list[MemberInfo]:
     """Return the founder, and then the others by name, with revoked keys before their replacements."""
     names = _name_members(roster, manifest)
@@ -80,7 +86,7 @@ def list_members(
                 address=f"0x{key.hex()}",
                 expires=None if state == "revoked" or not expires else datetime.fromtimestamp(expires, UTC),
                 last_round=None if member is None else member.last_round or None,
-                seat=key in roster.seated,
+                seat=key in roster.seated or (has_validators and key == manifest.founders[0]),
             )
         )
     for name, issued in tickets.items():
@@ -180,6 +186,7 @@ class _OrderReport:
             STOP: "stop",
             ROLLBACK: f"roll back to round {self._origin.earlier_rounds + order.arg}",
             CONTINUE: self._describe_limit(order.arg),
+            RETURN: "return to the best model",
         }
         description = descriptions.get(order.action, order.action)
         is_open = order == self._roster.open_order(order.contract)
@@ -188,7 +195,9 @@ class _OrderReport:
             return Order(order.action, description, "done")
         if not is_open:
             return Order(order.action, description, "cancelled")
-        if self._to_expel:
+        if order.action == RETURN:
+            waits_for = "the founder's peer"
+        elif self._to_expel:
             waits_for = f"the expulsion of {self._list(self._to_expel)}"
         elif order.ballot != view.ballot:
             waits_for = "the founder's peer to pass it on"

@@ -1,25 +1,29 @@
-"""How a founder continues a stopped swarm from its latest model.
+"""How a founder continues a swarm from its latest model, or from a best model that an earlier contract has merged.
 
-The contract reopens only from its best model. If that is the latest one, the members vote to reopen it. Otherwise, the
-experiment gets another *part*: a swarm with the same terms whose initial model is the latest one.
+The contract returns only to its own best model. If that is the wanted one, the members vote for it. Otherwise, the
+experiment is handed over to another *part*: a swarm with the same terms whose initial model is the wanted one.
 """
 
 import logging
 from collections.abc import Callable
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import trio
 
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.control.chain.contract import SwarmContract
-from swarmp2p.control.terms.roster_facts import Origin, RoundLimit
+from swarmp2p.control.terms.roster_facts import RETURN, RoundLimit, VoteOrder
 from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.training_summary import ModelSummary
 from swarmp2p.core.types import Phase
-from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.hosting.experiments import next_part_name
+from swarmp2p.peer.files.saved_models import Merge, ModelKind
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.orders import find_order_to_continue
+
+if TYPE_CHECKING:
+    from swarmp2p.peer.hosting.handover import History
 
 _log = logging.getLogger(__name__)
 
@@ -28,6 +32,12 @@ def find_due_limit(ctx: Context) -> RoundLimit | None:
     """Return the higher limit for which a stopped swarm waits, if there is one."""
     is_stopped = ctx.view.phase is Phase.STOPPED
     return ctx.site.roster.current.raised_limit(ctx.manifest.contract, ctx.view) if is_stopped else None
+
+
+def find_order_to_return(ctx: Context) -> VoteOrder | None:
+    """Return the open order to continue from an earlier contract's best model, if there is one."""
+    order = ctx.site.roster.current.open_order(ctx.manifest.contract)
+    return order if order is not None and order.action == RETURN else None
 
 
 def remaining_rounds(limit: int, merges: int) -> int:
@@ -50,30 +60,49 @@ class MoreRounds:
         """Order the vote, or found the next part and raise `Restart`, once the last reports can change nothing."""
         ctx = self._ctx
         view = ctx.view
+        if (order := find_order_to_return(ctx)) is not None:
+            await self._return_to_best(order)
+            return
         limit = find_due_limit(ctx)
         order = find_order_to_continue(ctx)
         if limit is None or (order is not None and order.id > limit.id):
             return
         is_over = view.round == self._stop_at_start or ctx.has_served_final_model
-        keeps_head = view.best == view.head
+        keeps_head = view.best == view.head == ctx.contract_view.best
         if not (is_over or (keeps_head and view.judged_round == view.head_round)):
             return
-        head_round = ctx.experiment.origin.earlier_rounds + view.head_round
-        news = f"The swarm continues from its latest model, that of round {head_round}."
         if keeps_head or not self._can_have_parts():
-            await trio.to_thread.run_sync(self._records.reopen, ctx.manifest.contract, view, limit.rounds)
+            await trio.to_thread.run_sync(self._records.reopen, ctx.manifest.contract, ctx.contract_view, limit.rounds)
             if keeps_head:
-                self._report(news)
+                self._report(f"The swarm continues from its latest model{_describe_round(ctx.summarize().latest)}.")
         elif self._can_restart and await ctx.models.has_model(view.head):
-            name = current_experiment(ctx.site.home.path)
+            await self._found_next_part(await self._read_history(), "latest", limit.rounds)
+
+    async def _return_to_best(self, order: VoteOrder) -> None:
+        ctx = self._ctx
+        history = await self._read_history()
+        summary = history.summarize(ctx.site.roster.current)
+        is_within_contract = summary.best.contract_round or summary.best.digest == ctx.config.genesis
+        if not is_within_contract and self._can_have_parts():
+            if self._can_restart and await ctx.models.has_model(summary.best.digest):
+                await self._found_next_part(history, "best", order.arg)
+            return
+        if not is_within_contract:
             _log.warning(
-                "%s The best model is chosen again among the further rounds. The present one, of round %d, stays available "
-                "as that of the experiment %r",
-                news,
-                ctx.experiment.origin.earlier_rounds + view.best_round,
-                next_part_name(ctx.site.home.path, name),
+                "This swarm cannot return to the best model%s, because it has rewards or members without tickets. It "
+                'returns to its initial model instead. To use the best one, start an experiment with start_from="%s:best"',
+                _describe_round(summary.best),
+                current_experiment(ctx.site.home.path),
             )
-            await self._found_next_part(name, limit.rounds)
+        await trio.to_thread.run_sync(
+            self._records.order_return_by_vote, ctx.manifest.contract, summary.view, order.arg
+        )
+
+    async def _read_history(self) -> "History":
+        from swarmp2p.peer.hosting.handover import History  # Small devices do without it.
+
+        ctx = self._ctx
+        return await History.read(ctx.site.home.path, ctx.manifest, ctx.contract)
 
     def _can_have_parts(self) -> bool:
         """A treasury is bound to its contract, and a member without a ticket could not follow."""
@@ -83,23 +112,22 @@ class MoreRounds:
         can_deploy = isinstance(ctx.contract, SwarmContract) and not ctx.is_nested
         return can_deploy and can_all_follow and ctx.manifest.rewards is None
 
-    async def _found_next_part(self, name: str, limit: int) -> None:
-        from swarmp2p.peer.hosting import succession  # Small devices do without it.
+    async def _found_next_part(self, history: "History", kind: ModelKind, limit: int) -> None:
+        from swarmp2p.peer.hosting import handover, succession  # Small devices do without them.
 
         ctx = self._ctx
-        view = ctx.view
-        ancestors = await ctx.models.ancestors(
-            view.head_round, AdaptiveMomentumRule.heads, ctx.experiment.models_before_genesis
-        )
-        origin = Origin(
-            contract=b"",
-            source=ctx.manifest.contract,
-            merges=view.merged_rounds,
-            earlier_merges=ctx.experiment.total_merges(view.merged_rounds),
-            earlier_rounds=ctx.experiment.origin.earlier_rounds + view.head_round,
-            ancestors=" ".join(digest.hex() for digest in ancestors),
-        )
-        terms = replace(ctx.manifest, max_rounds=remaining_rounds(limit, view.merged_rounds))
-        model = await trio.to_thread.run_sync(ctx.content.path, view.head)
+        view = history.view
+        roster = ctx.site.roster.current
+        summary = history.summarize(roster)
+        model = summary.best if kind == "best" else summary.latest
+        start = Merge(model.contract_round, view.merged_rounds, model.digest)
+        plan = handover.plan_handover(ctx.manifest, roster, history, start, has_strict_votes=ctx.was_founded_strict)
+        terms = replace(ctx.manifest, max_rounds=max(1, remaining_rounds(limit, view.merged_rounds)))
         terms = succession.waiting_for(terms, succession.count_last_trainers(view, ctx.site.revoked))
-        await succession.hand_over(ctx, self._records, name, terms, model, origin)
+        file = await trio.to_thread.run_sync(ctx.content.path, model.digest)
+        self._report(f"The swarm continues from its {kind} model{_describe_round(model)}.")
+        await succession.hand_over(ctx, self._records, current_experiment(ctx.site.home.path), terms, file, plan)
+
+
+def _describe_round(model: ModelSummary) -> str:
+    return "" if model.round is None else f", that of round {model.round}"

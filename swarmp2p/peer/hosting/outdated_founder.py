@@ -24,6 +24,11 @@ def read_missing_merge(home: Path, contract: Address) -> Merge | None:
     return Merge(state["round"], 0, bytes.fromhex(state["model"])) if state.get("contract") == contract.hex() else None
 
 
+def has_finding(home: Path) -> bool:
+    """Return whether the founder has been found out of date in any swarm."""
+    return "contract" in read_saved_command_state(home / OUTDATED_FILE)
+
+
 def mark_finished(home: Path) -> ConfigError:
     update_command_state(home / OUTDATED_FILE, lambda state: state | {"has_finished": True})
     return outdated_error(home)
@@ -48,6 +53,11 @@ def outdated_error(home: Path) -> ConfigError:
 
 def order_recovery(home: Path) -> None:
     update_command_state(home / OUTDATED_FILE, lambda state: state | {"is_ordered": True})
+
+
+def cancel_recovery(home: Path) -> None:
+    if is_recovery_ordered(home):
+        update_command_state(home / OUTDATED_FILE, lambda state: state | {"is_ordered": False})
 
 
 def is_recovery_ordered(home: Path) -> bool:

@@ -84,8 +84,8 @@ class OwnHistory:
                     return
                 self._recorded_head = self._recorded_head or event["head"]
 
-    async def send(self, founder: TicketClient, roster: Roster) -> bool:
-        """Upload the files that the founder asks for, and return whether it has found itself out of date."""
+    async def send(self, founder: TicketClient, roster: Roster) -> HistoryResponse:
+        """Upload the files that the founder asks for, and return its last answer."""
         paths = {digest.hex(): path for digest, path in list_saved_models(self._home, "latest")}
         recorded = []
         if (head := self._recorded_head) is not None:
@@ -112,6 +112,6 @@ class OwnHistory:
             while True:
                 response = parse_ticket_message(HistoryResponse, await founder.ask(HISTORY_ROUTE, **asdict(request)))
                 if (file := files.pop(response.file, None)) is None:
-                    return response.is_outdated
+                    return response
                 while piece := await trio.to_thread.run_sync(file.read, UPLOAD_CHUNK_BYTES):
                     await founder.ask(UPLOAD_ROUTE, at=file.tell() - len(piece), data=base64.b64encode(piece).decode())

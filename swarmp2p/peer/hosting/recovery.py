@@ -2,6 +2,7 @@
 
 import logging
 import shutil
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -9,31 +10,32 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.common.files import link_or_copy, open_atomic_write
+from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.control.audit.record import Record, record_path
-from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.contract_events import Acquitted, Expelled
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, StopReason
 from swarmp2p.dataplane.content.unixfs import cid_text
-from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.saved_models import Merge, write_exported_model
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.handover import History, plan_handover
 from swarmp2p.peer.hosting.member_histories import MemberHistories, ReportedSwarm
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
+from swarmp2p.peer.hosting.model_conversion import convert_like
 from swarmp2p.peer.hosting.more_rounds import remaining_rounds
 from swarmp2p.peer.hosting.orders import RETRY_DELAY
 from swarmp2p.peer.hosting.outdated_founder import (
     FINAL_MODEL_FILE,
     OUTDATED_FILE,
-    is_recovery_ordered,
+    has_finding,
     mark_finished,
     read_missing_merge,
 )
 from swarmp2p.peer.hosting.own_history import lacks_merge
-from swarmp2p.peer.hosting.succession import hand_over, waiting_for
+from swarmp2p.peer.hosting.succession import hand_over, store_best_model, waiting_for
 from swarmp2p.peer.status.status_text import list_first_names
 
 _log = logging.getLogger(__name__)
@@ -51,17 +53,23 @@ class Recovery:
         ctx: The founder's peer.
         records: Its records.
         histories: The members' reports.
-        is_ordered: Whether the founder's program has given the order in advance.
+        report: Receives progress messages.
         rounds: The number of merges that this program asks of the experiment, if it states one.
     """
 
     def __init__(
-        self, ctx: Context, records: FounderRecords, histories: MemberHistories, *, is_ordered: bool, rounds: int | None
+        self,
+        ctx: Context,
+        records: FounderRecords,
+        histories: MemberHistories,
+        report: Callable[[str], object],
+        *,
+        rounds: int | None,
     ) -> None:
         self._ctx = ctx
         self._records = records
         self._histories = histories
-        self._is_ordered = is_ordered
+        self._report = report
         self._rounds = rounds
 
     async def run(self) -> None:
@@ -76,6 +84,8 @@ class Recovery:
     async def _drop_obsolete_finding(self) -> None:
         ctx = self._ctx
         merge = read_missing_merge(ctx.site.home.path, ctx.manifest.contract)
+        if not has_finding(ctx.site.home.path):  # The file holds at most an order.
+            return
         if merge is None or (merge.round and not await lacks_merge(ctx.contract, merge)):
             (ctx.site.home.path / OUTDATED_FILE).unlink(missing_ok=True)
 
@@ -92,7 +102,7 @@ class Recovery:
             first_at = first_at or trio.current_time()
             deadline = min(histories.last_upload_at + timeouts.adapt(REPORT_TIMEOUT), first_at + MAX_COLLECTION_TIME)
             is_complete = not self._name_silent_members(swarm) or trio.current_time() >= deadline
-            if is_complete and (self._is_ordered or is_recovery_ordered(self._ctx.site.home.path)):
+            if is_complete and histories.is_recovery_ordered:
                 return swarm, merge
 
     def _name_silent_members(self, swarm: ReportedSwarm) -> list[str]:
@@ -105,39 +115,36 @@ class Recovery:
 
     async def _recover(self, swarm: ReportedSwarm, merge: Merge) -> None:
         ctx = self._ctx
+        roster = ctx.site.roster.current
         source = swarm.terms.contract
-        earlier = ctx.site.roster.current.origin_of(source)
-        models = self._histories.accepted_models(swarm)
+        history = None
         if swarm.record is not None:
             self._records.revoke_expelled(_find_expelled(swarm.record))
             await self._adopt_record(swarm, swarm.record)
-        if silent := self._name_silent_members(swarm):
-            _log.warning("These members have not reported, and may have a newer model: %s", list_first_names(silent))
-        if merge != models[0]:
-            _log.warning("No member has sent the newest model, of round %d", earlier.earlier_rounds + models[0].round)
-        if source == ctx.experiment.origin.source and ctx.experiment.origin.start_from:
+            history = await trio.to_thread.run_sync(History.of_record, swarm.terms, swarm.record, merge.round)
+        plan = plan_handover(swarm.terms, roster, history, merge, has_strict_votes=ctx.was_founded_strict)
+        model = self._histories.model_path(merge)
+        origin = ctx.experiment.origin
+        if (
+            source == origin.source and origin.start_from
+        ):  # The founder has started an experiment from an outdated model.
             terms = ctx.manifest
-            origin = replace(ctx.experiment.origin, merges=models[0].merges)
+            plan = plan.for_experiment(origin.start_from)
+            # The members that know a later merge must follow too.
+            plan = replace(plan, origin=replace(plan.origin, merges=self._histories.accepted_models(swarm)[0].merges))
+            if terms.schema != swarm.terms.schema:
+                template = ctx.site.home.path / INITIAL_MODEL_FILE
+                model = await trio.to_thread.run_sync(convert_like, model, model.with_suffix(".converted"), template)
+                plan = await trio.to_thread.run_sync(store_best_model, plan, None, model, ctx.rule, ctx.content)
         else:
             terms = replace(swarm.terms, max_rounds=remaining_rounds(self._find_limit(swarm, merge), merge.merges))
-            is_recorded = swarm.record is not None and merge.digest in swarm.record.lineage
-            ancestors = models[models.index(merge) + 1 :][: AdaptiveMomentumRule.heads] if is_recorded else []
-            origin = Origin(
-                contract=b"",
-                source=source,
-                merges=merge.merges,
-                earlier_merges=earlier.earlier_merges + merge.merges,
-                earlier_rounds=earlier.earlier_rounds + merge.round,
-                ancestors=" ".join(ancestor.digest.hex() for ancestor in ancestors),
-            )
+        self._warn_of_unproven_rounds(swarm, merge, history)
         if terms.max_rounds < 1:
             await trio.to_thread.run_sync(self._keep_final_model, swarm, merge)
             return
-        _log.warning(
-            "The experiment %r recovers from the model of round %d, %s",
-            swarm.name,
-            earlier.earlier_rounds + merge.round,
-            cid_text(merge.digest, swarm.terms.size),
+        self._report(
+            f"The experiment {swarm.name!r} recovers from the model of round {plan.initial.number}, "
+            f"{cid_text(merge.digest, swarm.terms.size)}."
         )
         if terms.chain_id != ctx.manifest.chain_id:
             _log.warning(
@@ -145,17 +152,25 @@ class Recovery:
                 "again, pass a new --experiment with `--start-from %s`, and --validators or --rpc",
                 swarm.name,
             )
-        if swarm.record is not None and swarm.record.best not in (merge.digest, swarm.terms.genesis):
-            _log.warning(
-                "The best model is chosen again among the further rounds. The members keep the earlier one, of round %d, "
-                "in the experiments/ folder of their homes",
-                earlier.earlier_rounds + swarm.record.history.view.best_round,
-            )
         view = ctx.view if swarm.record is None else swarm.record.history.view
         observers = {member.address for member in view.members if member.is_observer}
         trainers = len(self._histories.heard - ctx.site.revoked - observers) + ctx.site.trains
-        model = self._histories.model_path(merge)
-        await hand_over(ctx, self._records, swarm.name, waiting_for(terms, trainers), model, origin)
+        await hand_over(ctx, self._records, swarm.name, waiting_for(terms, trainers), model, plan)
+
+    def _warn_of_unproven_rounds(self, swarm: ReportedSwarm, merge: Merge, history: History | None) -> None:
+        earlier = self._ctx.site.roster.current.earlier_training(swarm.terms.contract, swarm.terms.genesis).merges
+        if silent := self._name_silent_members(swarm):
+            _log.warning("These members have not reported, and may have a newer model: %s", list_first_names(silent))
+        if merge != (newest := self._histories.accepted_models(swarm)[0]):
+            _log.warning("No member has sent the newest model, of round %d", earlier + newest.merges)
+        recorded = 0 if history is None else history.view.merged_rounds
+        if merge.merges > recorded:
+            _log.warning(
+                "The members agree on the model of round %d, but their records end after round %d. The contributions "
+                "leave out the later rounds, and of their models, only the last can become the best one",
+                earlier + merge.merges,
+                earlier + recorded,
+            )
 
     def _find_limit(self, swarm: ReportedSwarm, merge: Merge) -> int:
         """Return the number of merges at which a swarm would have stopped."""

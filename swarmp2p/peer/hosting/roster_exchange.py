@@ -9,7 +9,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.control.terms.roster import Roster
-from swarmp2p.control.terms.roster_facts import Entry
+from swarmp2p.control.terms.roster_facts import Entry, Fact
 from swarmp2p.core.errors import MessageRefused, SwarmError
 from swarmp2p.core.types import Address
 from swarmp2p.core.untrusted_json import parse_untrusted_json
@@ -42,6 +42,11 @@ class RosterExchange:
         self._started_at = trio.current_time()
         self._had_others = any(member.address != ctx.store.me for member in ctx.view.members)
         self.compared = trio.Event()
+        self._sent: dict[Address, Roster] = {}
+
+    def has_informed(self, member: Address, fact: Fact) -> bool:
+        """Return whether a member has had a fact since this peer last compared its copy with that member's."""
+        return member in self._sent and fact in self._sent[member].facts(type(fact))
 
     @property
     def has_caught_up(self) -> bool:
@@ -85,6 +90,7 @@ class RosterExchange:
             self.apply()
 
     async def _compare(self, member: Address, digest: bytes) -> bool:
+        roster = self._applied
         try:
             response = await self._ask(member, {"digest": digest.decode()})
             if "ids" in response:
@@ -95,6 +101,7 @@ class RosterExchange:
             _log.debug("Could not compare the roster with that of 0x%s: %r", member.hex(), error)
             return False
         self.compared.set()
+        self._sent[member] = roster
         return True
 
     async def _ask(self, member: Address, request: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """The model that `start_from` names, and what else a founder reads from an experiment before it leaves it."""
 
 import logging
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -13,27 +13,38 @@ from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE, MANIFEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
+from swarmp2p.control.audit.record import load_own_record, record_path
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest
-from swarmp2p.control.terms.roster_facts import Origin
+from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
-from swarmp2p.core.errors import ChainUnreachable, ConfigError, ContentUnavailable, PeerUnreachable, WrongChain
-from swarmp2p.core.types import Digest
+from swarmp2p.core.errors import (
+    ChainUnreachable,
+    ConfigError,
+    ContentUnavailable,
+    PeerUnreachable,
+    SwarmError,
+    WrongChain,
+)
+from swarmp2p.core.types import Digest, Phase
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.peer.chain.chain_watcher import dial_registered_multiaddrs
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
+    Merge,
     ModelKind,
     SavedModels,
     list_saved_models,
     parse_model_kind,
     read_latest_merge,
 )
+from swarmp2p.peer.hosting.ending import pause_training
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.handover import HandoverPlan, History, plan_handover
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, start_member
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
@@ -66,16 +77,18 @@ class StartModel:
     Attributes:
         experiment: That experiment's name.
         file: The model's path in the experiment's directory, which moves with a switch.
+        best_file: The same for the best model, if the founder has it.
         terms: The experiment's manifest, with the rounds of all its parts.
-        origin: The fact for the roster, still without a contract.
+        plan: What the new experiment inherits besides the model.
         trainers: The number of members that are expected to follow at once.
         news: The sentence that tells the user which model was taken.
     """
 
     experiment: str
     file: Path
+    best_file: Path | None
     terms: Manifest
-    origin: Origin
+    plan: HandoverPlan
     trainers: int
     news: str
 
@@ -93,54 +106,84 @@ async def find_start_model(home: Home, setup: MemberSetup, start_from: str) -> S
     terms = load_manifest(manifest)
     if read_missing_merge(home.path, terms.contract) is not None:
         raise outdated_error(home.path)
-    view = await catch_up_with_chain(home, setup, kind) if folder == home.path else None
-    digest, path = await trio.to_thread.run_sync(_find_intact_model, folder, kind)
-    if view is not None and _model_in(view, kind) == terms.genesis:
-        digest, path = terms.genesis, folder / INITIAL_MODEL_FILE
+    history = await catch_up_with_chain(home, setup, kind) if folder == home.path else None
+    roster = FounderRecords(home.path, home.key).roster.current
+    if history is not None:
+        start = _choose_model(history, roster, kind)
+    else:
+        history, start = await trio.to_thread.run_sync(_read_stored_history, home.path, folder, terms, roster, kind)
+    path = await trio.to_thread.run_sync(_find_intact_model, folder, terms, start.digest)
+    if path is None and folder == home.path and start.digest:
+        raise ContentUnavailable(
+            f"The founder lacks the {kind} model of the experiment {name!r}, and no member has provided it.",
+            "Nothing was changed. Start the members, and try again.",
+        )
     if path is None:
         raise ConfigError(
             f"`start_from` needs the {kind} model of the experiment {name!r}, but {home.path} has no intact copy.",
             "Run that experiment until the founder has received the model from a member.",
         )
-    if view is not None and digest != _model_in(view, kind):
-        raise ContentUnavailable(
-            f"The founder lacks the {kind} model of the experiment {name!r}, and no member has provided it.",
-            "Nothing was changed. Start the members, and try again.",
-        )
-    roster = FounderRecords(home.path, home.key).roster.current
-    earlier = roster.origin_of(terms.contract).earlier_merges
-    merges = read_latest_merge(folder, terms.contract).merges if view is None else view.merged_rounds
+    plan = plan_handover(terms, roster, history, start).for_experiment(f"{name}:{kind}")
+    best = plan.earlier.best
+    best_path = None if best is None else await trio.to_thread.run_sync(_find_intact_model, folder, terms, best.digest)
     trainers = len(roster.current_admissions) + (setup.options.learner is not None)
-    if view is not None and view.included:
-        trainers = count_last_trainers(view, roster.revoked)
-    progress = f" after {earlier + merges} rounds" if merges else ""
+    if folder == home.path and history is not None and history.view.included:
+        trainers = count_last_trainers(history.view, roster.revoked)
+    earlier = roster.origin_of(terms.contract).earlier_merges
+    progress = f" after {plan.initial.number} rounds" if plan.initial.number else ""
     return StartModel(
         name,
         path.relative_to(folder),
+        None if best_path is None else best_path.relative_to(folder),
         replace(terms, max_rounds=min(earlier + terms.max_rounds, UNLIMITED_ROUNDS)),
-        Origin(b"", terms.contract, merges, f"{name}:{kind}"),
+        plan,
         trainers,
-        f"The experiment starts from the {kind} model of {name!r}{progress}, {cid_text(digest, terms.size)}.",
+        f"The experiment starts from the {kind} model of {name!r}{progress}, {cid_text(start.digest, terms.size)}.",
     )
 
 
-def _model_in(view: View, kind: ModelKind) -> Digest:
-    return view.best if kind == "best" else view.head
+def _choose_model(history: History, roster: Roster, kind: ModelKind) -> Merge:
+    summary = history.summarize(roster)
+    model = summary.best if kind == "best" else summary.latest
+    return Merge(model.contract_round, history.view.merged_rounds, model.digest)
 
 
-def _find_intact_model(folder: Path, kind: ModelKind) -> tuple[Digest, Path | None]:
-    newest = list_saved_models(folder, kind)[:1]
-    return next(((digest, path) for digest, path in newest if hash_file(path).digest == digest), (b"", None))
+def _read_stored_history(
+    home: Path, folder: Path, terms: Manifest, roster: Roster, kind: ModelKind
+) -> tuple[History | None, Merge]:
+    """Return the history in the founder's record, and its saved model of a kind, which may be newer than the record."""
+    saved = next((digest for digest, _ in list_saved_models(folder, kind)), b"")
+    latest = read_latest_merge(folder, terms.contract)
+    try:
+        history = History.of_record(terms, load_own_record(record_path(home, terms), terms))
+    except SwarmError as error:
+        _log.info("Could not read the record of the experiment to start from: %s", error)
+        history = None
+    if history is not None and (recorded := _choose_model(history, roster, kind)).digest == saved:
+        return history, recorded
+    is_ahead = history is None or latest.merges > history.view.merged_rounds
+    if saved == latest.digest and is_ahead:
+        return history, latest
+    return None, Merge(0, 0, saved)
 
 
-async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | None) -> View | None:
-    """Copy the expulsions on the current chain into the roster, save a model, and return the current swarm's state.
+def _find_intact_model(folder: Path, terms: Manifest, digest: Digest) -> Path | None:
+    saved = (path for kind in MODEL_KINDS for each, path in list_saved_models(folder, kind) if each == digest)
+    if intact := next((path for path in saved if hash_file(path).digest == digest), None):
+        return intact
+    initial = folder / INITIAL_MODEL_FILE
+    return initial if digest == terms.genesis and initial.exists() else None
 
-    The members may have merged since the founder last ran. The result is None if the chain cannot be read.
+
+async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | None) -> History | None:
+    """Copy the expulsions on the current chain into the roster, and return the current swarm's history.
+
+    With a `kind`, the swarm's training is ended first, and that model is saved, because the members may have merged since
+    the founder last ran. The result is None if the chain cannot be read.
     """
     settings = NodeSettings.load(home.path)
     terms = load_manifest(setup.manifest)
-    view = None
+    history = None
     reason = "It does not answer."
     try:
         with unwrapped(), trio.move_on_after(timeouts.adapt(CATCH_UP_TIMEOUT)) as scope:
@@ -148,50 +191,72 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
                 if not settings.genesis:
                     await stack.enter_async_context(supervise_embedded_chain(home.path, settings.chain_port))
                     contract, _ = await stack.enter_async_context(open_verified_contract_client(terms, Key.generate()))
-                    view = await _read_chain(home, terms, contract)
-                    if kind is None or _model_in(view, kind) in (terms.genesis, _find_intact_model(home.path, kind)[0]):
-                        return view
+                    history = await _read_chain(home, terms, contract)
+                    if kind is None or (_stands_still(settings, history.view) and not _lacks_models(home, history)):
+                        return history
                 own = setup.options
                 options = PeerOptions(learner=None, home=own.home, content=own.content, ipfs=own.ipfs, mdns=own.mdns)
                 errand = MemberSetup(options, setup.manifest, is_errand=True, serves_chain=False)
-                ctx = (await stack.enter_async_context(start_member(home, errand))).context
+                member = await stack.enter_async_context(start_member(home, errand))
+                ctx = member.context
                 assert isinstance(ctx.contract, SwarmContract)
-                view = await _read_chain(home, terms, ctx.contract)
+                assert member.membership is not None
                 scope.deadline += terms.merge_timeout if terms.size >= LARGE_MODEL_BYTES else 0
                 for multiaddrs in (await ctx.contract.addresses()).values():
                     dial_registered_multiaddrs(ctx, multiaddrs)
-                while kind is not None:
-                    ctx.set_view(view := await ctx.contract.state())
-                    with suppress(ContentUnavailable, PeerUnreachable):
-                        await _fetch_and_save(ctx, kind)
+                if kind is not None and not _stands_still(settings, ctx.view):
+                    await pause_training(ctx, member.membership)
+                while True:
+                    history = await _read_chain(home, terms, ctx.contract)
+                    if kind is None or await _fetch_and_save(ctx, history, kind):
                         break
                     await trio.sleep(CHECK_INTERVAL)
+                if kind == "latest":  # The members keep the best model too, so one attempt is enough.
+                    await _fetch_and_save(ctx, history, "best")
     except (ChainUnreachable, WrongChain) as error:
         reason = error.args[0]
-    if view is None:
+    if history is None:
         _log.warning(
             "Could not read the blockchain of the experiment %r. %s Any merges and expulsions that this founder has "
             "not stored stay behind",
             current_experiment(home.path),
             reason,
         )
-    return view
+    return history
 
 
-async def _fetch_and_save(ctx: Context, kind: ModelKind) -> None:
-    digest = _model_in(ctx.view, kind)
+def _stands_still(settings: NodeSettings, view: View) -> bool:
+    """Return whether nobody can merge. The members reach the embedded chain only while the founder serves it."""
+    return bool(settings.chain_port) or view.phase is Phase.STOPPED
+
+
+def _lacks_models(home: Home, history: History) -> bool:
+    roster = FounderRecords(home.path, home.key).roster.current
+    digests = {_choose_model(history, roster, kind).digest for kind in MODEL_KINDS}
+    return any(_find_intact_model(home.path, history.terms, digest) is None for digest in digests)
+
+
+async def _fetch_and_save(ctx: Context, history: History, kind: ModelKind) -> bool:
+    """Return False if no member has provided the model."""
+    ctx.set_view(history.view)
+    digest = _choose_model(history, ctx.site.roster.current, kind).digest
 
     def save() -> None:
-        files = SavedModels(ctx.site.home.path, ctx.manifest.contract, ctx.rule, keeps_fallback=True)
-        files.save(kind, digest, ctx.content.path(digest))
+        if _find_intact_model(ctx.site.home.path, ctx.manifest, digest) is None:
+            files = SavedModels(ctx.site.home.path, ctx.manifest.contract, ctx.rule, keeps_fallback=True)
+            files.save(kind, digest, ctx.content.path(digest))
 
-    if not await ctx.models.has_model(digest):
-        await ctx.fetcher.fetch_file(digest, ctx.config.size)
-    await trio.to_thread.run_sync(save)
+    try:
+        if not await ctx.models.has_model(digest):
+            await ctx.fetcher.fetch_file(digest, ctx.config.size)
+        await trio.to_thread.run_sync(save)
+    except (ContentUnavailable, PeerUnreachable):
+        return False
+    return True
 
 
-async def _read_chain(home: Home, terms: Manifest, contract: SwarmContract) -> View:
+async def _read_chain(home: Home, terms: Manifest, contract: SwarmContract) -> History:
     records = FounderRecords(home.path, home.key)
     records.migrate(terms.contract)
     await keep_expulsions(records, contract, terms, home.path)
-    return await contract.state()
+    return await History.read(home.path, terms, contract)

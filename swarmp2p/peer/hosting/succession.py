@@ -1,5 +1,6 @@
 """The founding of a swarm that takes over from another one of the same founder."""
 
+import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
@@ -24,17 +25,25 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.manifest_schema import hides_only_sums
-from swarmp2p.control.terms.roster_facts import AutomaticRenewal, Origin
+from swarmp2p.control.terms.roster_facts import RETURN, AutomaticRenewal, Completion, HelpingFounder
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import WrongChain
 from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.content.interface import ContentStore
+from swarmp2p.ml.merge.genesis import initial_model_file
+from swarmp2p.ml.merge.rule import Rule
+from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.experiments import Restart, other_experiments, prepare_staging
 from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.handover import HandoverPlan, sign_handover
+from swarmp2p.peer.hosting.model_conversion import convert_like
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
+from swarmp2p.peer.state.model_files import ScratchFiles
+
+_log = logging.getLogger(__name__)
 
 _MAX_DEPLOYMENTS = 3
 """A swarm with rewards deploys its policy and its treasury first."""
@@ -51,6 +60,7 @@ async def deploy_experiment(
     roster = FounderRecords(home.path, home.key).roster.current
     used = {terms.contract for terms in other_experiments(home.path)}
     used |= {contract for move in roster.moves.values() for contract in (move.previous, move.contract)}
+    used |= roster.origins.keys()
     used_names = {contract.hex() for contract in used} | {path.stem for path in home.path.glob(f"{RECORD_FOLDER}/*")}
     if used_names:
         await _skip_used_addresses(draft, home.key, used_names)
@@ -103,7 +113,7 @@ def count_last_trainers(view: View, revoked: Collection[Address]) -> int:
 
 
 async def hand_over(
-    ctx: Context, records: FounderRecords, name: str, terms: Manifest, model: Path, origin: Origin
+    ctx: Context, records: FounderRecords, name: str, terms: Manifest, model: Path, plan: HandoverPlan
 ) -> NoReturn:
     """Found a swarm on a running founder's chain, order the members to follow, and raise `Restart`.
 
@@ -115,7 +125,7 @@ async def hand_over(
         name: The experiment that the swarm becomes.
         terms: Its settings. Their contract, chain and initial model are replaced.
         model: Its initial model, including any state of the merge rule.
-        origin: The source of that model. Its `contract` is replaced.
+        plan: What else it inherits.
     """
     home = ctx.site.home
     assert isinstance(ctx.contract, SwarmContract)
@@ -128,8 +138,17 @@ async def hand_over(
     draft = replace(terms, agreement=(), rpc=own.rpc, bootstrap=own.bootstrap, settings=own.settings)
 
     def write(founded: Founded) -> None:
-        records.sign(replace(origin, contract=founded.manifest.contract))
-        for previous in {own.contract, origin.source}:
+        successor = founded.manifest.contract
+        sign_handover(records, plan, founded.manifest)
+        if (order := records.roster.current.open_order(own.contract)) is not None and order.action == RETURN:
+            records.sign(Completion(str(order.id), took_effect=True))
+        if plan.origin.start_from:  # It replaces the present swarm as the first part of its experiment.
+            roster = records.roster.current
+            if (stated := roster.stated_settings(own.contract)) is not None:
+                records.sign(replace(stated, contract=successor))
+            if roster.has_helping_founder(own.contract):
+                records.sign(HelpingFounder(successor))
+        for previous in {own.contract, plan.source.contract}:
             records.record_move(previous, founded.manifest, name, is_ordered=True)
 
     founded = await deploy_experiment(home, draft.with_contract(0, b""), initial, ctx.content, write)
@@ -138,6 +157,35 @@ async def hand_over(
     write_file_readable_by_others(folder / MANIFEST_FILE, render(founded))
     await ctx.hooks.prepare_to_restart()
     raise Restart(name)
+
+
+def store_best_model(
+    plan: HandoverPlan, best: Path | None, initial: Path, rule: Rule, store: ContentStore
+) -> HandoverPlan:
+    """Store the best model as a successor needs it, and return the plan with its digest. This call blocks.
+
+    Args:
+        plan: What the successor inherits.
+        best: The founder's copy of the best model, if it has one.
+        initial: The successor's initial model.
+        rule: Its merge rule.
+        store: The founder's content store.
+    """
+    earlier_best = plan.earlier.best
+    if earlier_best is None or earlier_best.digest == plan.initial.digest:
+        return plan
+    with initial_model_file(rule, initial) as genesis:
+        if best is not None:
+            with ScratchFiles(store.scratch) as scratch:
+                return plan.with_best(store.put(convert_like(best, scratch.new_path(), genesis)).digest)
+        if read_schema(genesis).digest == plan.source.schema:  # The members have it.
+            return plan
+    _log.warning(
+        "The founder lacks the best model, of round %d, and cannot convert it for the new experiment. The best model is "
+        "chosen again",
+        earlier_best.number,
+    )
+    return plan.with_best(None)
 
 
 async def keep_expulsions(records: FounderRecords, contract: SwarmContract, terms: Manifest, home: Path) -> None:

@@ -13,6 +13,7 @@ from swarmp2p.control.admin.founding import complete_draft_manifest, normalize_d
 from swarmp2p.control.terms.draft import APP_DEFAULTS, Draft, Layer
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
+from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import Origin
 from swarmp2p.control.terms.timeouts import derive_timeouts
 from swarmp2p.core.config import SWARM_FACTS, UNLIMITED_ROUNDS
@@ -23,6 +24,7 @@ from swarmp2p.ml.merge.codec_choice import codec_of_rule
 from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.hosting.keywords import DraftWithDefaults
+from swarmp2p.peer.hosting.stated_settings import inherit_settings
 
 _log = logging.getLogger(__name__)
 
@@ -39,12 +41,13 @@ class SwarmDraft:
 
     Attributes:
         draft: The layers of its settings.
+        method_file: With `start_from`, the model file that chooses the training method for a founder without a learner.
 
     Raises:
         ConfigError: If an argument is invalid, or the draft cannot be read.
     """
 
-    def __init__(self, arguments: Mapping[str, Any]) -> None:
+    def __init__(self, arguments: Mapping[str, Any], *, has_learner: bool = False) -> None:
         source = DraftWithDefaults.of(arguments.get("draft"))
         draft = Draft.read(source.draft).with_defaults(APP_DEFAULTS).with_defaults(source.defaults, Layer.ADAPTER)
         if draft.file is None:  # A file without this key must keep creating a swarm that members on 0.2.0 can join.
@@ -53,9 +56,13 @@ class SwarmDraft:
         if not isinstance(given.get("sync_interval"), Integral):  # A schedule applies only to the founder's training.
             given.pop("sync_interval", None)
         self.draft = draft.with_arguments(given).with_peer_settings(given.get("settings"), SWARM_FACTS)
+        self.method_file: Path | None = None
         if given.get("start_from") is not None:
-            if self.draft.layer_of("initial_model") is Layer.ARGUMENTS:
+            is_argument = self.draft.layer_of("initial_model") is Layer.ARGUMENTS
+            if is_argument and has_learner:
                 raise ConfigError("`start_from` and `initial_model` both name the initial model.", "Omit one of them.")
+            if (file := self.draft.initial_model) is not None and (is_argument or file.exists()):
+                self.method_file = file
             self.draft = self.draft.without("initial_model").with_defaults(
                 {"initial_model": APP_DEFAULTS["initial_model"]}
             )
@@ -66,32 +73,27 @@ class SwarmDraft:
                 "Remove `founders` from the [members] section.",
             )
 
-    def build(
-        self,
-        founder: Address,
-        stored: Manifest | None = None,
-        earlier: Manifest | None = None,
-        source: Manifest | None = None,
-    ) -> Manifest:
+    def inherit_from(self, source: Manifest, roster: Roster) -> None:
+        """Add the chosen terms of the experiment from which a new swarm starts."""
+        self.draft = inherit_settings(self.draft, source, roster)
+
+    def build(self, founder: Address, stored: Manifest | None = None, earlier: Manifest | None = None) -> Manifest:
         """Return the validated draft.
 
         Args:
             founder: The founder's address.
             stored: The swarm that is being resumed, which supplies the settings that the caller has left out.
             earlier: Another experiment of the same home, whose local settings a new swarm inherits.
-            source: The experiment from which a new swarm starts, which supplies the terms that the caller has left out.
         """
         draft = self.draft.with_defaults({"members": {"founders": [f"0x{founder.hex()}"]}})
         if inherited := stored or earlier:
             draft = draft.with_stored(inherited, "local.*")
-        if source is not None:
-            draft = _inherit_terms(draft, source)
         if stored is None and draft.value("members") is None:
             raise ConfigError(
                 "A new swarm needs `members`, the number of training members for which the first round waits.",
                 "Pass it, and count the founder if it trains, as in members=3.",
             )
-        manifest = draft.build() if stored is None else _build_resumed(draft, stored)
+        manifest = _build_new(draft) if stored is None else _build_resumed(draft, stored)
         if manifest.program_folder is not None or manifest.min_stake:
             raise ConfigError(
                 f"{draft.source} names a training script or a stake, but members with their own learner accept neither.",
@@ -144,7 +146,7 @@ class SwarmDraft:
             if section == "rewards" and not (wanted.rewards and stored.rewards):
                 yield f"{setting.label} is set, but the swarm has no rewards"
             elif key.signed and (new := key.value_in(wanted)) != (old := key.value_in(stored)):
-                yield f"{setting.label} is {new}, but the swarm has {old}"
+                yield f"{setting.label} is {_describe_value(new)}, but the swarm has {_describe_value(old)}"
 
     def warn_of_late_facts(self, stored: Manifest) -> None:
         """Warn if a fact about the whole swarm has been raised since the founding, because members do not receive that."""
@@ -159,23 +161,20 @@ class SwarmDraft:
                 )
 
 
-def _inherit_terms(draft: Draft, source: Manifest) -> Draft:
-    """Add another swarm's terms, except those that follow from a value which the caller has changed."""
-    patterns = ["name", "public", "members", "rounds.*", "timing.*", "metric.*", "merge.*", "privacy.*", "colluders"]
-    if not draft.states("purpose_file"):
-        patterns.append("purpose")
-    inherited = Draft().with_stored(source, *patterns)
-    if draft.states("members") and draft.value("members") < max(source.min_updates, source.q):
-        inherited = inherited.without("colluders", "min_updates")
-    if draft.states("metric") and draft.value("metric") != source.metric.name:
-        inherited = inherited.without("maximize", "target")
-    if draft.states("timing.*", "rule"):
-        inherited = inherited.without("grace", "timing.collect_timeout", "timing.merge_timeout", "timing.offline_grace")
-    if draft.states("rule", "colluders"):
-        inherited = inherited.without("min_updates")
-    if not draft.states("codec", "rule"):
-        draft = draft.without("codec")
-    return draft.with_stored(source, *map(str, inherited.settings))
+def _build_new(draft: Draft) -> Manifest:
+    try:
+        return draft.build()
+    except ConfigError as error:
+        inherited = [name for name in ("colluders", "min_updates", "codec") if draft.layer_of(name) is Layer.STORED]
+        if not inherited:
+            raise
+        values = ", ".join(f"{name}={draft.value(name)!r}" for name in inherited)
+        note = f"The experiment to start from has passed on {values}. To change that, pass another value."
+        raise ConfigError(error.args[0], f"{error.hint} {note}") from None
+
+
+def _describe_value(value: object) -> str:
+    return "None (no limit)" if value == UNLIMITED_ROUNDS else str(value)
 
 
 def _build_resumed(draft: Draft, stored: Manifest) -> Manifest:

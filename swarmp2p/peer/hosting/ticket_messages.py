@@ -92,6 +92,8 @@ class HistoryResponse:
 
     file: str
     is_outdated: bool
+    is_recovering: bool = False
+    """Whether a recovery has been ordered, so that nobody needs to act."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,6 +238,7 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "roster_digest": _matching("[0-9a-f]{64}"),
     "has_late_verdict": _of_type(bool),
     "wants_history": _of_type(bool),
+    "is_recovering": _of_type(bool),
     "is_outdated": _of_type(bool),
     "data": _of_type(str),
     "standing": _TEXT,

@@ -232,7 +232,8 @@ class NestedPeer(SwarmPeer):
             )
         is_judged = is_best_judged(final_state, self._inner_member.outer.contracts)
         reason = final_state.stop_reason.name.lower()
-        return Result(reason, self.head, self.best, final_state.merged_rounds, is_best_judged=is_judged)
+        rounds = final_state.merged_rounds
+        return Result(reason, self.head, self.best, rounds, is_best_judged=is_judged, total_rounds=rounds)
 
 
 class _OuterModels(MergedModels):

@@ -36,11 +36,13 @@ class ScoreExchange:
         self._last_sent: ScoreComparison | None = None
         self._resent_at = -math.inf
         self._has_warned = False
-        # A custom control layer need not say how its swarm was founded.
-        was_founded_strict = getattr(context.contract, "has_strict_votes", False)
         self._rule = VotingRule(
-            context.config.f, was_founded_strict or not context.rule.OF_THE_MEAN, context.manifest.only_votes
+            context.config.f, context.was_founded_strict or not context.rule.OF_THE_MEAN, context.manifest.only_votes
         )
+        self._answered_at: dict[Address, float] = {}
+        earlier = context.experiment.earlier
+        context.store.is_new_to_vote = context.view.merged_rounds > 0 or earlier.initial is not None
+        context.store.votes_on_initial_model = earlier.needs_vote
 
     async def run(self) -> None:
         """Receive the other members' comparisons until cancelled."""
@@ -54,9 +56,24 @@ class ScoreExchange:
         return self._ctx.view.member(author) is not None and is_current_comparison(self._ctx.view, comparison)
 
     def _on_comparison(self, author: Address, data: bytes) -> None:
-        if author != self._ctx.store.me:
-            self._record(author, self._rule.limit(decode_score_comparison(data)))
-            self._ctx.notify_change()
+        store = self._ctx.store
+        if author == store.me:
+            return
+        comparison = self._rule.limit(decode_score_comparison(data))
+        is_repeated = store.comparisons.get(author) == comparison
+        self._record(author, comparison)
+        if is_repeated:
+            self._answer(author, comparison)
+        self._ctx.notify_change()
+
+    def _answer(self, member: Address, repeated: ScoreComparison) -> None:
+        """Send this member's comparison again to one that is waiting, and may have restarted since it got it."""
+        own = self._last_sent
+        now = self._ctx.monotonic_time()
+        is_due = now >= self._answered_at.get(member, -math.inf) + timeouts.adapt(2 * RESEND_INTERVAL)
+        if own is not None and own.round == repeated.round and is_due:  # The pause also ends an exchange of answers.
+            self._answered_at[member] = now
+            self._delivery.send_direct(SCORES_TOPIC, encode_score_comparison(own), [member])
 
     def share(self, gain: float | None, loss: float, *, is_record: bool) -> None:
         """Record this member's `gain` of the head over the best model, and send it if the others need it."""
@@ -90,6 +107,14 @@ class ScoreExchange:
         if now >= max(self._resent_at, pending.held_since[WaitReason.SCORES]) + timeouts.adapt(RESEND_INTERVAL):
             self._resent_at = now
             self._send()
+            self._ask_again([member.address for member in pending.hold.members])
+
+    def _ask_again(self, members: list[Address]) -> None:
+        """Repeat this member's comparison to those from which it has had none since its start, so that they answer."""
+        store = self._ctx.store
+        unheard = [member for member in members if member not in store.comparisons]
+        if unheard and (own := store.comparisons.get(store.me)) is not None:
+            self._delivery.send_direct(SCORES_TOPIC, encode_score_comparison(own), unheard)
 
     def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
         """Return the `flags` of this member's report with its vote, from the comparisons that have arrived."""

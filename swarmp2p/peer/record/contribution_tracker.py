@@ -2,18 +2,15 @@
 
 import logging
 from collections.abc import Sequence
-from copy import deepcopy
 
 import trio
 
-from swarmp2p.control.audit.record_tally import RecordTally
 from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.contract_events import SwarmContractEvent
-from swarmp2p.core.contributions import Contribution, describe_shortfall
-from swarmp2p.core.merge_tally import MergeTally, tally_events
+from swarmp2p.core.contributions import Contribution, Invitee, describe_shortfall
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.role_file import KnownRoles
+from swarmp2p.peer.record.merge_counter import MergeCounter
 
 _log = logging.getLogger(__name__)
 
@@ -24,23 +21,23 @@ class ContributionTracker:
     def __init__(self, context: Context, roles: KnownRoles) -> None:
         self._ctx = context
         self._roles = roles
-        self._record = RecordTally(context.site.home.path, context.manifest, saves=True)
+        self._counter = MergeCounter(context.site.home.path, context.manifest, context.contract, saves=True)
         self._lock = trio.Lock()
-        self._counted_events = 0
+        self._has_asked_for_votes = False
         self._completed_round = 0
         self._head_round_at_start = context.view.head_round
         self._has_checked_invitees = False
         self._logged: set[tuple[str, str]] = set()
-        self.tally: MergeTally | None = None
-        """The latest count. It is replaced and never changed, because other threads read it."""
 
     def list_contributions(self) -> tuple[Contribution, ...]:
         """Return the contributions to the head, or none if they are unknown. Any thread may call this."""
+        return self._list(self._ctx.hooks.invitees())
+
+    def _list(self, invitees: Sequence[Invitee], view: View | None = None) -> tuple[Contribution, ...]:
         ctx = self._ctx
-        tally = self.tally
-        if tally is None or tally.head_round != ctx.view.head_round:
-            return ()
-        return self._roles.list_contributions(tally, ctx.manifest, ctx.hooks.member_names(), ctx.hooks.invitees())
+        summary = ctx.experiment.summarize(view or ctx.contract_view)
+        tally = summary.count_contributions(summary.latest)
+        return self._roles.list_contributions(tally, ctx.manifest, ctx.hooks.member_names(), invitees)
 
     async def run(self) -> None:
         """Count each new merge, until cancelled."""
@@ -61,34 +58,34 @@ class ContributionTracker:
             await self._count(view, asks_chain=True)
             self._completed_round = view.round
 
+    async def count_votes_on_initial_model(self) -> None:
+        """Find out which earlier model is the best, if the first round has decided that. Only the first call waits."""
+        ctx = self._ctx
+        if ctx.experiment.earlier.needs_vote and not self._has_asked_for_votes:
+            await self._count(ctx.view, asks_chain=True)
+            self._has_asked_for_votes = True
+
     async def _count(self, view: View, *, asks_chain: bool) -> None:
-        contract = self._ctx.contract
+        ctx = self._ctx
         async with self._lock:
             if view.round <= self._completed_round:  # The record lags behind the complete count.
                 return
-            if isinstance(contract, SwarmContract):
-                self.tally = await self._record.read(view, contract.rpc if asks_chain else None)
-            elif hasattr(contract, "history"):  # A custom control layer has no record, and need not have this method.
-                self._count_history(*await contract.history())
-            self._log_shortfalls()
+            earlier = ctx.experiment.earlier
+            ctx.experiment.record_tally(await self._counter.count(view, asks_chain=asks_chain))
+            if ctx.experiment.earlier is not earlier:  # The vote may have changed the best model.
+                ctx.set_view(ctx.contract_view)
+            self._log_shortfalls(view)
 
-    def _count_history(self, view: View, events: Sequence[SwarmContractEvent]) -> None:
-        tally = deepcopy(self.tally) or MergeTally()
-        tally.add(events[self._counted_events :])
-        tally.return_to(view.head_round)
-        self._counted_events = len(events)
-        self.tally = tally_events(events, view.head_round) if tally.is_stale else tally
-
-    def _log_shortfalls(self) -> None:
+    def _log_shortfalls(self, view: View) -> None:
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
-        self._log_absent_sites()
-        for each in self._roles.list_contributions(self.tally, ctx.manifest, ctx.hooks.member_names(), ()):
+        self._log_absent_sites(view)
+        for each in self._list((), view):
             if each.role == "absent":
                 continue
             if not each.describe_role() or (each.address, each.role) in self._logged:
                 continue
-            if each.role == "finished" and self.tally and self.tally.head_round <= self._head_round_at_start:
+            if each.role == "finished" and view.head_round <= self._head_round_at_start:
                 continue  # The swarm may have been reopened, so that the member trains again.
             self._logged.add((each.address, each.role))
             is_own = me is not None and each.address == f"0x{me.owner.hex()}"
@@ -107,14 +104,13 @@ class ContributionTracker:
             else:
                 _log.info("%s", each)
 
-    def _log_absent_sites(self) -> None:
+    def _log_absent_sites(self, view: View) -> None:
         """Warn of the sites that never joined. No later merge can add one, so the tickets are read only once."""
         ctx = self._ctx
-        if self._has_checked_invitees or self.tally is None or not self.tally.merges:
+        tally = ctx.experiment.tally
+        if self._has_checked_invitees or tally is None or not tally.merges:
             return
         self._has_checked_invitees = True
-        for each in self._roles.list_contributions(
-            self.tally, ctx.manifest, ctx.hooks.member_names(), ctx.hooks.invitees()
-        ):
+        for each in self._list(ctx.hooks.invitees(), view):
             if each.role == "absent" and (warning := describe_shortfall(each)):
                 _log.warning("%s", warning)

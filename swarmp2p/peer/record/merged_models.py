@@ -82,6 +82,15 @@ class MergedModels:
             return False
         return model.digest != self._ctx.view.head or model.digest in self._ctx.store.held
 
+    def _number(self, model: ModelVersion) -> int:
+        """Return the `round` that applications get for a model. It counts from the start of the experiment."""
+        experiment = self._ctx.experiment
+        if not model.round:
+            for earlier in (experiment.earlier.best, experiment.earlier.initial):
+                if earlier is not None and earlier.digest == model.digest:
+                    return earlier.round
+        return experiment.origin.earlier_rounds + model.round
+
     def next_change_event(self) -> trio.Event:
         return self._ctx.next_change_event()
 
@@ -110,14 +119,14 @@ class MergedModels:
         if (warning := self.explain_worse_model(model.digest)) and warning != self._last_warning:
             self._last_warning = warning
             _log.warning("%s", warning)
-        return BestModel(self.cid(model), self._ctx.experiment.origin.earlier_rounds + model.round, destination)
+        return BestModel(self.cid(model), self._number(model), destination)
 
     def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:
         """Read a stored model into memory. This call blocks."""
         if framework is None and isinstance(form := self._ctx.site.learner.weights_form, str):
             framework = form
         weights = read_model(self._ctx.content.path(model.digest), self._rule, framework)
-        return MergedModel(self.cid(model), self._ctx.experiment.origin.earlier_rounds + model.round, weights)
+        return MergedModel(self.cid(model), self._number(model), weights)
 
     # For `load_weights`
 
@@ -145,7 +154,7 @@ class MergedModels:
         best = self.current("best")
         if (
             self._is_saving
-            and best.round
+            and self.is_trained(best)
             and best != self._saved.get("best")
             and self.has_arrived(self.current("latest"))
         ):

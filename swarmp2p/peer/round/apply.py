@@ -19,6 +19,7 @@ from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Apply, TrainOn
 from swarmp2p.core.errors import QuotaExceeded, SwarmError
+from swarmp2p.core.handover import has_own_best
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest, Phase, ValidationReportFlag
@@ -150,7 +151,8 @@ class ModelLoader:
     head).
 
     `applied` is called for each global model that has been loaded. `step_ahead_residual` returns the compression
-    residual of which a share is added to the model before training continues, if any.
+    residual of which a share is added to the model before training continues, if any. `settle_best` is awaited before a
+    merged model is compared with the best one.
     """
 
     def __init__(
@@ -160,13 +162,15 @@ class ModelLoader:
         overlap_trainer: DuringMergeTrainer,
         scores: ScoreExchange,
         applied: GlobalModelLoadedCallback,
-        step_ahead_residual: Callable[[], Awaitable[Path | None]] | None = None,
+        step_ahead_residual: Callable[[], Awaitable[Path | None]],
+        settle_best: Callable[[], Awaitable[None]],
     ) -> None:
         self._ctx = context
         self._overlap_trainer = overlap_trainer
         self._scores = scores
         self._applied = applied
         self._step_ahead_residual = step_ahead_residual
+        self._settle_best = settle_best
         self._apply_rule = parse_model_adoption_rule(context.manifest.apply)
         self._metric: float | None = None
         """This member's validation metric for the loaded model."""
@@ -184,7 +188,10 @@ class ModelLoader:
         """
         ctx, store = self._ctx, self._ctx.store
         await self._line.follow()
+        is_validated = action.round > 0 or self._votes_on_initial_model()
         if store.loaded != action.digest:
+            if action.round > 0:
+                await self._settle_best()
             await self._fetch_best(action.digest)
             ctx.report_step("apply", action.round)
             # A model can be loaded before the contract accepts it, or be outdated by the time that it is loaded.
@@ -192,34 +199,42 @@ class ModelLoader:
             if action.digest != ctx.view.head and action.round != ctx.view.head_round:
                 merges += 1 if action.round > ctx.view.head_round else -1
             ctx.site.learner.state.on_model_chosen(action.digest, merges)
-            validate = action.round > 0 and action.digest != store.applied
+            validate = is_validated and action.digest != store.applied
             peer_action_outcomes.record_model_loading_started(ctx.store)  # This change does not require a new decision.
             self._metric = await self._load(action.digest, validate=validate) if ctx.site.trains else None
         while action.digest == ctx.view.head and ctx.is_waiting_for_record:
             await ctx.wait_for_change()
         if action.digest == ctx.view.head and action.digest != store.applied:
-            needs_report = action.round > 0 and (store.report is None or store.report.head != action.digest)
+            needs_report = is_validated and not self._has_final_report(action.digest)
             report = await self._make_report(action.digest, self._metric) if needs_report else None
             ctx.record_outcome(peer_action_outcomes.record_global_model_applied, ctx.store, action.digest, report)
             ctx.emit("applied", action.round, metric=self._metric)
             self._applied(action.round, action.digest, self._metric)
         ctx.record_outcome(peer_action_outcomes.record_model_loaded, ctx.store, action.digest)
 
+    def _votes_on_initial_model(self) -> bool:
+        ctx = self._ctx
+        return ctx.store.votes_on_initial_model and not ctx.view.merged_rounds and self._can_compare_models()
+
+    def _can_compare_models(self) -> bool:
+        ctx = self._ctx
+        learner = ctx.site.learner.capabilities
+        return ctx.site.trains and not (ctx.is_nested or learner.has_stateful_evaluation or learner.manages_rounds)
+
+    def _has_final_report(self, model: Digest) -> bool:
+        """Return whether an earlier run has reported on `model`. While the vote is open, its comparison is made again."""
+        report = self._ctx.store.report
+        if report is None or report.head != model:
+            return False
+        return not self._can_compare_models() or self._ctx.summarize().is_latest_judged
+
     def _best_to_compare(self, model: Digest) -> Digest | None:
         """Return the swarm's best model, if a vote on `model` is due and the learner could score both."""
         ctx = self._ctx
         view = ctx.view
-        has_voted = ctx.store.report is not None and ctx.store.report.head == model
-        learner = ctx.site.learner.capabilities
-        if (
-            has_voted
-            or ctx.is_nested
-            or not ctx.site.trains
-            or learner.has_stateful_evaluation
-            or learner.manages_rounds
-        ):
+        if self._has_final_report(model) or not self._can_compare_models() or view.best == model:
             return None
-        return view.best if view.judged_round and view.best_round and view.best != model else None
+        return view.best if has_own_best(view) or ctx.experiment.earlier.best is not None else None
 
     async def _fetch_best(self, model: Digest) -> None:
         """Try once to download a best model that was merged while this member was away."""
@@ -236,10 +251,13 @@ class ModelLoader:
         ctx = self._ctx
         schema = await ctx.models.weights_schema()
         carried = self._line.state.carried
-        keeps_trained = self._is_over() and await carried.needs_trained_weights(digest)
-        kept = None if self._is_over() else carried.find_trained_weights(digest)
+        kept = None
+        if self._is_over():
+            await carried.flush()
+        else:
+            kept = await carried.find_trained_weights(digest)
         extrapolation = await self._extrapolation_steps(digest, kept)
-        residual = await self._step_ahead_residual() if self._step_ahead_residual and not self._is_over() else None
+        residual = None if self._is_over() else await self._step_ahead_residual()
         mixes_own = ctx.site.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)
         self._merge_count += ctx.site.learner.state.has_trained_weights and validate
         saves_local_model = ctx.site.learner.state.has_trained_weights and ctx.site.disclosure.evaluates_last_update
@@ -263,8 +281,6 @@ class ModelLoader:
                     mixes.append((self._apply_rule.mix, None))
                 elif kept is not None and mixes_local_weights_into_merged(self._apply_rule):
                     mixes.append((self._apply_rule.mix, kept))
-                if keeps_trained:
-                    carried.keep_trained_weights(learner, digest, schema)
                 ctx.site.learner.state.on_residual_share_gone()
                 if residual is not None and is_usable_residual(residual, schema) and not has_finished_training(learner):
                     ctx.site.learner.state.on_stepped_ahead()
@@ -306,7 +322,7 @@ class ModelLoader:
         """Return the steps that add momentum to a model and correct drift, if the swarm has them and training continues.
 
         A member that has just joined does without the predecessors that it lacks. `kept` has the weights that it
-        trained for this model, if the swarm has stopped and continued since.
+        trained for this model, which outlast a restart and a handover.
         """
         ctx = self._ctx
         rule = await ctx.apply_rule()
@@ -426,10 +442,11 @@ class ModelLoader:
 
         The comparison is shared with the other members, and the report is recorded in the peer's on-disk journal.
         """
-        if metric is None:
-            return ModelValidationReport(head, 0, ValidationReportFlag(0))
         ctx = self._ctx
         view = ctx.view
+        stored = ctx.store.report if ctx.store.report is not None and ctx.store.report.head == head else None
+        if metric is None:
+            return stored or ModelValidationReport(head, 0, ValidationReportFlag(0))
         if ctx.site.learner.capabilities.manages_rounds:  # Such a learner selects its own model.
             improved = True
         else:
@@ -437,6 +454,8 @@ class ModelLoader:
             suspects = ctx.oversized_updates.senders(view.head_round)
             line.monitor.add(view.head_round, metric, view.best_round, line.best_score.of(view.best), suspects)
             finding = line.best_score.record(head, metric, view.best)
+            if stored is not None and finding.gain is None:  # The earlier run knew more.
+                return stored
             improved = finding.is_better
             self._scores.share(finding.gain, finding.loss, is_record=finding.is_record)
             comparison = line.best_score.compare(head, view.best, is_final=self._may_be_last(head))

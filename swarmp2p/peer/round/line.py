@@ -104,7 +104,8 @@ class ModelLine:
         if last is None:
             return not ctx.site.learner.has_earlier_training
         if last.salt != view.salt.hex():
-            if last.head != ctx.config.genesis.hex():
+            # A member may follow a handover before it has loaded the last model.
+            if last.head not in (model.hex() for model in (ctx.config.genesis, *ctx.experiment.models_before_genesis)):
                 return False
             last = LinePosition(view.salt.hex(), last.head)
         if last.has_moved_back(view):

@@ -175,6 +175,7 @@ class LocalUpdateTrainer:
             recent_heads=await self._recent_heads(),
             is_speculative=base != ctx.view.head,
             overlaps=self._overlap_trainer.decide_overlap(),
+            keeps_weights=await self._line.state.carried.needs_trained_weights(),
         )
         me = ctx.view.member(ctx.store.me)
         max_weight = ctx.store.weight if me is None else me.max_weight

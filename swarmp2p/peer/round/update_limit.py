@@ -58,8 +58,10 @@ class UpdateSizeCheck:
         except (SwarmError, OSError) as error:  # The model has been superseded, or is being fetched again.
             _log.debug("Cannot measure the update for round %d: %s", self._round, error)
             return
+        earlier_merges = ctx.experiment.earlier.merges
+        is_untrained = self._base == ctx.config.genesis and not earlier_merges
         oversized = self._guard.review(
-            weights, base, is_initial_model=self._base == ctx.config.genesis, base_round=self._base_round
+            weights, base, is_initial_model=is_untrained, base_round=earlier_merges + self._base_round
         )
         if oversized is not None:
             self._scale = oversized.scale

@@ -67,6 +67,8 @@ class UpdateWriter:
     """Whether `base` has yet to become the head."""
     overlaps: bool
     """Whether training continues during the merge, which needs the update's weights in a file."""
+    keeps_weights: bool
+    """Whether the next round needs the update's weights, even after a restart."""
 
     def write(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> UnpublishedUpdateFile | IO[bytes]:
         """Return the update's file, or an open file of the weights if they have yet to be masked."""
@@ -101,6 +103,9 @@ class UpdateWriter:
             hashed = validate_and_hash_file(path, self.schema, max_abs) if is_published else None
             self.ctx.site.learner.state.on_residual_share_gone()
         self.overlap_trainer.set_update_weights(path if self.overlaps and not self.size_check.is_limited else None)
+        if self.keeps_weights:
+            is_usable = self.has_trained and not self.size_check.is_limited
+            self.line.state.carried.keep_trained_weights(self.base, path if is_usable else None)
         is_local_model = self.has_trained and not self.is_speculative and isinstance(source, StreamingLearner)
         self.ctx.site.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(path))
         return UnpublishedUpdateFile(path, hashed)
@@ -135,7 +140,7 @@ class UpdateWriter:
         self, source: Weights | StreamingLearner, scratch: ScratchFiles
     ) -> Path | InMemoryWeightsReader:
         """Review the weights and return them. They get a file of their own only if one is needed."""
-        if isinstance(source, Path | StreamingLearner) or self.overlaps:
+        if isinstance(source, Path | StreamingLearner) or self.overlaps or self.keeps_weights:
             return self._write_plain(source, scratch).path
         weights = InMemoryWeightsReader(source, self.schema, self.ctx.manifest.max_abs)
         self.overlap_trainer.set_update_weights(None)

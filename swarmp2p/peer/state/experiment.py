@@ -1,7 +1,13 @@
 """The state that lives as long as a training, which may continue in several contracts."""
 
+from dataclasses import replace
+
 from swarmp2p.control.terms.roster_facts import Origin
-from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.config import UNLIMITED_ROUNDS, Config
+from swarmp2p.core.handover import EarlierTraining
+from swarmp2p.core.merge_tally import MergeTally
+from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.peer.files.roster_file import RosterFile
 
@@ -9,9 +15,13 @@ from swarmp2p.peer.files.roster_file import RosterFile
 class Experiment:
     """The place of one contract in its training, and how far this site has agreed to train."""
 
-    def __init__(self, roster: RosterFile, contract: Address) -> None:
+    def __init__(self, roster: RosterFile, contract: Address, config: Config) -> None:
         self._roster = roster
         self._contract = contract
+        self._config = config
+        self._earlier = roster.current.earlier_training(contract, config.genesis)
+        self.tally: MergeTally | None = None
+        """The latest count of this contract's merges. It is replaced and never changed, because other threads read it."""
         self.approved_rounds: int | None = None
         """The number of merged rounds that this site has approved, or None if it leaves that to the others."""
         self.refused_rounds: int | None = None
@@ -22,8 +32,27 @@ class Experiment:
         return self._roster.current.origin_of(self._contract)
 
     @property
+    def earlier(self) -> EarlierTraining:
+        """What this contract has inherited. The founder signs that before it invites anybody."""
+        return self._earlier
+
+    def record_tally(self, tally: MergeTally | None) -> None:
+        """Store a new count of this contract's merges, and with it the members' vote on the initial model."""
+        self.tally = tally
+        self._earlier = self._earlier.after_vote(tally, self._config)
+
+    def summarize(self, view: View) -> TrainingSummary:
+        earlier = replace(self._earlier, revoked=self._roster.current.revoked)
+        return TrainingSummary(view, self._config, earlier, self.tally)
+
+    @property
+    def paused_until(self) -> int:
+        """The Unix time until which the founder has paused this contract for a handover."""
+        return self._roster.current.pauses.get(self._contract, 0)
+
+    @property
     def models_before_genesis(self) -> list[Digest]:
-        """The last models of the experiment's previous part, newest first. No merge may depend on them."""
+        """The models before the initial one, newest first. No merge may depend on them."""
         return [*map(bytes.fromhex, self.origin.ancestors.split())]
 
     def total_merges(self, merges: int) -> int:

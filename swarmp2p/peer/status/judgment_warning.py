@@ -2,7 +2,6 @@
 
 import logging
 
-from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
 
@@ -30,19 +29,20 @@ class JudgmentMonitor:
             if are_reports_closed and view.head_round not in unjudged:
                 unjudged = [*unjudged[-MAX_UNJUDGED_MODELS:], view.head_round]
                 unjudged = [each for each in unjudged if view.judged_round < each <= view.head_round]
-                tolerated = MAX_UNJUDGED_MODELS if is_best_judged(view, ctx.config.contracts) else 0
+                summary = ctx.summarize()
+                tolerated = MAX_UNJUDGED_MODELS if summary.is_best_judged else 0
                 if len(unjudged) > tolerated:
                     effect = "the best model stays as it is" if tolerated else "the latest model stands in for the best"
                     self._warn(
-                        f"Too few members validated the model of round {view.head_round}. As long as that is so, "
-                        f"{effect}, and `patience` and `target` have no effect. At least half of the members, and at "
-                        "least two, must by default return the metric from `evaluate`."
+                        f"Too few members validated the model of round {summary.latest.round or summary.rounds}. As long "
+                        f"as that is so, {effect}, and `patience` and `target` have no effect. At least half of the "
+                        "members, and at least two, must by default return the metric from `evaluate`."
                     )
             await ctx.wait_for_new_view()
 
     def check_final_model(self) -> None:
         """Warn if the swarm has ended without judging its last model."""
-        if explanation := explain_missing_judgment(self._ctx.view, self._ctx.config.contracts):
+        if explanation := self._ctx.summarize().explain_missing_judgment():
             self._warn(explanation)
 
     def _warn(self, text: str) -> None:

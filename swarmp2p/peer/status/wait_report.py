@@ -15,6 +15,7 @@ _PHRASES: Mapping[WaitReason, str] = {
     WaitReason.JOINING: "{count} of {promised} members to join",
     WaitReason.PROMISED_MEMBERS: "{names}",
     WaitReason.PAUSE: "the end of the pause between rounds",
+    WaitReason.HANDOVER: "the founder to hand the training over to its next contract",
     WaitReason.MODEL: "this member's download of the latest model",
     WaitReason.WORK: "{names}",
     WaitReason.UPDATES: "{listed} of {count} members: {names}",
@@ -34,6 +35,7 @@ _PHRASES: Mapping[WaitReason, str] = {
 _PHRASES_WITHOUT_NAMES: Mapping[WaitReason, str] = {
     WaitReason.TRAINERS: "the members that are still training",
     WaitReason.SIGNERS: "{count} more member{s} to come online and merge the round",
+    WaitReason.SCORES: "the validation scores of {count} more member{s}",
     WaitReason.MERGE: "the mergers to agree",
     WaitReason.FINAL_MODEL: "any member that still needs the final model",
 }

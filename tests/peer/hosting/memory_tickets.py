@@ -19,7 +19,9 @@ def answer_tickets_in_memory(patch, reaches_founder):
 
     def answer_tickets(context, setup, records, exchange, seats):
         nonlocal server
-        server = MemberTicketServer(context, setup.manifest, records, exchange, seats, setup.report)
+        server = MemberTicketServer(
+            context, setup.manifest, records, exchange, seats, setup.report, recovers=setup.recovers
+        )
         return server
 
     class Client(TicketClient):

@@ -1,0 +1,94 @@
+"""What a contract inherits from the earlier part of its training (docs/reference/protocol.md, section 9).
+
+A training can span several contracts, each of which starts from a model of the one before. A contract knows nothing of
+its predecessors, so the founder signs an `EarlierTraining`, and every member applies it to what the contract says:
+
+* The earlier best model stays the best one until the contract has judged one of its own to be better.
+* The contract never judges its initial model. If its predecessor had not done so either, the members vote on it with
+  their first updates, and count those votes themselves.
+* The contract's merges continue the earlier count, and the earlier contributions.
+"""
+
+from collections.abc import Collection
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+
+from swarmp2p.core.best_model import count_votes
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.config import Config
+from swarmp2p.core.merge_tally import MemberTally, MergeTally
+from swarmp2p.core.types import Address, Digest
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierModel:
+    """A model that was merged before this contract."""
+
+    digest: Digest
+    number: int
+    """Its place among the training's merges, or 0 if that is unknown."""
+    tally: MergeTally = field(default_factory=MergeTally)
+    """The merges that lead to it."""
+    round: int = 0
+    """Its `Round.number` in this contract's experiment, or 0 if it is from an earlier experiment."""
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierTraining:
+    """The training before a contract. The defaults describe a contract that starts from a new model."""
+
+    merges: int = 0
+    initial: EarlierModel | None = None
+    """The contract's initial model."""
+    best: EarlierModel | None = None
+    """The best model so far, if the members have chosen one by this contract's metric."""
+    needs_vote: bool = False
+    """Whether the members have yet to compare `initial` with `best`."""
+    has_strict_votes: bool = False
+    """Whether the training keeps the strict voting rule of release 0.5.0."""
+    revoked: Collection[Address] = ()
+    """The keys that the founder refuses now. No later merge is expected of them."""
+
+    def after_vote(self, tally: MergeTally | None, config: Config) -> "EarlierTraining":
+        """Apply the vote on the initial model, if `tally` reaches the end of the first round."""
+        if not self.needs_vote or tally is None or not (tally.initial_reports or tally.merge_runs):
+            return self
+        verdict = count_votes(
+            tally.initial_reports,
+            tally.initial_improvements,
+            reached=0,
+            colluders=config.min_decision_signatures - 1,
+            contracts=config.contracts,
+        )
+        return replace(self, best=self.initial if verdict.is_best else self.best, needs_vote=False)
+
+    def continue_tally(self, earlier: EarlierModel | None, own: MergeTally) -> MergeTally:
+        """Return the count of the merges that lead to the model `earlier`, followed by the contract's `own` ones."""
+        if earlier is None:
+            return own
+        total = deepcopy(own)
+        total.merges += earlier.tally.merges
+        total.uncounted_merges += earlier.tally.uncounted_merges
+        for owner, before in earlier.tally.members.items():
+            has_left = before.has_left or bytes.fromhex(owner) in self.revoked
+            member = total.members.setdefault(
+                owner, MemberTally(before.key, is_observer=before.is_observer, has_left=has_left)
+            )
+            if not (before.has_left or before.is_observer or member.has_left or member.is_observer):
+                member.possible_merges = own.merges  # It misses the merges before it follows, as if it were off.
+            member.weight = max(member.weight, before.weight)
+            member.merges += before.merges
+            member.possible_merges += before.possible_merges
+            member.weighted_shares += before.weighted_shares
+            member.equal_shares += before.equal_shares
+        return total
+
+
+def has_own_best(view: View) -> bool:
+    """Return whether the contract has judged one of its own merges to be the best."""
+    return view.judged_round > 0 and view.best_round > 0
+
+
+def with_earlier_best(view: View, best: EarlierModel | None) -> View:
+    """Return the contract's state with the training's best model. An earlier one has the round 0, like the initial model."""
+    return view if best is None or has_own_best(view) else replace(view, best=best.digest, best_round=0)

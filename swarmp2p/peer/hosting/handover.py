@@ -1,0 +1,213 @@
+"""The one handover from a contract to its successor, for more rounds, `start_from` and recovery alike.
+
+1. The old contract's training ends. It has stopped, its chain is lost or stands still, or its members are paused.
+2. Its `History` is read, from the chain or from a record.
+3. `plan_handover` decides what the successor inherits, and `sign_handover` publishes that once it is deployed.
+
+The successor's terms are those of the old contract, or with `start_from`, come from `stated_settings`.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Self
+
+from swarmp2p.control.audit.record import Record
+from swarmp2p.control.chain.interface import Control
+from swarmp2p.control.terms.handover_format import encode_handover
+from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.roster import Roster
+from swarmp2p.control.terms.roster_facts import Origin
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.handover import EarlierModel, EarlierTraining
+from swarmp2p.core.merge_tally import MergeTally, tally_events
+from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
+from swarmp2p.core.types import Digest
+from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
+from swarmp2p.peer.files.saved_models import Merge
+from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.record.merge_counter import MergeCounter
+
+ANCESTORS = AdaptiveMomentumRule.heads
+"""The number of models before the initial one that the momentum of any rule or method reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The last known state of a contract.
+
+    Attributes:
+        terms: Its manifest.
+        view: That state.
+        tallies: The merges that lead to the models of some rounds, by round.
+        lineage: The last models that lead to the latest one, and that model itself.
+    """
+
+    terms: Manifest
+    view: View
+    tallies: Mapping[int, MergeTally]
+    lineage: Sequence[Digest]
+
+    @classmethod
+    async def read(cls, home: Path, terms: Manifest, contract: Control) -> Self:
+        view = await contract.state()
+        tallies = {}
+        for round_ in {view.head_round, view.best_round}:
+            tally = await MergeCounter(home, terms, contract).count(replace(view, head_round=round_), asks_chain=True)
+            if tally is not None:
+                tallies[round_] = tally
+        lineage = [view.head]
+        round_ = view.head_round
+        while round_ and len(lineage) <= ANCESTORS:
+            round_ = (await contract.result(round_)).parent_round
+            lineage.insert(0, (await contract.result(round_)).merged if round_ else terms.genesis)
+        return cls(terms, view, tallies, lineage)
+
+    @classmethod
+    def of_record(cls, terms: Manifest, record: Record, start_round: int = 0) -> Self:
+        """Read a record. `start_round` is that of a further model which the successor may start from."""
+        view = record.history.view
+        rounds = {view.head_round, view.best_round, min(start_round, view.head_round)}
+        return cls(terms, view, {each: tally_events(record.history.records, each) for each in rounds}, record.lineage)
+
+    def summarize(self, roster: Roster) -> TrainingSummary:
+        earlier = roster.earlier_training(self.terms.contract, self.terms.genesis)
+        return TrainingSummary(self.view, self.terms.config(), earlier, self.tallies.get(self.view.head_round))
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverPlan:
+    """What a successor inherits from the swarm with the terms `source`.
+
+    Attributes:
+        source: Those terms.
+        origin: The fact that release 0.5.0 understands, still without the successor's contract.
+        earlier: Everything else. Its digests are those in the source.
+    """
+
+    source: Manifest
+    origin: Origin
+    earlier: EarlierTraining
+
+    @property
+    def initial(self) -> EarlierModel:
+        assert self.earlier.initial is not None
+        return self.earlier.initial
+
+    def with_best(self, digest: Digest | None) -> Self:
+        """Return the plan with the digest that the best model has in the successor's format, or without that model."""
+        best = self.earlier.best
+        converted = None if best is None or digest is None else replace(best, digest=digest)
+        return replace(self, earlier=replace(self.earlier, best=converted))
+
+    def for_experiment(self, start_from: str) -> Self:
+        """Return the plan for a new experiment, which counts its `rounds` from zero."""
+        best = self.earlier.best
+        earlier = replace(
+            self.earlier,
+            initial=replace(self.initial, round=0),
+            best=None if best is None else replace(best, round=0),
+            has_strict_votes=False,
+        )
+        origin = replace(self.origin, start_from=start_from, earlier_merges=0, earlier_rounds=0)
+        return replace(self, origin=origin, earlier=earlier)
+
+
+def plan_handover(
+    terms: Manifest, roster: Roster, history: History | None, start: Merge, *, has_strict_votes: bool = False
+) -> HandoverPlan:
+    """Decide what the next part of an experiment inherits.
+
+    Args:
+        terms: The manifest of the swarm that it leaves.
+        roster: The founder's roster.
+        history: What is known of that swarm, if anything. It may end before `start`.
+        start: The model to start from. Its `round` is 0 for a model from before that swarm.
+        has_strict_votes: Whether the experiment began with the strict voting rule of release 0.5.0.
+    """
+    origin = roster.origin_of(terms.contract)
+    before = roster.earlier_training(terms.contract, terms.genesis)
+    ancestors = [*map(bytes.fromhex, origin.ancestors.split())]
+    if history is None:
+        known = before.initial or EarlierModel(terms.genesis, 0)
+        known_merges = 0
+        best = before.best
+        is_judged = not before.needs_vote
+        last_round = start.round
+    else:
+        summary = history.summarize(roster)
+        known_merges = history.view.merged_rounds
+        last_round = history.view.head_round if start.merges == known_merges else start.round
+
+        def inherit(model: ModelSummary) -> EarlierModel:
+            return _inherit_model(model, summary, history, before.merges, origin)
+
+        best = inherit(summary.best) if summary.is_best_judged and summary.best.is_trained else None
+        if start.merges > known_merges:
+            known = inherit(summary.latest)
+        elif (start.digest, start.round) == (summary.best.digest, summary.best.contract_round):
+            known = inherit(summary.best)
+        else:
+            known = inherit(summary.describe_model(start.digest, start.round))
+        is_judged = known == best or (known.digest == summary.latest.digest and summary.is_latest_judged)
+        ancestors = _find_ancestors(known.digest, history, ancestors)
+
+    initial = known
+    if (unproven := start.merges - known_merges) > 0:
+        tally = replace(known.tally, uncounted_merges=known.tally.uncounted_merges + unproven)
+        initial = EarlierModel(start.digest, before.merges + start.merges, tally, origin.earlier_rounds + start.round)
+        ancestors = [known.digest, *ancestors] if unproven == 1 else []
+        is_judged = False
+    elif history is None and start.digest != known.digest:  # Only the model's file is left.
+        initial = best if best is not None and best.digest == start.digest else EarlierModel(start.digest, 0)
+        ancestors = []
+    successor_origin = Origin(
+        contract=b"",
+        source=terms.contract,
+        merges=start.merges,
+        earlier_merges=origin.earlier_merges + start.merges,
+        earlier_rounds=origin.earlier_rounds + last_round,
+        ancestors=" ".join(digest.hex() for digest in ancestors[:ANCESTORS]),
+    )
+    merges = before.merges + start.merges
+    needs_vote = not is_judged and initial.number > 0
+    earlier = EarlierTraining(merges, initial, best, needs_vote, has_strict_votes or before.has_strict_votes)
+    return HandoverPlan(terms, successor_origin, earlier)
+
+
+def _inherit_model(
+    model: ModelSummary, summary: TrainingSummary, history: History, earlier_merges: int, origin: Origin
+) -> EarlierModel:
+    if not model.contract_round:
+        return model.earlier or EarlierModel(model.digest, 0)
+    tally = summary.count_contributions(model, history.tallies.get(model.contract_round))
+    if tally is None:  # The founder's record ends too early, as it does at `max_storage_mb`.
+        missing = (model.round or summary.rounds) - earlier_merges
+        tally = summary.count_contributions(model, MergeTally(uncounted_merges=missing))
+    assert tally is not None
+    return EarlierModel(model.digest, model.round or 0, tally, origin.earlier_rounds + model.contract_round)
+
+
+def _find_ancestors(model: Digest, history: History, before_genesis: Sequence[Digest]) -> list[Digest]:
+    """Return the predecessors of the latest model, newest first. Members need not have kept those of any other model."""
+    *earlier, latest = history.lineage
+    if model != latest:
+        return []
+    return [*reversed(earlier), *before_genesis]
+
+
+def sign_handover(records: FounderRecords, plan: HandoverPlan, successor: Manifest) -> None:
+    """Tell the members what the deployed swarm `successor` inherits."""
+    earlier = replace(plan.earlier, initial=replace(plan.initial, digest=successor.genesis))
+    origin = replace(plan.origin, contract=successor.contract)
+    if earlier.best is not None and earlier.best.digest == plan.initial.digest:
+        earlier = replace(earlier, best=replace(earlier.best, digest=successor.genesis))
+    if not has_same_metric(plan.source, successor):
+        earlier = replace(earlier, best=None, needs_vote=False)
+    if successor.genesis != plan.initial.digest:  # The method or the rule has changed, and with it the models' tensors.
+        origin = replace(origin, ancestors="")
+    records.sign(origin, encode_handover(successor.contract, earlier, plan.source.rule))
+
+
+def has_same_metric(one: Manifest, other: Manifest) -> bool:
+    return (one.metric.name, bool(one.metric.maximize)) == (other.metric.name, bool(other.metric.maximize))
