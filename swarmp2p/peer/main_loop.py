@@ -19,7 +19,12 @@ from swarmp2p.core.decisions.timers import MIN_TIMER_INTERVAL
 from swarmp2p.core.errors import LearnerFailed, NotAMember, SchemaMismatch, SwarmError
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Digest
-from swarmp2p.peer.chain.chain_watcher import ChainWatcher, keep_verifying_invitations, update_network_allowlist
+from swarmp2p.peer.chain.chain_watcher import (
+    ChainWatcher,
+    is_founder_restarting,
+    keep_verifying_invitations,
+    update_network_allowlist,
+)
 from swarmp2p.peer.chain.idling import idle_between_rounds
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
@@ -67,6 +72,7 @@ class TrioActionTaskManager(ActionTaskReconciler):
         on_settled: A callback for when an action has ended and the peer must choose its next actions.
         fatal: The error types that are raised instead of retried.
         now: A monotonic clock, in seconds.
+        is_expected: Returns whether an error deserves a warning only once the action has failed many times.
     """
 
     def __init__(
@@ -76,12 +82,17 @@ class TrioActionTaskManager(ActionTaskReconciler):
         on_settled: Callable[[], None],
         fatal: tuple[type[SwarmError], ...] = (),
         now: Callable[[], float] = trio.current_time,
+        is_expected: Callable[[SwarmError], bool] = lambda error: False,
     ) -> None:
         super().__init__(now)
+        self._is_expected = is_expected
         self._nursery = nursery
         self._execute = execute
         self._on_settled = on_settled
         self._fatal = fatal
+
+    def is_expected(self, error: SwarmError) -> bool:
+        return self._is_expected(error)
 
     def adapt_delay(self, seconds: float) -> float:
         return add_jitter(timeouts.scale_for_load(seconds))
@@ -224,7 +235,12 @@ class PeerMainLoop:
             nursery.start_soon(TransferReceiptExchange(self._ctx, self._delivery).run)
             nursery.start_soon(ModelAnnouncer(self._ctx, self._delivery).run)
             self.reconciler = TrioActionTaskManager(
-                nursery, self._execute, self._ctx.notify_change, FATAL_ERRORS, self._ctx.monotonic_time
+                nursery,
+                self._execute,
+                self._ctx.notify_change,
+                FATAL_ERRORS,
+                self._ctx.monotonic_time,
+                partial(is_founder_restarting, self._ctx),
             )
             try:
                 while True:

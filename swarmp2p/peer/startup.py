@@ -354,9 +354,10 @@ async def _enroll_and_create_context(
         disclosure=options.disclosure(manifest),
         max_storage_mb=options.max_storage_mb,
     )
+    experiment = Experiment(layers.roster, manifest.contract, layers.config)
     context = Context(
         site=site,
-        experiment=Experiment(layers.roster, manifest.contract, layers.config),
+        experiment=experiment,
         hooks=hooks,
         on_step=options.on_step,
         manifest=manifest,
@@ -377,7 +378,7 @@ async def _enroll_and_create_context(
         view=view,
         store=LocalState(
             me=layers.contract.account,
-            weight=_declared_weight(options) or 1,
+            weight=_declared_weight(options) or _find_last_weight(view, experiment, layers.contract.account),
             started_at=clock(),
             pace=manifest.every or 0,
             max_submission_delay=manifest.wait_limit or manifest.grace - manifest.contract_grace,
@@ -427,6 +428,16 @@ def require_options_fit_terms(options: PeerOptions, manifest: Manifest) -> None:
 
 def _declared_weight(options: PeerOptions) -> int | None:
     return getattr(options.weight, "declared", None) if callable(options.weight) else options.weight
+
+
+def _find_last_weight(view: View, experiment: Experiment, account: Address) -> int:
+    """Return the weight of a member's last update, or 1. Its first vote after a start precedes its next update."""
+    me = view.member(account)
+    if me is not None and me.weight:
+        return me.weight
+    initial = experiment.earlier.initial
+    earlier = None if initial is None or me is None else initial.tally.members.get(me.owner.hex())
+    return 1 if earlier is None else max(1, earlier.weight)
 
 
 async def enroll(layers: OpenedPeerResources, options: PeerOptions) -> View:

@@ -168,12 +168,17 @@ class ActionTaskReconciler(ABC):
         transient = type(error) is ContentUnavailable and count < FAILURES_BEFORE_WARNING
         # The gas price changes with every block, so all errors about an excessive price count as one warning.
         warning_key = FEE_TOO_HIGH_ERROR if getattr(error, "error", "") == FEE_TOO_HIGH_ERROR else str(error)
+        transient |= self.is_expected(error)
         repeat_warning = (
             count % FAILURES_BEFORE_REPEAT_WARNING == 0 and (count // FAILURES_BEFORE_REPEAT_WARNING).bit_count() == 1
         )
         if repeat_warning or (not transient and warning_key not in self._warned):
             self._warned.add(warning_key)
             self.warn(f"Error while {ACTION_DESCRIPTIONS[type(action).__name__]}: {error} (retrying)")
+
+    def is_expected(self, error: SwarmError) -> bool:
+        """Return whether an error deserves a warning only once the action has failed many times."""
+        return False
 
     def adapt_delay(self, seconds: float) -> float:
         """Return the actual delay before a retry. A simulation uses the nominal one, so that it is reproducible."""

@@ -13,7 +13,7 @@ from swarmp2p.common.identity import KEY_FILE, Key
 from swarmp2p.common.liveness import running_since
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.chain.interface import Control
-from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP
+from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
 from swarmp2p.peer.hosting.creating import load_own_swarm
@@ -208,7 +208,8 @@ class FleetOrders:
         given = [order for order in orders if order.member in request.revoke]
         if request.extend is not None:
             given.append(describe_renewals(roster, self._manifest, view))
-        given += [order for order in orders if order.action == request.action][-1:]
+        actions = {request.action, RETURN} if request.action in (ROLLBACK, CONTINUE) else {request.action}
+        given += [order for order in orders if order.action in actions][-1:]
         return [order for order in given if order.state != "done"]
 
 

@@ -24,7 +24,7 @@ from swarmp2p.control.chain.json_rpc import (
     RetryLaterError,
 )
 from swarmp2p.core.errors import ChainUnreachable, WrongChain
-from swarmp2p.dataplane.relay.rpc_proxy import MEMBERS_ONLY_ERROR_TEXT
+from swarmp2p.dataplane.relay.rpc_proxy import HANDED_OVER_ERROR_TEXT, MEMBERS_ONLY_ERROR_TEXT
 
 FAILBACK_TO_PREFERRED_NODE_SECONDS = 60.0
 """Seconds after which a preferred node that has failed is tried again."""
@@ -147,9 +147,9 @@ class FailoverNodeGroup:
 
     def _warn_once(self, node: RpcEndpoint, error: NoResponseError | None, seconds: float) -> None:
         """Log once why a request is delayed."""
-        if seconds >= _SLOW_NODE_WARNING_SECONDS and not self._warned:
+        reason = redact_secrets(str(error or node.busy_reason), node.url)
+        if seconds >= _SLOW_NODE_WARNING_SECONDS and not self._warned and HANDED_OVER_ERROR_TEXT not in reason:
             self._warned = True
-            reason = redact_secrets(str(error or node.busy_reason), node.url)
             _log.warning(
                 "Waiting for the blockchain node %s, which is busy or not ready: %s", redact_url(node.url), reason
             )

@@ -57,6 +57,7 @@ ALLOWED_METHODS = frozenset(
     }
 )
 """The RPC methods that this library calls, except those meant only for one's own node: signing and setting balances."""
+HANDED_OVER_ERROR_TEXT = "the founder has handed this training over to another contract"
 MEMBERS_ONLY_ERROR_TEXT = "only members of the swarm are answered here, and who shows an invitation to it"
 """The error text for a client that is neither a member nor invited. Clients match on it, so it must not change."""
 _JSON_HEADERS = {"content-type": "application/json"}
@@ -126,8 +127,8 @@ class RpcProxy:
         if "eth_sendRawTransaction" in methods and not self.may_transact(member):
             return error_response(403, "on this chain, each member must send transactions through its own node")
         sends = [item for item in requests if isinstance(item, dict) and item.get("method") == "eth_sendRawTransaction"]
-        if any(self.is_ended(str(item.get("params"))) for item in sends):  # Every release waits quietly after a 429.
-            return too_many_requests_response("the founder has handed this training over to another contract")
+        if any(self.is_ended(str(item.get("params"))) for item in sends):  # Every release retries after a 429.
+            return too_many_requests_response(HANDED_OVER_ERROR_TEXT)
         usage.pending += 1
         try:
             status, response = await (

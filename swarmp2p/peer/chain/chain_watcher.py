@@ -37,6 +37,8 @@ _log = logging.getLogger(__name__)
 
 CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY = 1.0, 4.0
 """The range of seconds between attempts to reach an unresponsive chain."""
+FOUNDER_RESTART_SECONDS = 60.0
+"""Seconds for which the founder's own chain may be away without a warning, as it is in every restart and handover."""
 CONTRACT_STATE_REFRESH_INTERVAL = 30.0
 """Seconds after which the contract's state is read again even if nothing appears to have changed."""
 IDLE_STATE_REFRESH_INTERVAL = 900.0
@@ -55,6 +57,16 @@ Each member can take five files.
 """
 MEMBER_MULTIADDR_REFRESH_INTERVAL = 10.0
 """Seconds between reads of the addresses in the contract while some members are not connected."""
+
+
+def depends_on_founder(ctx: Context) -> bool:
+    """Return whether this peer holds a ticket, and uses the chain that the founder's peer runs."""
+    return ctx.hooks.require_own_history is not None
+
+
+def is_founder_restarting(ctx: Context, error: SwarmError) -> bool:
+    """Return whether an action's error may be due to a restart or a handover at the founder."""
+    return depends_on_founder(ctx) and isinstance(error, ChainUnreachable | WrongChain)
 
 
 class ChainWatcher:
@@ -80,6 +92,8 @@ class ChainWatcher:
         """Apply each change of the contract's state, retrying while the chain is unreachable."""
         ctx = self._ctx
         backoff = Backoff(CHAIN_RETRY_DELAY, MAX_CHAIN_RETRY_DELAY)
+        last_warning = ""
+        quiet_until = 0.0
         while True:
             try:
                 view = await self._next_view()
@@ -93,8 +107,15 @@ class ChainWatcher:
             except SwarmError as error:
                 # This is not limited to timeouts. A lagging or faulty node may report, for example, that the contract
                 # does not exist.
-                if str(error) != ctx.chain.error:
-                    ctx.chain.error = str(error)
+                if not ctx.chain.error:
+                    last_warning = ""
+                    patience = timeouts.adapt(FOUNDER_RESTART_SECONDS) if depends_on_founder(ctx) else 0
+                    quiet_until = trio.current_time() + patience
+                ctx.chain.error = str(error)
+                if trio.current_time() < quiet_until:
+                    _log.info("%s (retrying)", ctx.chain.error)
+                elif ctx.chain.error != last_warning:
+                    last_warning = ctx.chain.error
                     _log.warning("%s (retrying)", ctx.chain.error)
                 ctx.activity.wake()
                 ctx.emit("chain_unreachable", ctx.view.round, error=str(error))

@@ -73,7 +73,7 @@ class ScoreExchange:
         is_due = now >= self._answered_at.get(member, -math.inf) + timeouts.adapt(2 * RESEND_INTERVAL)
         if own is not None and own.round == repeated.round and is_due:  # The pause also ends an exchange of answers.
             self._answered_at[member] = now
-            self._delivery.send_direct(SCORES_TOPIC, encode_score_comparison(own), [member])
+            self._send_again(own, [member])
 
     def share(self, gain: float | None, loss: float, *, is_record: bool) -> None:
         """Record this member's `gain` of the head over the best model, and send it if the others need it."""
@@ -114,7 +114,14 @@ class ScoreExchange:
         store = self._ctx.store
         unheard = [member for member in members if member not in store.comparisons]
         if unheard and (own := store.comparisons.get(store.me)) is not None:
-            self._delivery.send_direct(SCORES_TOPIC, encode_score_comparison(own), unheard)
+            self._send_again(own, unheard)
+
+    def _send_again(self, comparison: ScoreComparison, members: list[Address]) -> None:
+        data = encode_score_comparison(comparison)
+        if self._ctx.tls is None:  # A custom network has only gossip.
+            self._delivery.send_transient(SCORES_TOPIC, data)
+        else:
+            self._delivery.send_direct(SCORES_TOPIC, data, members)
 
     def vote(self, flags: ValidationReportFlag) -> ValidationReportFlag:
         """Return the `flags` of this member's report with its vote, from the comparisons that have arrived."""

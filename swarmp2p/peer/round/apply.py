@@ -250,12 +250,7 @@ class ModelLoader:
         """Load a stored model into the learner, and return its metric if there is one."""
         ctx = self._ctx
         schema = await ctx.models.weights_schema()
-        carried = self._line.state.carried
-        kept = None
-        if self._is_over():
-            await carried.flush()
-        else:
-            kept = await carried.find_trained_weights(digest)
+        kept = None if self._is_over() else await self._line.state.carried.find_trained_weights(digest)
         extrapolation = await self._extrapolation_steps(digest, kept)
         residual = None if self._is_over() else await self._step_ahead_residual()
         mixes_own = ctx.site.learner.state.has_trained_weights and mixes_local_weights_into_merged(self._apply_rule)

@@ -1,12 +1,13 @@
 """What a member carries across a restart or a handover, so that the next models are those of a run without it."""
 
 import logging
-import time
+from functools import partial
 from pathlib import Path
 
-from swarmp2p.common.files import fsync_file, link_or_copy
+from swarmp2p.common.files import link_or_copy
 from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.types import Digest
+from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.auto_method.drift import corrects_drift
 from swarmp2p.ml.merge.apply_rules import blend_model_files, mixes_local_weights_into_merged
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
@@ -19,23 +20,28 @@ from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learn
 _log = logging.getLogger(__name__)
 
 
+def _is_intact(path: Path) -> bool:
+    try:
+        return path.stem.endswith(hash_file(path).digest.hex())
+    except OSError:
+        return False
+
+
 class CarryOver:
     """The weights of a member's last updates, and the momentum of `fedavgm`. Both are safe to lose.
 
-    The weights are hard links, so keeping them writes no data. `trained-from-BASE` was trained from the model BASE, and
-    may not be on the disk yet. `trained-MODEL` has led to the last model of a swarm that has stopped, and is flushed.
+    The weights are hard links named `trained-from-BASE-DIGEST`, so keeping them writes no data. They are not flushed, and
+    are therefore verified after a restart. Release 0.5.0 kept `trained-MODEL`, which has led to a swarm's last model.
     """
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self._kept = {*ctx.site.home.path.glob("trained-*.safetensors")}
+        self._unverified = {path for path in self._kept if path.name.startswith("trained-from-")}
         self._has_added_momentum = False
 
-    def _path_from(self, base: Digest) -> Path:
-        return self._ctx.site.home.path / f"trained-from-{base.hex()}.safetensors"
-
-    def _path_to(self, model: Digest) -> Path:
-        return self._ctx.site.home.path / f"trained-{model.hex()}.safetensors"
+    def _find(self, *prefixes: str) -> set[Path]:
+        return {path for path in {*self._kept} if path.name.startswith(prefixes)}
 
     async def needs_trained_weights(self) -> bool:
         """Return whether a round starts from a mix of the merged model and the weights that this member trained for it."""
@@ -45,17 +51,18 @@ class CarryOver:
         rule = await ctx.apply_rule()
         return corrects_drift(rule, ctx.rule) or mixes_local_weights_into_merged(rule)
 
-    def keep_trained_weights(self, base: Digest, weights: Path | None) -> None:
-        """Keep the `weights` of the update from `base`, or with None, forget any earlier ones. This call blocks."""
-        path = self._path_from(base)
-        self._remove({path})
-        if weights is None:
-            return
+    def keep_trained_weights(self, base: Digest, weights: Path, digest: Digest) -> None:
+        """Keep the `weights` of the update from the model `base`, which have the given digest. This call blocks."""
+        self.forget_trained_weights(base)
+        path = self._ctx.site.home.path / f"trained-from-{base.hex()}-{digest.hex()}.safetensors"
         try:
             link_or_copy(weights, path)
             self._kept.add(path)
         except (QuotaExceeded, OSError) as error:
             _log.info("Could not keep this member's last weights for a restart: %s", error)
+
+    def forget_trained_weights(self, base: Digest) -> None:
+        self._remove(self._find(f"trained-from-{base.hex()}-"))
 
     async def find_trained_weights(self, model: Digest) -> Path | None:
         """Return the weights that this member trained for `model`, and delete those that no later load can need."""
@@ -63,31 +70,16 @@ class CarryOver:
             return None
         head = self._ctx.view.head
         parent = await self._find_parent_of_head()
-        candidates = [self._path_to(head), self._path_from(parent)] if model == head else [self._path_from(head)]
-        # If `model` is not final yet, the head may be loaded again.
-        self._remove(self._kept - {self._path_to(head), self._path_from(parent), self._path_from(head)})
-        return next((path for path in candidates if path in self._kept and self._is_intact(path)), None)
-
-    def _is_intact(self, path: Path) -> bool:
-        """Return False for a file that was not flushed before the machine's last start, which may follow a power cut."""
-        try:
-            is_from_this_boot = 0 <= time.time() - path.stat().st_mtime <= time.monotonic()
-        except OSError:
-            return False
-        return is_from_this_boot or not path.name.startswith("trained-from-")
-
-    async def flush(self) -> None:
-        """Write the weights that have led to a stopped swarm's last model to the disk, because it may continue much later."""
-        head = self._ctx.view.head
-        path = await self.find_trained_weights(head)
-        if path is None or path == self._path_to(head):
-            return
-        try:
-            await self._ctx.run_in_thread(lambda: fsync_file(path))
-            link_or_copy(path, self._path_to(head), flush=True)
-            self._kept.add(self._path_to(head))
-        except (QuotaExceeded, OSError) as error:
-            _log.info("Could not keep this member's last weights for further rounds: %s", error)
+        for_head = self._find(f"trained-from-{parent.hex()}-", f"trained-{head.hex()}.")
+        from_head = self._find(f"trained-from-{head.hex()}-")
+        self._remove(self._kept - for_head - from_head)  # If `model` is not final yet, the head may be loaded again.
+        path = min(for_head if model == head else from_head, default=None)
+        if path is not None and path in self._unverified:
+            if not await self._ctx.run_in_thread(partial(_is_intact, path)):
+                self._remove({path})
+                return None
+            self._unverified.discard(path)
+        return path
 
     async def _find_parent_of_head(self) -> Digest:
         ctx = self._ctx

@@ -127,8 +127,8 @@ class ContentGarbageCollector:
         ctx = self._ctx
         digests = {ctx.config.purpose}  # The swarm's terms, if they are a document that this home has.
         digests |= ctx.files.pinned_digests
-        if ctx.experiment.earlier.needs_vote:  # The initial model may turn out to be the best one.
-            digests.add(ctx.config.genesis)
+        # A vote on an inherited initial model may make it the best one, even after `Keep` was decided.
+        digests.add(ctx.config.genesis if ctx.experiment.earlier.needs_vote else ctx.view.best)
         if ctx.files.publishes_models:
             digests |= ctx.public_digests()
         if ctx.view.phase is not Phase.STOPPED or ctx.view.head not in ctx.store.held:

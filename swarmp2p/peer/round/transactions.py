@@ -35,7 +35,11 @@ class TransactionSender:
 
     async def report(self, action: SendReport) -> None:
         """Submit to the contract this member's validation result for the swarm's final merged model."""
-        await self._send_own(self._ctx.contract.report(action.metric, action.flags))
+        try:
+            await self._send_own(self._ctx.contract.report(action.metric, action.flags))
+        except TransactionFailed:  # The other reports may have sufficed, and the swarm may have been reopened since.
+            if not await self._sees(lambda: self._ctx.view.phase is not Phase.STOPPED):
+                raise
 
     async def _send_own(self, sending: Awaitable[Receipt]) -> None:
         receipt = await sending

@@ -95,7 +95,7 @@ class UpdateWriter:
         max_abs = self.ctx.manifest.max_abs
         is_published = self.ctx.rule.wire.plain  # Otherwise only the encoder reads the file, so it needs no hash.
         path = scratch.new_path()
-        hashed = write_validated_weights(source, path, self.schema, max_abs, hashed=is_published)
+        hashed = write_validated_weights(source, path, self.schema, max_abs, hashed=is_published or self.keeps_weights)
         with path.open("r+b") as file:
             self._review_change(MemoryMappedModelFile(self.schema, file))
             self.size_check.limit(file, self.schema)
@@ -103,9 +103,10 @@ class UpdateWriter:
             hashed = validate_and_hash_file(path, self.schema, max_abs) if is_published else None
             self.ctx.site.learner.state.on_residual_share_gone()
         self.overlap_trainer.set_update_weights(path if self.overlaps and not self.size_check.is_limited else None)
-        if self.keeps_weights:
-            is_usable = self.has_trained and not self.size_check.is_limited
-            self.line.state.carried.keep_trained_weights(self.base, path if is_usable else None)
+        if self.keeps_weights and hashed is not None and self.has_trained and not self.size_check.is_limited:
+            self.line.state.carried.keep_trained_weights(self.base, path, hashed.digest)
+        elif self.keeps_weights:
+            self.line.state.carried.forget_trained_weights(self.base)
         is_local_model = self.has_trained and not self.is_speculative and isinstance(source, StreamingLearner)
         self.ctx.site.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(path))
         return UnpublishedUpdateFile(path, hashed)
