@@ -16,12 +16,20 @@ from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core import actions as act
 from swarmp2p.core.actions import Action
 from swarmp2p.core.decisions.timers import MIN_TIMER_INTERVAL
-from swarmp2p.core.errors import LearnerFailed, NotAMember, SchemaMismatch, SwarmError
+from swarmp2p.core.errors import (
+    ChainUnreachable,
+    ContentUnavailable,
+    LearnerFailed,
+    NotAMember,
+    SchemaMismatch,
+    SwarmError,
+    WrongChain,
+)
 from swarmp2p.core.messages import Hint
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import Digest, Phase
 from swarmp2p.peer.chain.chain_watcher import (
     ChainWatcher,
-    is_founder_restarting,
+    depends_on_founder,
     keep_verifying_invitations,
     update_network_allowlist,
 )
@@ -240,7 +248,7 @@ class PeerMainLoop:
                 self._ctx.notify_change,
                 FATAL_ERRORS,
                 self._ctx.monotonic_time,
-                partial(is_founder_restarting, self._ctx),
+                self._may_be_restart,
             )
             try:
                 while True:
@@ -248,6 +256,16 @@ class PeerMainLoop:
             finally:
                 self._overlap_trainer.close()
                 self._masking.discard_draft()
+
+    def _may_be_restart(self, error: SwarmError) -> bool:
+        """Return whether an error is normal while another member restarts. If that lasts, another warning names it."""
+        ctx = self._ctx
+        view = ctx.view
+        if isinstance(error, ChainUnreachable | WrongChain):
+            return depends_on_founder(ctx)
+        authors = {member.address for member in view.members if view.submitted >> member.index & 1} - {ctx.store.me}
+        is_author_away = view.phase is Phase.MERGING and not authors <= ctx.reachable_members()
+        return is_author_away and type(error) is ContentUnavailable
 
     def running_actions(self) -> list[Action]:
         return [] if self.reconciler is None else list(self.reconciler.running)

@@ -14,6 +14,8 @@ pytestmark = pytest.mark.integration
 
 SAMPLE_SIZE = 12
 ALL_SEQUENCES = 300
+TRUE_WARNINGS = ("On this member's validation data", "No member has sent the newest model")
+"""The sites disagree on the best model, and the last merge before a loss of the founder may reach no other member."""
 _uninterrupted = {}
 
 
@@ -54,4 +56,4 @@ async def test_interruptions_change_nothing(virtual_time, few_threads, tmp_path_
         assert facts[name] == pytest.approx(expected[name], rel=1e-9), name
     assert operators.models_by_round.keys() <= {*range(1, rounds + 1)}
     assert all(len(models) == 1 for models in operators.models_by_round.values())
-    assert not [text for text in warnings if not text.startswith("On this member's validation data")]
+    assert not [text for text in warnings if not text.startswith(TRUE_WARNINGS)]

@@ -64,11 +64,6 @@ def depends_on_founder(ctx: Context) -> bool:
     return ctx.hooks.require_own_history is not None
 
 
-def is_founder_restarting(ctx: Context, error: SwarmError) -> bool:
-    """Return whether an action's error may be due to a restart or a handover at the founder."""
-    return depends_on_founder(ctx) and isinstance(error, ChainUnreachable | WrongChain)
-
-
 class ChainWatcher:
     """A background task that follows the chain and keeps the network's list of members up to date."""
 

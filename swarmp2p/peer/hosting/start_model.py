@@ -192,7 +192,7 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
                     await stack.enter_async_context(supervise_embedded_chain(home.path, settings.chain_port))
                     contract, _ = await stack.enter_async_context(open_verified_contract_client(terms, Key.generate()))
                     history = await _read_chain(home, terms, contract)
-                    if kind is None or (_stands_still(settings, history.view) and not _lacks_models(home, history)):
+                    if kind is None or (_stands_still(home, terms, history.view) and not _lacks_models(home, history)):
                         return history
                 own = setup.options
                 options = PeerOptions(learner=None, home=own.home, content=own.content, ipfs=own.ipfs, mdns=own.mdns)
@@ -204,7 +204,7 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
                 scope.deadline += terms.merge_timeout if terms.size >= LARGE_MODEL_BYTES else 0
                 for multiaddrs in (await ctx.contract.addresses()).values():
                     dial_registered_multiaddrs(ctx, multiaddrs)
-                if kind is not None and not _stands_still(settings, ctx.view):
+                if kind is not None and not _stands_still(home, terms, ctx.view):
                     await pause_training(ctx, member.membership)
                 while True:
                     history = await _read_chain(home, terms, ctx.contract)
@@ -225,9 +225,10 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
     return history
 
 
-def _stands_still(settings: NodeSettings, view: View) -> bool:
+def _stands_still(home: Home, terms: Manifest, view: View) -> bool:
     """Return whether nobody can merge. The members reach the embedded chain only while the founder serves it."""
-    return bool(settings.chain_port) or view.phase is Phase.STOPPED
+    may_reopen = FounderRecords(home.path, home.key).roster.current.open_order(terms.contract) is not None
+    return bool(NodeSettings.load(home.path).chain_port) or (view.phase is Phase.STOPPED and not may_reopen)
 
 
 def _lacks_models(home: Home, history: History) -> bool:

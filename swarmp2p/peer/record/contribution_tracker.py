@@ -14,6 +14,9 @@ from swarmp2p.peer.record.merge_counter import MergeCounter
 
 _log = logging.getLogger(__name__)
 
+MAX_ATTEMPTS_TO_COUNT_VOTES = 3
+"""The models whose loading may wait for the chain's history. Afterward, the vote is learned from the record."""
+
 
 class ContributionTracker:
     """A background task that follows the local record, so that it sends the chain no requests during the rounds."""
@@ -23,7 +26,7 @@ class ContributionTracker:
         self._roles = roles
         self._counter = MergeCounter(context.site.home.path, context.manifest, context.contract, saves=True)
         self._lock = trio.Lock()
-        self._has_asked_for_votes = False
+        self._attempts_to_count_votes = 0
         self._completed_round = 0
         self._head_round_at_start = context.view.head_round
         self._has_checked_invitees = False
@@ -59,11 +62,11 @@ class ContributionTracker:
             self._completed_round = view.round
 
     async def count_votes_on_initial_model(self) -> None:
-        """Find out which earlier model is the best, if the first round has decided that. Only the first call waits."""
+        """Find out which earlier model is the best, if the first round has decided that."""
         ctx = self._ctx
-        if ctx.experiment.earlier.needs_vote and not self._has_asked_for_votes:
+        if ctx.experiment.earlier.needs_vote and self._attempts_to_count_votes < MAX_ATTEMPTS_TO_COUNT_VOTES:
+            self._attempts_to_count_votes += 1
             await self._count(ctx.view, asks_chain=True)
-            self._has_asked_for_votes = True
 
     async def _count(self, view: View, *, asks_chain: bool) -> None:
         ctx = self._ctx

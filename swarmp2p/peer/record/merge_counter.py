@@ -1,5 +1,6 @@
 """The count of a contract's merges, from a home's record or from a custom control layer's history."""
 
+import logging
 from copy import deepcopy
 from pathlib import Path
 
@@ -8,7 +9,10 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.chain_view import View
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.merge_tally import MergeTally, tally_events
+
+_log = logging.getLogger(__name__)
 
 
 class MergeCounter:
@@ -27,7 +31,11 @@ class MergeCounter:
             return await self._record.read(view, contract.rpc if asks_chain else None, is_exact=asks_chain)
         if not hasattr(contract, "history"):  # A custom control layer has no record, and need not have this method.
             return None
-        present, events = await contract.history()
+        try:
+            present, events = await contract.history()
+        except SwarmError as error:
+            _log.info("Could not read the contract's history: %s", error)
+            return None
         tally = deepcopy(self._tally)
         tally.add(events[self._counted_events :])
         tally.return_to(present.head_round)
