@@ -203,6 +203,9 @@ accept-combinations: $(VENV) ## Run all pairs of features, 300 random cases and 
 	COMBINATIONS="$(or $(CASES),pairs random)" $(BIN)/python -m pytest tests/combinations -m "long or not long" \
 		$(if $(CASES),-k right_model) $(ARGS)
 
+accept-interruptions: $(VENV) ## Compare 300 trainings with restarts and handovers to uninterrupted ones, or only SEEDS="1 2"
+	INTERRUPTIONS="$(or $(SEEDS),all)" $(BIN)/python -m pytest tests/combinations/test_interruptions.py -n $(CORES) $(ARGS)
+
 accept-chaos: $(VENV) ## Kill, suspend, disconnect, move and restore the hosts of 100 swarms, in about half an hour
 	$(BIN)/python -m interop.acceptance.chaos $(ARGS)
 

@@ -113,7 +113,7 @@ class Operators:
         self._backup = None
         self._moves = 0
 
-    def _make_learner(self, name):
+    def make_learner(self, name):
         learner = Descent(name, self.training.turn)
         return AutoLearner(learner) if self.training.method == "auto" else learner
 
@@ -122,7 +122,7 @@ class Operators:
         first = {}
         if not self.training.founder_trains:
             first["initial_model"] = self.folder / "initial.safetensors"
-            weights = self._make_learner(FOUNDER).get_weights()
+            weights = self.make_learner(FOUNDER).get_weights()
             save_file(weights, first["initial_model"], getattr(weights, "metadata", None))
         await self.start(FOUNDER, **first)
         for name in self.training.trainers:
@@ -135,7 +135,7 @@ class Operators:
         key = Key.from_seed(name)
         if not home.exists():
             save_key(key, home / KEY_FILE)
-        learner = self._make_learner(name) if name in self.training.trainers else None
+        learner = self.make_learner(name) if name in self.training.trainers else None
         options |= {"learner": learner, "home": home, "on_step": self._on_step}
         if name == FOUNDER:
             opening = SwarmPeer.create(listen="127.0.0.1:4001", **self.settings, **options)

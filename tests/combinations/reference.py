@@ -94,9 +94,9 @@ class Reference:
     def can_train(self, name):
         return self._steps[name] != self._sites[name].affordable_steps
 
-    def restart(self, name, *, after_stop=False):
-        """A new process has no optimizer state. Members store their last weights at a stop, unless those are secret."""
-        is_stored = after_stop and not self._case.is_masked
+    def restart(self, name, *, keeps_home=True):
+        """A new process has no optimizer state. A home stores the member's last weights, unless those are secret."""
+        is_stored = keeps_home and not self._case.is_masked
         self._states[name] = LocalState(trained=self._states[name].trained if is_stored else None)
 
     def return_to(self, index):
@@ -105,7 +105,7 @@ class Reference:
             self._knows_scale = False
             self._states = {name: LocalState() for name in self._sites}
 
-    def start_experiment(self):
+    def forget_momentum(self):
         self.head = replace(self.head, change=np.zeros(SIZE), outer_momentum=0.0)
 
     def merge(self, names):

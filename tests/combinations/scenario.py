@@ -96,7 +96,7 @@ class Scenario:
                 raise
             shutil.copytree(lost / "ledgers", swarm.devices[name] / "ledgers", dirs_exist_ok=True)
             await swarm.start(name)
-        self.reference.restart(name)
+        self.reference.restart(name, keeps_home=False)
         self._newcomers = {name}
 
     async def rollback(self):
@@ -123,17 +123,19 @@ class Scenario:
                 await swarm.stop(name)
             for name in swarm.sites:
                 await swarm.start(name)
-                self.reference.restart(name, after_stop=True)
+                self.reference.restart(name)
 
     async def new_experiment(self):
         """Only the founder restarts. The others follow it with the learners that they have."""
         swarm = self.swarm
         await self._finish()
         await swarm.stop(FOUNDER)
-        self.reference.restart(FOUNDER, after_stop=True)
+        self.reference.restart(FOUNDER)
         kind = self._rng.choice(["latest", "best"])
+        head = self.reference.head
         if kind == "best":
             self._return_to_best()
-        self.reference.start_experiment()
+        if self.reference.head is not head:
+            self.reference.forget_momentum()
         swarm.settings |= {"experiment": "next", "start_from": f"default:{kind}"}
         await swarm.start(FOUNDER)

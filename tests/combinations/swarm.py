@@ -72,9 +72,6 @@ class Swarm:
     def contract(self):
         return [*self._chains.values()][-1].model
 
-    def count_contracts(self):
-        return len(self._chains)
-
     def count_merges(self):
         return sum(chain.model.merged_rounds for chain in self._chains.values())
 

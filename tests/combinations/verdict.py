@@ -58,8 +58,7 @@ async def check_models(swarm, reference):
 
 
 def check_contributions(swarm, reference):
-    """Contributions cover one contract, which a new experiment and some continuations replace."""
-    merges = reference.head.shares[-task.ROUNDS_AFTER_EVENT if swarm.count_contracts() > 1 else 0 :]
+    merges = reference.head.shares
     true_counts = Counter(name for merge in merges for name in merge)
     true_shares = {name: np.mean([merge.get(name, 0) for merge in merges]) for name in true_counts}
     for member, peer in swarm.peers.items():
@@ -79,8 +78,7 @@ def list_due_warnings(case):
         "budget of frugal|(frugal|this member) has finished training": case.privacy == "short_budget",
         f"^Round {bad_round}: .* far larger than usual|^Clipped the updates": case.event == "rollback",
         "withholds its update to the initial model": case.is_endless and case.sites == "unscaled",
-        "The best model is chosen again|continues from its best model": case.event == "more_rounds",
-        "This swarm has already finished": case.event == "more_rounds",
+        "continues from its best model": case.event == "more_rounds",
     }
     return [pattern for pattern, is_due in is_due_by_pattern.items() if is_due]
 

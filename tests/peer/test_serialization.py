@@ -44,7 +44,8 @@ def test_records_are_pickled_and_copied_with_their_cids(records):
 
 
 def test_records_of_0_3_0_are_unpickled_with_the_later_fields(records):
-    for record, added in zip((records[0], replace(records[1], round_seconds=None)), (1, 6), strict=True):
+    result = replace(records[0], total_rounds=0, head_round=None, best_round=None)
+    for record, added in zip((result, replace(records[1], round_seconds=None)), (4, 6), strict=True):
         restored = object.__new__(type(record))
         restored.__setstate__(record.__getstate__()[:-added])
         assert repr(restored) == repr(record)
@@ -57,6 +58,9 @@ def test_to_dict_gives_cids_and_paths_as_strings(records):
         "contributions": [asdict(each) for each in result.contributions],
         "is_best_judged": result.is_best_judged,
         "model_warning": "",
+        "total_rounds": 1,
+        "head_round": 1,
+        "best_round": 1,
         "reason": "max_rounds",
         "head": head,
         "best": head,

@@ -1,5 +1,6 @@
 """Entries of the roster, and the union of two copies (docs/reference/protocol/network.md, "The roster")."""
 
+import json
 from hashlib import sha256
 from typing import Any
 
@@ -54,6 +55,12 @@ def _order(ballot: int) -> dict[str, Any]:
     }
 
 
+def _earlier_model(digest: str, number: int, round_: int) -> str:
+    members = [[_key("south"), "trains", 300, number, number, float(number)]]
+    fields = {"digest": digest, "number": number, "round": round_, "merges": number, "uncounted": 0, "members": members}
+    return json.dumps(fields, separators=(",", ":"))
+
+
 FACTS: dict[str, dict[str, Any]] = {
     "admission": _admission("south", "south", START),
     "admission with a name outside ASCII": _admission("Zürich 🏔", "zurich", START + 1),
@@ -90,6 +97,23 @@ FACTS: dict[str, dict[str, Any]] = {
         "earlier_rounds": 7,
         "ancestors": f"{'06' * 32} {'07' * 32}",
     },
+    "handover": {
+        "kind": "handover",
+        "contract": "04" * 20,
+        "merges": 6,
+        "initial": _earlier_model("08" * 32, number=6, round_=7),
+        "best": _earlier_model("09" * 32, number=2, round_=2),
+        "needs_vote": True,
+        "has_strict_votes": False,
+    },
+    "pause": {"kind": "pause", "id": 4, "contract": CONTRACT, "until": START + 600},
+    "end of a pause": {"kind": "pause", "id": 5, "contract": CONTRACT, "until": 0},
+    "stated settings": {
+        "kind": "stated-settings",
+        "contract": CONTRACT,
+        "by_user": '{"members.initial":3,"members.colluders":2}',
+        "by_adapter": '{"metric.name":"loss"}',
+    },
     "seat": {"kind": "seat", "key": _key("east"), "is_taken": False},
     "unknown kind": {"kind": "from-a-later-release", "values": [1, {"b": None, "a": "x"}]},
 }
@@ -99,6 +123,7 @@ UNIONS: list[tuple[str, list[str], list[str], list[str]]] = [
     ("one entry", ["admission"], [], []),
     ("a later renewal replaces an earlier one", ["admission", "renewal", "later renewal"], ["renewal"], []),
     ("an order for a later ballot replaces an earlier one", ["order for a later ballot", "order"], ["order"], []),
+    ("a later pause replaces an earlier one", ["end of a pause", "pause"], ["pause"], []),
     ("a withdrawal revokes nobody", ["admission", "withdrawal"], [], []),
     (
         "the second key with one ticket is revoked",

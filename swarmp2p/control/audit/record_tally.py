@@ -152,10 +152,14 @@ class RecordTally:
         with suppress(*_READ_ERRORS):
             file = read_saved_command_state(self._checkpoint)
             fields = file["checkpoint"]
-            if file["checksum"] == _checksum(fields) and "merge_runs" in fields["tally"]:  # Release 0.5.0 has none.
+            if file["checksum"] == _checksum(fields):
                 members = {owner: MemberTally(**each) for owner, each in fields["tally"]["members"].items()}
                 tally = MergeTally(**fields["tally"] | {"members": members})
                 tally.merge_runs = [(start, stop, step) for start, stop, step in tally.merge_runs]
+                if tally.merges and not tally.merge_runs:  # Release 0.5.0 did not store which rounds had merged.
+                    if tally.discarded or tally.head_round != tally.merges:
+                        return _Progress()
+                    tally.merge_runs = [(1, tally.merges + 1, 1)]
                 self._saved_round = tally.round
                 return _Progress(**fields | {"tally": tally})
         return _Progress()

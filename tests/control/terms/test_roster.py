@@ -164,3 +164,21 @@ def test_an_experiments_first_part_decides_whether_its_founder_helps():
     assert helps(other, Origin(other, CONTRACT, 3))
     assert not helps(CONTRACT, Origin(CONTRACT, other, 3))
     assert helps(CONTRACT, Origin(CONTRACT, other, 3, start_from="default"))
+
+
+def test_the_archived_facts_of_a_handover_open():
+    entries = json.loads((ARCHIVE / "handover.json").read_text())
+    roster = Roster(Entry.parse(entry, FOUNDER.address) for entry in entries)
+    successor = bytes([5]) * 20
+    earlier = roster.earlier_training(successor)
+    assert (earlier.merges, earlier.initial.number, earlier.best.number, earlier.needs_vote) == (6, 6, 2, True)
+    assert earlier.initial.tally.members[PRESS.hex()].merges == 6
+    assert roster.pauses == {CONTRACT: 1_800_000_600}
+    assert json.loads(roster.stated_settings(successor).by_user) == {"members.colluders": 2}
+
+
+def test_a_handover_of_release_0_5_0_has_only_its_number_of_merges():
+    second, third = bytes([5]) * 20, bytes([6]) * 20
+    roster = roster_of([Origin(second, CONTRACT, 3, start_from="default:latest"), Origin(third, second, 4)])
+    earlier = roster.earlier_training(third)
+    assert (earlier.merges, earlier.initial.tally.uncounted_merges, earlier.best) == (7, 7, None)

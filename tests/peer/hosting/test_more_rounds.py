@@ -1,5 +1,6 @@
 """Raising `rounds` continues the training from the latest model."""
 
+import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
@@ -104,19 +105,26 @@ def test_six_rounds_plus_six_give_the_weights_of_twelve(tmp_path, kind, improves
 
 def test_a_limit_that_is_raised_early_keeps_the_members_running_and_needs_their_approval(tmp_path, caplog):
     asked = []
+    messages = []
     options = {"experiment": "trial", "approve": lambda terms: asked.append(terms.manifest.max_rounds) or True}
     with Homes(tmp_path) as homes:
         founder = homes.create(CountingLearner(1, limit=1), members=2, rounds=2, experiment="trial")
         homes.join("south", CountingLearner(2, limit=1), founder.ticket("south"), **options)
         homes.wait_for(1, "founder", "south")
     with homes:
-        founder = homes.create(CountingLearner(1, limit=9), members=2, rounds=4, experiment="trial")
+        founder = homes.create(
+            CountingLearner(1, limit=9), members=2, rounds=4, experiment="trial", on_message=messages.append
+        )
         assert str(founder.orders()[-1]).startswith("The order to continue to 4 rounds from the latest model waits")
         south = homes.join("south", CountingLearner(2, limit=9), **options)
         assert [(each.number, each.merged_rounds) for each in south.rounds()][-3:] == [(2, 2), (3, 3), (4, 4)]
-        assert founder.run().rounds == founder.status().max_rounds == 4
+        result = founder.run()
+        assert result.rounds == founder.status().max_rounds == 4
     assert asked == [2, 4]
-    assert "its latest model, that of round 2" in caplog.text
+    assert "The swarm continues from its latest model, that of round 2." in messages
+    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
+    assert (result.best_round, homes.count("south", "best")) == (1, 1)
+    assert {(each.merges, each.possible_merges) for each in result.contributions} == {(4, 4)}
     assert homes.count("south", experiment="trial") == 4
     assert homes.count("south", "best", experiment="trial.1") == 1
     assert swarmp2p(tmp_path, "audit", "founder/experiments/trial.1/swarm.toml", "--home", "founder") == 0

@@ -205,4 +205,4 @@ def test_a_member_that_a_vote_has_expelled_since_the_backup_stays_out(tmp_path, 
         started.result()
         with pytest.raises(NotAMember):
             expelled.result()
-        assert has_next_part or "The members keep the earlier one, of round 1" in caplog.text
+        wait_until(lambda: homes.count("founder", "best") == 1)

@@ -15,6 +15,7 @@ from swarmp2p.core.actions import Keep
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ContentUnavailable
+from swarmp2p.core.handover import EarlierTraining
 from swarmp2p.core.local_state import LocalState, PublishedModelUpdate
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.next_peer_actions import decide_peer_actions
@@ -59,6 +60,7 @@ class Peer:
             fetcher=self.fetcher,
             downloads=SimpleNamespace(scheduler=TransferScheduler(), avoids_probing=lambda: False),
             files=KeptFiles(),
+            experiment=SimpleNamespace(earlier=EarlierTraining()),
             hooks=PeerHooks(),
             next_change_event=lambda: self.changed,
             notify_change=self.wake,

@@ -28,7 +28,7 @@ NEXT_ROUND = collecting(round=4, head=MERGED, head_round=3)
 async def test_signing_waits_briefly_for_the_training_phase(autojump_clock, changes, expected):
     """Each change is a new chain view or a model that the peer has loaded. Times are multiples of the signing delay."""
     mocks = {field.name: MagicMock() for field in fields(Context) if field.init and field.default_factory is MISSING}
-    context = Context(**mocks)
+    context = Context(**mocks | {"view": collecting()})
     context.view, context.store = collecting(), a_store()
     start = trio.current_time()
 
