@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -135,6 +135,8 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
     def check_history(view: "View", config: "Config") -> None:
         if result := _check_wait(manifest, source.manifest, home, view):
             report(result)
+        if result := _check_colluders(source.manifest, home, view):
+            report(result)
         if is_on_embedded_chain(source.manifest) and known_merges > view.merged_rounds:
             behind = FounderOutdated()
             report(CheckResult("backup", behind.args[0], (behind.hint,)))
@@ -142,7 +144,9 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
     with ExitStack() as stack:
         if not source.is_chain_running():
             if (record := source.find_final_record()) is not None:
-                check_ended_swarm(home, record.history.view, report)
+                check_ended_swarm(home, source.manifest, record.history.view, report)
+                if result := _check_colluders(source.manifest, home, record.history.view):
+                    report(result)
                 return True
             try:
                 stack.enter_context(use_chain(home, manifest))
@@ -168,15 +172,37 @@ def _check_wait(manifest: Path, terms: "Manifest", home: Path, view: "View") -> 
     from swarmp2p.peer.files.roster_file import read_roster_names
     from swarmp2p.peer.status.status_file import wait_for_fresh_status
     from swarmp2p.project.diagnostics.check_result import CheckResult
+    from swarmp2p.reporting.home_summary import read_training_summary
     from swarmp2p.reporting.round_wait import RoundWait
 
     names = read_roster_names(home, terms) | read_names(names_file(manifest))
     wait = RoundWait.read(home, manifest, terms, view, names, wait_for_fresh_status(home, terms.contract))
     if wait.report is None:
         return None
-    sentence = ". ".join(filter(None, [wait.report.describe(view.round, time.time()), wait.report.hint]))
+    current_round = read_training_summary(home, terms, view).current_round
+    sentence = ". ".join(filter(None, [wait.report.describe(current_round, time.time()), wait.report.hint]))
     subject = "joining" if wait.missing_members else "waiting" if wait.report.is_problem else "round"
     return CheckResult(subject, sentence[0].lower() + sentence[1:])
+
+
+def _check_colluders(terms: "Manifest", home: Path, view: "View") -> "CheckResult | None":
+    """Warn if release 0.5.0 may have passed the `colluders` of a smaller experiment on to this swarm."""
+    from swarmp2p.peer.files.roster_file import RosterFile
+    from swarmp2p.peer.hosting.stated_settings import find_weak_colluders
+    from swarmp2p.project.diagnostics.check_result import CheckResult
+
+    members = sum(member.status.enrolled and not member.is_observer for member in view.members)
+    default = None
+    with suppress(SwarmError, OSError):
+        default = find_weak_colluders(terms, RosterFile(expand_user(home), terms.founders[0]).current, members)
+    if default is None:
+        return None
+    return CheckResult(
+        "colluders",
+        f"this swarm has colluders={terms.f}, which it may have inherited from a smaller experiment. A swarm of its size "
+        f"gets colluders={default}, so that more members verify each merge. To get that, the founder starts a new "
+        "experiment with `start_from`, which derives the value anew, or passes `colluders` to the new experiment.",
+    )
 
 
 def _check_validator(manifest: Path, home: Path, report: Callable[["CheckResult"], None]) -> None:

@@ -15,6 +15,7 @@ from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.swarm_selection import is_project, require_existing_home
+from swarmp2p.common.experiment_names import list_earlier_model_sources
 from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
@@ -22,6 +23,7 @@ from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
+    from swarmp2p.core.training_summary import ModelSummary
     from swarmp2p.peer.files.saved_models import ModelKind
     from swarmp2p.reporting.model_export import ExportedModel
 
@@ -59,8 +61,8 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     validate, there is no best model, so the command writes the latest one and says so.
     """
     from swarmp2p.common.member_names import names_file, read_names
-    from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.core.contributions import Contribution, describe_shortfall
+    from swarmp2p.core.training_summary import describe_uncounted_merges
     from swarmp2p.ml.merge.tensors import validate_model_output_path
     from swarmp2p.peer.files.role_file import KnownRoles
     from swarmp2p.peer.files.roster_file import read_roster_names
@@ -70,14 +72,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
 
     if out_dir and click.get_current_context().get_parameter_source("out") is ParameterSource.COMMANDLINE:
         raise click.UsageError("Pass either --out or --out-dir.")
-    sources = {name: click.get_current_context().get_parameter_source(name) for name in ("manifest", "home")}
-    # The saved models are enough, even if the home does not know where its manifest is.
-    uses_home_alone = (
-        not manifest.exists()
-        and sources == {"manifest": ParameterSource.DEFAULT, "home": ParameterSource.COMMANDLINE}
-        and (home / SAVED_MODELS_FOLDER).is_dir()
-    )
-    terms = None if uses_home_alone else load_manifest(options.require_manifest(manifest))
+    terms = _load_terms(manifest, home)
     require_existing_home(home)
     kind: ModelKind = "latest" if latest else "best"
     if out_dir is None:
@@ -87,22 +82,25 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         out = expand_user(out_dir)
         _refuse_to_overwrite_swarm_files(f"--out-dir {out}", out / "config.json", home, manifest.parent)
         model = _export_directory(home, terms, kind, out)
+    terms = model.terms
     names = read_roster_names(home, terms) if terms else {}
     with suppress(ConfigError, OSError):  # The model is already written, and the names are only for display.
         names |= read_names(names_file(manifest))
     contributions: tuple[Contribution, ...] = ()
     if terms is not None:
         roles = KnownRoles.read(home, terms.contract)
-        contributions = roles.list_contributions(model.tally, terms, names, read_invitees(home, terms))
+        contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
     model_warnings = [] if out_dir else read_model_warnings(expand_user(out))
     model_warnings = [*model_warnings, *filter(None, [model.warning])]
     body = {
         "file": str(out),
         "which": kind,
-        "round": model.round,
+        "round": model.merged and model.merged.contract_round,
+        "training_round": model.merged and model.merged.round,
         "cid": model.cid,
         "final": model.is_final,
-        "missing": model.missing_cid and {"round": model.missing_round, "cid": model.missing_cid},
+        "missing": model.missing_cid
+        and {"round": model.missing and model.missing.contract_round, "cid": model.missing_cid},
         "is_best_judged": model.is_best_judged,
         "contributions": [asdict(each) for each in contributions],
         "warnings": model_warnings,
@@ -114,13 +112,35 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     print_result(
         as_json,
         body,
-        f"Wrote {subject} to {out}: {_describe_model(model.round, model.cid)}.",
+        f"Wrote {subject} to {out}: {_describe_model(model.merged, model.cid)}.",
         *([model.best_note] if model.best_note and not latest else []),
         *(f"  {each}" for each in contributions),
+        *filter(None, [describe_uncounted_merges(model.tally)]),
     )
     shortfalls = map(describe_shortfall, contributions)
     for warning in filter(None, [*_explain_why_not_final(model, kind, home), *shortfalls, *model_warnings]):
         echo(f"Warning: {warning}", err=True)
+
+
+def _load_terms(manifest: Path, home: Path) -> "Manifest | None":
+    """Return the manifest, or None if it is missing and the home's saved models are enough."""
+    from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.peer.hosting.home_description import is_usual_manifest
+
+    if manifest.exists():
+        try:
+            return load_manifest(manifest)
+        except ConfigError:
+            if manifest.exists():  # Otherwise, a handover has just moved it.
+                raise
+    source_of = click.get_current_context().get_parameter_source
+    is_default = source_of("manifest") is ParameterSource.DEFAULT
+    names_only_home = is_default and source_of("home") is ParameterSource.COMMANDLINE
+    if names_only_home and (home / SAVED_MODELS_FOLDER).is_dir():
+        return None
+    if (names_only_home or is_usual_manifest(home, manifest)) and list_earlier_model_sources(home):
+        return None  # A home has no manifest in the middle of a handover.
+    return load_manifest(options.require_manifest(manifest))
 
 
 def _export_directory(home: Path, terms: "Manifest | None", kind: "ModelKind", directory: Path) -> "ExportedModel":
@@ -147,14 +167,16 @@ def _refuse_to_overwrite_swarm_files(option: str, out: Path, home: Path, folder:
         )
 
 
-def _describe_model(round_: int | None, cid: str) -> str:
-    return f"{'unknown round' if round_ is None else f'round {round_}'}, CID {cid}"
+def _describe_model(model: "ModelSummary | None", cid: str) -> str:
+    from swarmp2p.core.training_summary import describe_round
+
+    return f"{describe_round(None if model is None else model.round)}, CID {cid}"
 
 
 def _explain_why_not_final(model: "ExportedModel", kind: str, home: Path) -> Iterator[str]:
     if model.missing_cid:
         yield (
-            f"{home} lacks the swarm's {kind} model ({_describe_model(model.missing_round, model.missing_cid)}). To "
+            f"{home} lacks the swarm's {kind} model ({_describe_model(model.missing, model.missing_cid)}). To "
             "fetch it, run the peer while another member is running."
         )
     if not model.has_stopped:

@@ -47,7 +47,7 @@ def _check_process(manifest: Path, home: Path) -> int:
     # A killed peer leaves a recent status. On release 0.3.0, a peer inside an app has no lock that would reveal this.
     has_exited = started is None and (home / RUNNING_LOCK_FILE).exists()
     if status is not None and status["running"] and not has_exited:
-        echo(f"The peer is running, in round {status['round']}.")
+        echo(f"The peer is running, in round {status.get('training_round', status['round'])}.")
         return 0
     if started is not None and (status is None or status["ended"] or status["time"] < started):
         echo("The node is running, but its peer is not active yet.")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from swarmp2p import timeouts
+from swarmp2p.cli.rollback_target import describe_rollback_target
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.core.errors import ConfigError, InvitationRefused
 from swarmp2p.core.types import Address, Phase
@@ -95,6 +96,7 @@ def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple
         subject = prefix_addresses_with_names(
             describe_ballot_or_invitation(document, context.manifest.min_stake), names
         )
+        subject += describe_rollback_target(document, context.summarize())
         text = (
             f"{kind} is waiting for your signature: {subject}. It has been signed by "
             f"{format_signers(signers, names)}{needed}."

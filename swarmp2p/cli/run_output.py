@@ -20,11 +20,13 @@ from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.terminal import escape_control_characters, print_lines
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.types import Phase
 from swarmp2p.peer import Status
 from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
 from swarmp2p.sandbox.untrusted_output import prefix_script_metric_names
 
 if TYPE_CHECKING:
+    from swarmp2p.core.training_summary import TrainingSummary
     from swarmp2p.peer import Round, SwarmPeer
 
 SECONDS_BEFORE_SHOWING_ELAPSED_TIME = 3.0
@@ -97,17 +99,12 @@ def format_connectivity_problem(status: Status, names: Mapping[str, str]) -> str
     return abbreviate_addresses("".join(status.diagnosis[:1]).removesuffix("."), names)
 
 
-def format_round_progress(status: Status) -> str:
-    """Format the current training round and the total number of rounds. Rounds that produce no merged model do not
-    count toward the total.
-    """
-    limit = "" if status.max_rounds == UNLIMITED_ROUNDS else f"/{status.max_rounds}"
-    rounds = f"{status.merged_rounds}{limit} merged"
-    if status.phase == "stopped":
-        return rounds
-    if status.round == status.merged_rounds + 1:
-        return f"round {status.round}{limit}"
-    return f"round {status.round}, {rounds}"
+def format_round_progress(summary: "TrainingSummary") -> str:
+    """Format the training's current round and its limit."""
+    limit = "" if summary.max_rounds == UNLIMITED_ROUNDS else f"/{summary.max_rounds}"
+    if summary.view.phase is Phase.STOPPED:
+        return f"{summary.rounds}{limit} merged"
+    return f"round {summary.current_round}{limit}"
 
 
 def format_traffic(status: Status) -> str:
@@ -477,7 +474,7 @@ class LiveTerminalOutput(PlainTextRunOutput):
             doing = activity.describe(status, trio.current_time())
             parts = (
                 format_connectivity_problem(status, self._names),
-                format_round_progress(status),
+                format_round_progress(self._peer.context.summarize()),
                 doing,
                 format_traffic(status),
                 self._last_round_summary,
@@ -528,7 +525,8 @@ class LiveTerminalOutput(PlainTextRunOutput):
         self._last_round_summary = f"{summary} from {updates}" if summary else ""
         if self._update_best_metric(round_.metric, max if metric_spec.maximize else min):
             summary = self._style.colorize(ANSI_GREEN, f"{summary}, the best so far")
-        self._print(f"round {round_.number} merged {updates}{summary and f': {summary}'}")
+        number = round_.total_rounds or round_.number  # A nested swarm knows only the outer contract's rounds.
+        self._print(f"round {number} merged {updates}{summary and f': {summary}'}")
 
     def _update_best_metric(self, metric: float | None, choose: Callable[[float, float], float]) -> bool:
         """Record `metric`, and return whether it improves on an earlier best. `choose` is `min` or `max`."""

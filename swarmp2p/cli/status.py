@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 @click.option(
     "--wait-merged",
     type=options.make_round_count_click_type(),
-    help="Wait until this many rounds have been aggregated in total. Use +N to wait for N more rounds.",
+    help="Wait until this many rounds have been aggregated in total under this contract. Use +N to wait for N more rounds.",
 )
 @click.option(
     "--wait-members", type=options.IntegerRange(0), help="Wait until the swarm has exactly this many active members."
@@ -88,10 +88,12 @@ async def _read_swarm(
 ) -> "tuple[View, MergeTally | None, list[Member]]":
     from swarmp2p.cli.recorded_contract import RecordedContract
     from swarmp2p.control.audit.record_tally import RecordTally
+    from swarmp2p.peer.files.roster_file import read_earlier_training
 
-    view = await condition.wait(source, contract)
+    earlier = read_earlier_training(home, source.manifest)
+    view = await condition.wait(source, contract, earlier.merges)
     rpc = None if isinstance(contract, RecordedContract) else contract.rpc
-    tally = await RecordTally(home, source.manifest).read(view, rpc)
+    tally = await RecordTally(home, source.manifest).read(view, rpc, is_exact=earlier.needs_vote)
     return view, tally, [] if tally is None else await _find_earlier_expulsions(contract, view, tally)
 
 

@@ -16,8 +16,7 @@ from swarmp2p.control.validator.health import read_chain_health
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contributions import describe_shortfall
 from swarmp2p.core.merge_tally import MergeTally
-from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
-from swarmp2p.core.round_rules import best_model
+from swarmp2p.core.training_summary import ModelSummary, TrainingSummary, describe_uncounted_merges
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_roster_names
@@ -25,6 +24,7 @@ from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.status.member_versions import describe_version_differences
 from swarmp2p.peer.status.status_file import read_connection_paths, wait_for_fresh_status
 from swarmp2p.peer.status.status_text import describe_pace_setter, describe_round_seconds
+from swarmp2p.reporting.home_summary import read_training_summary
 from swarmp2p.reporting.round_wait import RoundWait
 
 
@@ -36,7 +36,7 @@ class StatusReport:
         manifest_file: The path of `swarm.toml`.
         terms: The contents of that file.
         view: The contract's state.
-        tally: The merges that lead to the latest model, or None if they are unknown.
+        tally: The contract's merges that lead to the latest model, or None if they are unknown.
         expelled: The expelled members that `view` no longer lists.
     """
 
@@ -51,11 +51,14 @@ class StatusReport:
     ) -> None:
         self._terms = terms
         self._view = view
-        self._tally = tally
+        self._summary = read_training_summary(home, terms, view, tally)
+        self._tally = self._summary.count_contributions(self._summary.latest)
         self._expelled = expelled
         self._names = read_roster_names(home, terms) | read_names(names_file(manifest_file))
         roles = KnownRoles.read(home, terms.contract)
-        self._contributions = roles.list_contributions(tally, terms, self._names, read_invitees(home, terms))
+        self._contributions = roles.list_contributions(
+            self._summary, self._tally, terms, self._names, read_invitees(home, terms)
+        )
         self._job = read_job_status(home)
         self._last_peer_status = wait_for_fresh_status(home, terms.contract) or {}
         """The peer's last status. Its spent privacy budget and the last round's pace still hold once it has ended."""
@@ -66,9 +69,9 @@ class StatusReport:
 
     def to_json(self) -> dict[str, Any]:
         wait = self._wait
-        status = _contract_status(self._terms, self._view, self._list_members()) | {
+        status = _training_status(self._terms, self._summary, self._list_members()) | {
             "contributions": [asdict(each) for each in self._contributions],
-            "is_best_judged": is_best_judged(self._view, self._terms.contracts, self._tally),
+            "is_best_judged": self._summary.is_best_judged,
             "wait_reason": None if wait.report is None else wait.report.text,
             "required_sites": wait.required_sites,
             "awaited_members": wait.missing_members,
@@ -117,16 +120,16 @@ class StatusReport:
         return lines
 
     def _describe_round(self, status: Mapping[str, Any]) -> Iterator[str]:
-        view = self._view
-        yield f"{status['name']}: round {view.round}, {status['phase']}; {view.merged_rounds} rounds merged"
+        summary = self._summary
+        yield f"{status['name']}: round {summary.current_round}, {status['phase']}; {summary.rounds} rounds merged"
         if (wait := self._wait.report) is not None:
-            yield f"{wait.describe(view.round, time.time())}."
+            yield f"{wait.describe(summary.current_round, time.time())}."
             yield wait.hint
-        yield f"latest model {status['head']}"
-        if status["is_best_judged"]:
-            yield f"best model   {status['best']}"
-        if view.merged_rounds:
-            yield explain_missing_judgment(view, self._terms.contracts, self._tally) or ""
+        yield f"latest model {status['head']}{_describe_origin(summary.latest)}"
+        if summary.is_best_judged:
+            yield f"best model   {status['best']}{_describe_origin(summary.best)}"
+        if summary.rounds:
+            yield summary.explain_missing_judgment()
         if status["round_seconds"]:
             yield describe_round_seconds(status["round_seconds"])
         if status["pace_setter"]:
@@ -139,6 +142,11 @@ class StatusReport:
             yield "Contributions to the latest model:"
             yield from (f"  {each}" for each in self._contributions)
             yield from (f"Warning: {text}" for text in map(describe_shortfall, self._contributions) if text)
+        yield describe_uncounted_merges(self._tally)
+
+
+def _describe_origin(model: ModelSummary) -> str:
+    return f" (round {model.round})" if model.round else ""
 
 
 def _describe_member(member: Mapping[str, Any]) -> str:
@@ -175,8 +183,9 @@ def _describe_spent_privacy(privacy: Mapping[str, Any] | None) -> str:
     return f"privacy: epsilon {privacy['epsilon']:.2f} of {privacy['budget']:g} spent{data_suffix}"
 
 
-def _contract_status(manifest: Manifest, view: View, members: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the contract's state as a JSON-serializable dictionary."""
+def _training_status(manifest: Manifest, summary: TrainingSummary, members: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the training's state as a JSON-serializable dictionary. `round` and `merged_rounds` are the contract's."""
+    view = summary.view
     return {
         "name": manifest.name,
         "masked": manifest.masked,
@@ -185,8 +194,11 @@ def _contract_status(manifest: Manifest, view: View, members: list[dict[str, Any
         "phase": view.phase.name.lower(),
         "stop_reason": view.stop_reason.name.lower(),
         "merged_rounds": view.merged_rounds,
-        "head": str(cid(view.head, manifest.size)),
-        "best": str(cid(best_model(view, manifest.contracts), manifest.size)),
+        "total_rounds": summary.rounds,
+        "head": str(cid(summary.latest.digest, manifest.size)),
+        "head_round": summary.latest.round,
+        "best": str(cid(summary.best.digest, manifest.size)),
+        "best_round": summary.best.round,
         "threshold": view.threshold,
         "count": view.count,
         "k": view.k,

@@ -31,7 +31,6 @@ class AuditedSwarm:
 
 def report_training(swarm: AuditedSwarm, out: Path) -> int:
     """Write the report to the directory `out`, and return the command's exit code."""
-    from swarmp2p.core.round_rules import best_model
     from swarmp2p.project.script_change_log import TrainingScriptChangeLog
     from swarmp2p.reporting.html_report import REPORT_PAGE_FILE, render_report
     from swarmp2p.reporting.model_description import ModelDescription
@@ -42,7 +41,7 @@ def report_training(swarm: AuditedSwarm, out: Path) -> int:
     home, state, audit, history = swarm.home, swarm.state, swarm.audit, swarm.history
     state.set_history(history, swarm.record)
     deviations, validation = read_study_context(swarm.folder)
-    best = best_model(history.view, state.manifest.contracts)
+    best = state.summarize().best.digest
     model = ModelDescription.read(state.manifest, home, swarm.folder, [history.view.head, state.manifest.genesis], best)
     model = replace(model, shows_full_equation=swarm.shows_full_equation)
     if model.shows_full_equation and model.is_public is False:

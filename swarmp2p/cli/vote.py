@@ -1,7 +1,7 @@
 """The `swarmp2p vote` commands, with which members propose, sign and execute joint decisions."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import wraps
@@ -16,6 +16,7 @@ from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import ContractReader, HistorySource
 from swarmp2p.cli.home_chain import needs_chain, stores_chain, use_chain
 from swarmp2p.cli.pending_votes import format_signers, load_member_names, prefix_addresses_with_names
+from swarmp2p.cli.rollback_target import describe_rollback_target, is_rollback
 from swarmp2p.cli.signing import (
     check_optional_home_directory,
     require_document_of_swarm,
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
     from swarmp2p.core.chain_view import View
     from swarmp2p.core.config import Config
+    from swarmp2p.core.training_summary import TrainingSummary
 
 DEFAULT_VOTE_VALIDITY_DAYS, MAX_VOTE_VALIDITY_DAYS = 7.0, 60.0
 """The default and the longest validity of a vote in days. Peers reject longer ones (see `peer.votes.proposals`)."""
@@ -133,9 +135,11 @@ def acquit(member: Address) -> _VoteProposalFields:
 def rollback(round: int) -> _VoteProposalFields:
     """Propose to roll back to the aggregated model of ROUND.
 
-    Round 0 is the initial model. The rollback is executed by a peer that still stores that model. By default, peers
-    store only the latest model and the best model. To keep earlier models too, set keep_rounds under [local] in
-    swarm.toml.
+    ROUND is the contract's number for the round, and round 0 is the contract's initial model. Where it differs from the
+    round of the training, `swarmp2p rounds` shows both, and the proposal names both.
+
+    The rollback is executed by a peer that still stores that model. By default, peers store only the latest model and
+    the best model. To keep earlier models too, set keep_rounds under [local] in swarm.toml.
     """
     return _VoteProposalFields(VoteKind.ROLLBACK, arg=round)
 
@@ -237,8 +241,10 @@ def list_(manifest: Path, home: Path, wait: float | None) -> None:
             time.sleep(PROPOSAL_POLL_INTERVAL)
             documents = read_pending()
     names = load_member_names(manifest)
+    summary = _read_summary_for_rollbacks(source, home, documents.values())
     for id_, document in documents.items():
         subject = prefix_addresses_with_names(describe_ballot_or_invitation(document, terms.min_stake), names)
+        subject += describe_rollback_target(document, summary)
         needed = (
             f", {_format_signatures_needed(votes_needed(view, config.min_decision_signatures))}"
             if isinstance(document, Ballot)
@@ -292,11 +298,9 @@ def sign(manifest: Path, paper: str, home: Path, signature: bytes | None, out: P
     elif Path(paper).is_file():
         merged.save(Path(paper))
     names = load_member_names(manifest)
-    echo(
-        f"Signed: "
-        f"{prefix_addresses_with_names(describe_ballot_or_invitation(merged, terms.min_stake), names)}; it "
-        f"now has {len(merged.signatures)} signature(s)."
-    )
+    subject = prefix_addresses_with_names(describe_ballot_or_invitation(merged, terms.min_stake), names)
+    subject += describe_rollback_target(merged, _read_summary_for_rollbacks(source, home, [merged]))
+    echo(f"Signed: {subject}; it now has {len(merged.signatures)} signature(s).")
     _explain_later_delivery(source)
 
 
@@ -467,12 +471,30 @@ def _propose_vote(manifest: Path, home: Path, out: Path | None, days: float, req
         if is_unsigned
         else f"signed {'once' if count == 1 else f'{count} times'}, {_format_signatures_needed(needed)}."
     )
-    echo(
-        f"{id_}: {prefix_addresses_with_names(describe_vote(ballots[0].vote), load_member_names(manifest))}; {state}",
-        err=is_unsigned,
-    )
+    subject = prefix_addresses_with_names(describe_vote(ballot.vote), load_member_names(manifest))
+    subject += describe_rollback_target(ballot, _read_summary_for_rollbacks(source, home, [ballot]))
+    echo(f"{id_}: {subject}; {state}", err=is_unsigned)
     if not is_unsigned:
         _explain_later_delivery(source)
+
+
+def _read_summary_for_rollbacks(
+    source: HistorySource, home: Path, documents: "Iterable[BallotOrInvitation]"
+) -> "TrainingSummary | None":
+    """Return the summary of the training, or None if no document is a rollback. Only those name a round."""
+    if not any(map(is_rollback, documents)):
+        return None
+    from swarmp2p.cli.recorded_contract import RecordedContract
+    from swarmp2p.control.audit.record_tally import RecordTally
+    from swarmp2p.reporting.home_summary import read_training_summary
+
+    async def summarize(contract: ContractReader) -> "TrainingSummary":
+        view = await contract.state()
+        rpc = None if isinstance(contract, RecordedContract) else contract.rpc
+        tally = await RecordTally(expand_user(home), source.manifest).read(view, rpc)
+        return read_training_summary(expand_user(home), source.manifest, view, tally)
+
+    return source.use_contract(summarize)
 
 
 def _format_signatures_needed(count: int) -> str:

@@ -5,9 +5,9 @@ can be its own claim. The contract does not know the sites that never joined, so
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Literal, NamedTuple, TypeAlias
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from swarmp2p.core.merge_tally import MemberTally, MergeTally
 from swarmp2p.core.types import Address
@@ -76,18 +76,20 @@ class Contribution:
     role: TrainingRole
     """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left" and "absent"."""
     since_round: int | None
-    """The first round in that role, if the member does not train and the round is known."""
+    """The contract's number for the first round in that role, if the member does not train and the round is known."""
     is_mostly_missing: bool
     """Whether it should train, but has missed more than half of its possible merges, and at least two.
 
     For a site that never joined, it is true if the swarm lacks some of its initial members and does not use `every`.
     """
+    since_training_round: int | None = field(default=None, compare=False)
+    """The same round as `since_round`, but counted in merges from the start of the training."""
 
     def describe_role(self) -> str:
         """Return a phrase such as "only evaluates", or "" if the member trains normally."""
         if self.is_mostly_missing and self.role != "absent":
             return "mostly missing"
-        return _ROLE_DESCRIPTIONS[self.role].format(self.since_round)
+        return _ROLE_DESCRIPTIONS[self.role].format(self.since_training_round or self.since_round)
 
     def describe_shares(self) -> str:
         """Return a phrase such as "21% of the weight for 83% of the data", or "" if the member has sent no update."""
@@ -100,6 +102,16 @@ class Contribution:
         if self.role == "observes" and not self.possible_merges:
             merges = ""
         return f"{self.name}: {', '.join(filter(None, [merges, self.describe_shares(), self.describe_role()]))}"
+
+
+def _restore_contribution(contribution: Contribution, state: list[Any]) -> None:
+    """Unpickle a contribution, also from a release that lacked its last fields."""
+    for index, each in enumerate(fields(contribution)):
+        object.__setattr__(contribution, each.name, state[index] if index < len(state) else each.default)
+
+
+# In early releases of Python 3.11, `dataclass` would replace a method of this name.
+Contribution.__setstate__ = _restore_contribution  # type: ignore[attr-defined]
 
 
 def ignores_weights(rule: str) -> bool:
@@ -121,6 +133,7 @@ def list_contributions(
     is_endless: bool = False,
     initial_members: int = 0,
     invitees: Sequence[Invitee] = (),
+    training_round: Callable[[int], int | None] | None = None,
 ) -> tuple[Contribution, ...]:
     """Return the contributions of all present and former members and of the sites that never joined, sorted by name.
 
@@ -133,6 +146,7 @@ def list_contributions(
         is_endless: Whether the swarm has no round limit, so that members withhold large first updates.
         initial_members: The number of training members that the swarm's terms promise.
         invitees: The sites that were asked to train, as far as this site knows them.
+        training_round: Converts a round of the contract to that of the training.
     """
     name_by_owner = {
         owner: names.get(bytes.fromhex(owner)) or names.get(bytes.fromhex(member.key)) or f"0x{owner}"
@@ -158,6 +172,7 @@ def list_contributions(
                 role=role,
                 since_round=since,
                 is_mostly_missing=is_expected and missed > member.merges and missed >= MIN_MERGES_FOR_WARNING,
+                since_training_round=training_round(since) if training_round and since else None,
             )
         )
     if tally.merges:  # Until the first merge, nobody has missed anything.
@@ -284,8 +299,8 @@ def describe_shortfall(contribution: Contribution) -> str:
             "it. The model may perform worse on its data."
         )
     if contribution.role == "unchanged":
+        since = contribution.since_training_round or contribution.since_round
         return (
-            f"The training at {name} has changed nothing since round {contribution.since_round}. The model may "
-            "perform worse on its data."
+            f"The training at {name} has changed nothing since round {since}. The model may perform worse on its data."
         )
     return ""

@@ -82,18 +82,23 @@ class TrainingSummary:
         return ModelSummary(digest, self.round_of_model(contract_round), contract_round, self._earlier.initial)
 
     def round_of_model(self, contract_round: int) -> int | None:
-        """Return the training's round for a contract's round that has merged, or with 0, for its initial model."""
+        """Return the training's round for a contract's round that has merged, or with 0, for its initial model.
+
+        It is None if the round has merged nothing, or if the history is missing.
+        """
         view = self.view
         if not contract_round:
             initial = self._earlier.initial
             return 0 if initial is None else initial.number or None
         if self._tally is not None and contract_round <= self._tally.last_merged_round:
-            return self._earlier.merges + self._tally.count_merges_until(contract_round)
+            merges = self._tally.count_merges_until(contract_round)
+            has_merged = merges > self._tally.count_merges_until(contract_round - 1)
+            return self._earlier.merges + merges if has_merged else None
         if view.ballot:  # The head need not be the last merge after a vote.
             return None
         if contract_round == view.head_round:
             return self.rounds
-        has_merged_every_round = view.head_round == view.merged_rounds
+        has_merged_every_round = contract_round < view.head_round == view.merged_rounds
         return self._earlier.merges + contract_round if has_merged_every_round else None
 
     def round_in_progress(self, contract_round: int) -> int | None:
@@ -123,9 +128,14 @@ class TrainingSummary:
         return explain_missing_judgment(view, self._contracts, self._tally, self.round_of_model(view.judged_round))
 
 
-def describe_uncounted_merges(tally: MergeTally) -> str:
+def describe_round(round_: int | None) -> str:
+    """Return a phrase such as "round 7" for `ModelSummary.round`."""
+    return "unknown round" if round_ is None else f"round {round_}"
+
+
+def describe_uncounted_merges(tally: MergeTally | None) -> str:
     """Say that the contributions leave out some of a model's merges, or return "" if they have all."""
-    if not tally.uncounted_merges:
+    if tally is None or not tally.uncounted_merges:
         return ""
     return (
         f"The contributions leave out {tally.uncounted_merges} of this model's {tally.merges + tally.uncounted_merges} "

@@ -41,7 +41,7 @@ def build_validation_tables(
     """Lay out the output of `ExternalValidation.as_json`."""
     if not validation["sites"]:
         return []
-    main, *others = build_model_tables({"best": True, "round": 0, "together": [], **validation}, decimals)
+    main, *others = build_model_tables({"best": True, "training_round": None, "together": [], **validation}, decimals)
     note = "These sites took no part in training or selecting the model. Intervals are 95% confidence intervals."
     return [
         replace(main, title=title, note=note),

@@ -21,8 +21,10 @@ from swarmp2p.control.audit.report import AuditReport, report_to_json
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms import summary
 from swarmp2p.core.contributions import format_share
+from swarmp2p.core.training_summary import describe_round, describe_uncounted_merges
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.core.version import VERSION
+from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, describe_bad_calibration
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 from swarmp2p.ml.plots import plot_training_curves, render_inline_svg
@@ -35,6 +37,7 @@ from swarmp2p.reporting.model_provenance import (
     contributions_to_best_model,
     describe_provenance,
     first_join_round_by_member,
+    first_training_round_by_member,
     sites_not_in_best_model_warning,
 )
 from swarmp2p.reporting.rounds_table import rounds_json
@@ -51,7 +54,6 @@ from swarmp2p.reporting.view_model import (
     DEV_CHAIN_IDS,
     SWARM_STOP_REASON_TEXTS,
     JsonObject,
-    best_round,
     downsample_indices,
 )
 
@@ -130,7 +132,7 @@ def render_report(
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
     page = template.from_string((files(__package__) / "report" / REPORT_PAGE_FILE).read_text(encoding="utf-8")).render(
-        _overview_template_variables(state, rounds),
+        _overview_template_variables(state),
         members=members,
         curves=_render_curves_svg(state, rounds, plotted_members),
         grids=tables_with_files[: len(grids)],
@@ -152,18 +154,20 @@ def render_report(
     return data_files | {REPORT_PAGE_FILE: page}
 
 
-def _overview_template_variables(state: DashboardState, rounds: Sequence[JsonObject]) -> JsonObject:
+def _overview_template_variables(state: DashboardState) -> JsonObject:
     manifest, view, history = state.manifest, state.view, state.past
     assert view is not None
-    best = best_round(state, view)
+    training = state.summarize()
+    best = training.best
     times = [entry.merged_at for entry in history.merged_rounds() if entry.merged_at]
     return {
         "manifest": manifest,
         "contract": to_hex(manifest.contract),
-        "merged": view.merged_rounds,
-        "best_round": best,
+        "merged": training.rounds,
+        "earlier_merges": state.earlier.merges,
+        "best_origin": describe_round(best.round) if best.is_trained else "the initial model",
         "best_label": state.best_label,
-        "best": next((entry["model"] for entry in rounds if entry["best"]), manifest.genesis_cid),
+        "best": cid_text(best.digest, manifest.size),
         "end": SWARM_STOP_REASON_TEXTS[view.stop_reason].clause
         if view.phase is Phase.STOPPED and view.stop_reason in SWARM_STOP_REASON_TEXTS
         else None,
@@ -188,7 +192,7 @@ def _max_aggregation_weight_by_member(state: DashboardState) -> dict[Address, in
 
     A member that trains less, or no longer trains, declares less than its number of samples.
     """
-    members = state.past.tally(state.past.head_round).members
+    members = state.count_merges().members
     return {bytes.fromhex(owner): member.weight for owner, member in members.items() if member.weight}
 
 
@@ -201,6 +205,9 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
     contributions = state.contributions()
     in_best = contributions_to_best_model(state)
     joined = first_join_round_by_member(state)
+    joined_training = first_training_round_by_member(state)
+    departures = {owner: record.departure for owner, record in state.past.people.items()}
+    observers |= {owner for owner, each in contributions.items() if owner not in departures and each.role == "observes"}
     # Any member's share would reveal the total weight, and with it a redacted one.
     shows_shares = all(weight >= MIN_CLASS_SIZE_TO_DISCLOSE for weight in weights.values())
 
@@ -211,23 +218,27 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
         {
             "member": state.display_name(owner),
             "address": to_hex(owner),
-            "role": ", ".join(filter(None, ["observer" if owner in observers else "site", record.departure])),
+            "role": ", ".join(
+                filter(
+                    None,
+                    ["observer" if owner in observers else "site", departures.get(owner, "in an earlier contract")],
+                )
+            ),
             "weight": ""
             if owner not in weights
             else REDACTED_SMALL_COUNT_LABEL
             if weights[owner] < MIN_CLASS_SIZE_TO_DISCLOSE
             else weights[owner],
             "merged updates": contributions[owner].merges,
-            "updates in the best model": in_best[owner].merges,
-            "joined in round": max(1, joined.get(owner, 1)),
+            "updates in the best model": in_best[owner].merges if owner in in_best else 0,
+            "joined in round": max(1, joined.get(owner, 1)) if owner in departures else "",
             "possible merges": contributions[owner].possible_merges,
             "share of the merges": show(contributions[owner].merge_share),
             "share of the data": show(contributions[owner].data_share),
             "note": contributions[owner].describe_role(),
+            "joined in training round": joined_training.get(owner) or "",
         }
-        for owner, record in sorted(
-            state.past.people.items(), key=lambda entry: (entry[0] in observers, state.display_name(entry[0]))
-        )
+        for owner in sorted(contributions, key=lambda owner: (owner in observers, state.display_name(owner)))
     ]
 
 
@@ -278,6 +289,7 @@ def _training_round_rows(state: DashboardState) -> tuple[list[JsonObject], list[
                 )
                 for owner in plotted_members
             },
+            "training round": entry["training_round"],
         }
         for entry in rounds_json(state)["rounds"]
         if entry["model"]
@@ -321,7 +333,7 @@ def _render_curves_svg(
         (state.display_name(owner), [row[_member_column_name(state, owner)] for row in rows])
         for owner in plotted_members
     ]
-    numbers, swarm = ([row[name] for row in rows] for name in ("round", "swarm"))
+    numbers, swarm = ([row[name] for row in rows] for name in ("training round", "swarm"))
     figure = plot_training_curves(numbers, state.manifest.metric.name, swarm, members)
     low, high = figure.axes[0].get_ylim()
     largest = max(abs(row[main]) for row in rows) or 1
@@ -433,10 +445,9 @@ def _limitations_section_sentences(
         yield f"The test results of {summary.join_with_and(early)} were reported before the evaluation had finished."
     if warning := sites_not_in_best_model_warning(state):
         yield warning
-    assert state.view is not None
-    yield from state.describe_shortfalls(best_round(state, state.view), names_invitees=False)
-    if explanation := state.explain_missing_judgment():
-        yield explanation
+    training = state.summarize()
+    yield from state.describe_shortfalls(training.best, names_invitees=False)
+    yield from filter(None, [describe_uncounted_merges(state.count_merges()), training.explain_missing_judgment()])
     if silent := sorted(
         state.display_name(owner) for owner in _max_aggregation_weight_by_member(state) if to_hex(owner) not in tables
     ):

@@ -10,33 +10,39 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from swarmp2p.common.experiment_names import EXPERIMENTS_FOLDER
 from swarmp2p.common.files import fsync_directory, fsync_file, translate_disk_full_errors
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, SAVED_MODELS_FOLDER
-from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
+from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR, MANIFEST_FILE
 from swarmp2p.control.audit.record import Record, load_own_record, record_path
 from swarmp2p.control.audit.record_file import RecordMissing
 from swarmp2p.control.terms.document_store import has_ballot_to_continue
 from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable, SwarmError
+from swarmp2p.core.handover import EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally, tally_events
-from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
-from swarmp2p.core.round_rules import round_of_best_model
+from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
 from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.peer.files.roster_file import read_earlier_training
 from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
     ModelKind,
     explain_worse_saved_model,
+    find_served_models,
     list_saved_models,
     read_saved_swarm,
     write_exported_model,
 )
+from swarmp2p.peer.hosting.home_description import find_manifest
 from swarmp2p.peer.status.status_file import read_status
 from swarmp2p.reporting.record_follower import RecordFollower
 
@@ -55,10 +61,12 @@ class ExportedModel:
 
     Attributes:
         cid: The model's CID in the swarm.
-        round: The round that merged the model, or None if the home's record does not reach that far.
-        has_stopped: Whether the home has seen the swarm stop.
+        merged: The rounds that merged the model, or None if the home's record does not reach that far.
+        has_stopped: Whether the home has seen the training stop.
         missing_cid: The CID of the model that should have been exported instead, if the home lacks it.
-        missing_round: The round that merged that model, if it is known.
+        missing: The rounds that merged that model, if they are known.
+        terms: The manifest of the model's swarm, if it is known. During a handover, that is the swarm which has ended.
+        summary: The training according to the home's record, if there is one.
         tally: The count of the merges that lead to the model, or None if the home's record does not reach that far.
         is_best_judged: Whether validation has chosen the swarm's best model, or None if the home does not know.
         best_note: The explanation if too few members have validated.
@@ -66,10 +74,12 @@ class ExportedModel:
     """
 
     cid: str
-    round: int | None
+    merged: ModelSummary | None
     has_stopped: bool
     missing_cid: str | None = None
-    missing_round: int | None = None
+    missing: ModelSummary | None = None
+    terms: Manifest | None = None
+    summary: TrainingSummary | None = None
     tally: MergeTally | None = None
     is_best_judged: bool | None = None
     best_note: str = ""
@@ -81,17 +91,36 @@ class ExportedModel:
         return self.has_stopped and self.missing_cid is None
 
 
+class _Source(NamedTuple):
+    """A swarm to export from. `folder` has its saved models and its status file, while the rest stays in the home."""
+
+    folder: Path
+    contract: Address
+    rule: str
+    manifest: Manifest | None
+    is_continued: bool = False
+    """Whether a handover to another swarm has begun."""
+
+
 class _HomeModels:
     """A snapshot of the models that a home stores and has heard of."""
 
-    def __init__(self, home: Path, contract: Address, manifest: Manifest | None) -> None:
+    def __init__(self, home: Path, source: _Source) -> None:
+        manifest = source.manifest
         self._home = home
         self._genesis = None if manifest is None else manifest.genesis
+        self._earlier = EarlierTraining() if manifest is None else read_earlier_training(home, manifest)
+        self._inherited = {model.digest: model for model in (self._earlier.best, self._earlier.initial) if model}
         self.record = None if manifest is None else _read_record(home, manifest)
-        self.status: dict[str, Any] = read_status(home, contract) or {}
-        saved_swarm = read_saved_swarm(home)
-        is_same_swarm = saved_swarm is not None and saved_swarm.contract == contract
-        self._saved = {kind: list_saved_models(home, kind) if is_same_swarm else [] for kind in MODEL_KINDS}
+        self.summary: TrainingSummary | None = None
+        if self.record is not None:
+            history = self.record.history
+            self._tally = tally_events(history.records, history.view.head_round)
+            self.summary = TrainingSummary(history.view, history.config, self._earlier, self._tally)
+        self.status: dict[str, Any] = read_status(source.folder, source.contract) or {}
+        saved_swarm = read_saved_swarm(source.folder)
+        is_same_swarm = saved_swarm is not None and saved_swarm.contract == source.contract
+        self._saved = {kind: list_saved_models(source.folder, kind) if is_same_swarm else [] for kind in MODEL_KINDS}
         self._rounds = _rounds_by_model(self.record)
         self._lineage = set(self.record.lineage if self.record else ())
 
@@ -113,16 +142,36 @@ class _HomeModels:
         return record.is_complete and model == self._recorded(kind)
 
     def _recorded(self, kind: ModelKind) -> Digest | None:
-        if self.record is None:
+        if self.summary is None:
             return None
-        return self.record.best if kind == "best" else self.record.history.view.head
+        return self.summary.best.digest if kind == "best" else self.summary.latest.digest
 
     def _reported(self, kind: ModelKind) -> Digest | None:
         text = self.status.get("best" if kind == "best" else "head")
         return parse_cid(text) if text else None
 
-    def round_of(self, model: Digest) -> int | None:
-        return 0 if model == self._genesis else self._rounds.get(model)
+    def describe(self, kind: ModelKind, model: Digest) -> ModelSummary | None:
+        """Return the rounds that merged a model, or None if the record does not reach that far."""
+        summary = self.summary
+        if summary is not None and model == self._recorded(kind):
+            return summary.best if kind == "best" else summary.latest
+        if earlier := self._inherited.get(model):
+            return ModelSummary(model, earlier.number or None, 0, earlier)
+        if model == self._genesis:
+            return ModelSummary(model, 0, 0)
+        if summary is not None and model in self._rounds:
+            return summary.describe_model(model, self._rounds[model])
+        return None
+
+    def is_untrained(self, model: Digest | None) -> bool:
+        return model is None or (model == self._genesis and model not in self._inherited)
+
+    def count_contributions(self, model: ModelSummary) -> MergeTally | None:
+        if self.record is None or self.summary is None:  # Then only an inherited model has a known round.
+            return self._earlier.continue_tally(model.earlier, MergeTally())
+        is_head = model.contract_round == self._tally.head_round
+        own = self._tally if is_head else tally_events(self.record.history.records, model.contract_round)
+        return self.summary.count_contributions(model, own)
 
     def find_current(self, kind: ModelKind) -> Digest | None:
         """Return the newest model of a kind that any file names."""
@@ -135,9 +184,11 @@ class _HomeModels:
         candidates = (reported, saved, recorded) if self.status.get("ended") else (saved, reported, recorded)
         return max((item for item in candidates if item and not self._is_withdrawn(item)), key=self._rank, default=None)
 
-    def _rank(self, model: Digest) -> float:
-        round_ = self.round_of(model)
-        return math.inf if round_ is None else round_
+    def _rank(self, model: Digest) -> tuple[float, int]:
+        """Order the models by their age. One that the record lacks is the newest."""
+        if earlier := self._inherited.get(model):
+            return 0, earlier.number
+        return 0 if model == self._genesis else self._rounds.get(model, math.inf), 0
 
     def _is_withdrawn(self, model: Digest) -> bool:
         """Return whether the members have returned to an earlier model, by a rollback or by reopening the swarm."""
@@ -172,22 +223,63 @@ def _rounds_by_model(record: Record | None) -> dict[Digest, int]:
 def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destination: Path) -> ExportedModel:
     """Write a home's model as `SwarmPeer.export` does. If the home lacks the newest one, write its predecessor.
 
-    Without `manifest`, the swarm is that of the saved models, and the round is unknown.
+    Without `manifest`, the swarm is that of the saved models, and the round may be unknown. During a handover, the models
+    of the swarm that has ended stand in until its successor has any.
 
     Raises:
         ContentUnavailable: If the home has no such merged model.
         ContentCorrupt: If its only copies are damaged.
     """
-    swarm = manifest or read_saved_swarm(home)
-    if swarm is None:
-        raise _no_model_error(home)
+    first_error = None
+    tried = set()
+    for source in _list_sources(home, manifest, kind):
+        if (source.folder, source.contract) not in tried:
+            tried.add((source.folder, source.contract))
+            try:
+                return _export_from(home, source, kind, destination)
+            except ContentUnavailable as error:
+                first_error = first_error or error
+    raise first_error or _no_model_error(home)
+
+
+def _list_sources(home: Path, manifest: Manifest | None, kind: ModelKind) -> Iterator[_Source]:
+    """Yield the swarm that was asked for, and then any whose saved models stand in for it. A handover may move them."""
+    if manifest is not None:
+        yield _Source(home, manifest.contract, manifest.rule, manifest)
+    elif (saved := read_saved_swarm(home)) is not None:
+        stored = _find_stored_manifest(home, saved.contract)  # A handover moves the manifest before the models.
+        yield _Source(home, saved.contract, saved.rule, stored, is_continued=stored is not None)
+    for _ in range(MAX_EXPORT_ATTEMPTS):
+        if (served := find_served_models(home, kind)) is None:
+            continue
+        contract, rule = served.swarm
+        is_moved = served.folder != home
+        if manifest is None or manifest.contract == contract or (is_moved and _is_current_swarm(home, manifest)):
+            yield _Source(served.folder, contract, rule, _find_stored_manifest(home, contract), is_continued=is_moved)
+
+
+def _find_stored_manifest(home: Path, contract: Address) -> Manifest | None:
+    """Return a swarm's manifest if the home has put it aside among its other experiments."""
+    for path in home.glob(f"{EXPERIMENTS_FOLDER}/*/{MANIFEST_FILE}"):
+        with suppress(SwarmError, OSError):
+            if (stored := load_manifest(path)).contract == contract:
+                return stored
+    return None
+
+
+def _is_current_swarm(home: Path, manifest: Manifest) -> bool:
+    with suppress(SwarmError, OSError):
+        return (path := find_manifest(home)) is not None and load_manifest(path).contract == manifest.contract
+    return False
+
+
+def _export_from(home: Path, source: _Source, kind: ModelKind, destination: Path) -> ExportedModel:
     previous = None
     for _ in range(MAX_EXPORT_ATTEMPTS):
-        models = _HomeModels(home, swarm.contract, manifest)
+        models = _HomeModels(home, source)
         current = models.find_current(kind)
-        if current is None or models.round_of(current) == 0:
-            latest = models.find_current("latest")
-            if latest is not None and models.round_of(latest) != 0 and kind == "best":
+        if current is None or models.is_untrained(current):
+            if kind == "best" and not models.is_untrained(models.find_current("latest")):
                 raise ContentUnavailable(
                     f"As far as {home} knows, the members have not found a merged model that is better than the "
                     "initial one.",
@@ -199,17 +291,21 @@ def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destina
             break
         previous = files
         for digest, path in files:
-            if (size := _write_if_intact(path, digest, swarm.rule, destination)) is None:
+            if (size := _write_if_intact(path, digest, source.rule, destination)) is None:
                 continue
-            round_ = _find_round(home, manifest, models, kind, digest)
-            has_stopped = models.has_stopped_with(kind, current)
+            has_stopped = models.has_stopped_with(kind, current) and not source.is_continued
+            warning = explain_worse_saved_model(source.folder, digest)
+            if models.describe(kind, digest) is None and _wait_until_recorded(home, source.manifest, models, digest):
+                models = _HomeModels(home, source)
             model = ExportedModel(
-                cid_text(digest, size), round_, has_stopped, warning=explain_worse_saved_model(home, digest)
+                cid_text(digest, size),
+                models.describe(kind, digest),
+                has_stopped,
+                terms=source.manifest,
+                warning=warning,
             )
             if digest != current:
-                model = replace(model, missing_cid=cid_text(current, size), missing_round=models.round_of(current))
-            if round_ is not None and models.round_of(digest) is None:  # The peer has recorded it in the meantime.
-                models = _HomeModels(home, swarm.contract, manifest)
+                model = replace(model, missing_cid=cid_text(current, size), missing=models.describe(kind, current))
             return _add_provenance(model, models)
     hint = "Start the peer while another member is running, or export the model at another member."
     if any(path.exists() for _, path in files):
@@ -218,18 +314,14 @@ def export_model(home: Path, manifest: Manifest | None, kind: ModelKind, destina
 
 
 def _add_provenance(model: ExportedModel, models: _HomeModels) -> ExportedModel:
-    if models.record is None or model.round is None:
-        if models.status.get("best") not in (None, models.status.get("head")):
-            return replace(model, is_best_judged=True)
-        return replace(model, best_note="This home lacks the record that shows whether the members chose a best model.")
-    history = models.record.history
-    tally = tally_events(history.records, model.round)
-    return replace(
-        model,
-        tally=tally,
-        is_best_judged=is_best_judged(history.view, history.config.contracts, tally),
-        best_note=explain_missing_judgment(history.view, history.config.contracts, tally),
-    )
+    summary = models.summary
+    if model.merged is not None:
+        model = replace(model, summary=summary, tally=models.count_contributions(model.merged))
+    if summary is not None and model.merged is not None:
+        return replace(model, is_best_judged=summary.is_best_judged, best_note=summary.explain_missing_judgment())
+    if models.status.get("best") not in (None, models.status.get("head")):
+        return replace(model, is_best_judged=True)
+    return replace(model, best_note="This home lacks the record that shows whether the members chose a best model.")
 
 
 def _no_model_error(home: Path) -> ContentUnavailable:
@@ -272,19 +364,14 @@ def _move_durably(source: Path, destination: Path) -> None:
     fsync_directory(destination.parent)
 
 
-def _find_round(
-    home: Path, manifest: Manifest | None, models: _HomeModels, kind: ModelKind, model: Digest
-) -> int | None:
-    """Return the round of a model. A running peer saves a model at once, but records its round only seconds later."""
-    record = models.record
-    if record is not None and manifest is not None and kind == "best" and model == record.best:
-        return round_of_best_model(record.history.view, manifest.contracts)
-    round_ = models.round_of(model)
+def _wait_until_recorded(home: Path, manifest: Manifest | None, models: _HomeModels, model: Digest) -> bool:
+    """Return whether a running peer has recorded a model. It saves one at once, but records it only seconds later."""
     if manifest is None or not models.status or models.status["ended"]:
-        return round_
+        return False
     records = RecordFollower(home, manifest)
     deadline = time.monotonic() + RECORD_WAIT_TIMEOUT
-    while round_ is None and time.monotonic() < deadline:
+    while time.monotonic() < deadline:
         time.sleep(_RECORD_POLL_INTERVAL)
-        round_ = _rounds_by_model(records.read()).get(model)
-    return round_
+        if model in _rounds_by_model(records.read()):
+            return True
+    return False

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.contributions import Contribution
+from swarmp2p.core.training_summary import describe_round
 from swarmp2p.core.types import Address
 from swarmp2p.reporting.state import DashboardState
-from swarmp2p.reporting.view_model import best_round
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,16 +32,17 @@ class TrainingScriptChange:
 
 
 def contributions_to_best_model(state: DashboardState) -> dict[Address, Contribution]:
-    assert state.view is not None
-    return state.contributions(best_round(state, state.view))
+    return state.contributions(state.summarize().best)
 
 
 def _find_sites_in_best_model(state: DashboardState) -> set[Address]:
     """Return the members with an update in the best model from before they stopped training, if they did."""
-    assert state.view is not None
-    best = best_round(state, state.view)
+    model = state.summarize().best
+    best = model.contract_round
+    earlier = {} if model.earlier is None else model.earlier.tally.members
+    inherited = {bytes.fromhex(owner) for owner, counts in earlier.items() if counts.merges > counts.unchanged_merges}
     merges = [state.past.rounds[number] for number in state.past.lineage() if number <= best]
-    return {
+    return inherited | {
         owner
         for owner, each in contributions_to_best_model(state).items()
         if any(
@@ -52,8 +53,28 @@ def _find_sites_in_best_model(state: DashboardState) -> set[Address]:
 
 
 def first_join_round_by_member(state: DashboardState) -> dict[Address, int]:
-    """Return the round in which each member first joined."""
+    """Return the contract's round in which each member first joined."""
     return {event.member: event.round for event in reversed(state.past.happenings) if event.kind == "joined"}
+
+
+def first_training_round_by_member(state: DashboardState) -> dict[Address, int | None]:
+    """Return the training's round in which each member first joined.
+
+    Earlier contracts pass on only counts. So it is None for a member that may have missed the start of one of them.
+    """
+    summary = state.summarize()
+    joined = {
+        owner: summary.round_in_progress(max(1, round_)) for owner, round_ in first_join_round_by_member(state).items()
+    }
+    if (initial := state.earlier.initial) is None:
+        return joined
+    tally = initial.tally
+    if tally.uncounted_merges or not tally.merges:
+        joined = dict.fromkeys(joined)
+    for owner, counts in tally.members.items():
+        is_from_start = counts.possible_merges == tally.merges and not tally.uncounted_merges
+        joined[bytes.fromhex(owner)] = 1 if is_from_start else None
+    return joined
 
 
 def list_members_that_train(state: DashboardState) -> list[Address]:
@@ -61,8 +82,9 @@ def list_members_that_train(state: DashboardState) -> list[Address]:
     contributed a merged update.
     """
     assert state.view is not None
-    observers = {member.owner for member in state.view.members if member.is_observer}
     members = state.contributions()
+    observers = {owner for owner, each in members.items() if each.role == "observes" and owner not in state.past.people}
+    observers |= {member.owner for member in state.view.members if member.is_observer}
     return sorted(
         (owner for owner in members if owner not in observers or members[owner].merges), key=state.display_name
     )
@@ -70,17 +92,19 @@ def list_members_that_train(state: DashboardState) -> list[Address]:
 
 def sites_not_in_best_model_warning(state: DashboardState) -> str:
     """Name the sites whose data is not in the best model, or return an empty string if there are none."""
-    assert state.view is not None
-    best = best_round(state, state.view)
+    summary = state.summarize()
+    best = summary.best
     trained = _find_sites_in_best_model(state)
-    if (
-        not (missing := [state.display_name(owner) for owner in list_members_that_train(state) if owner not in trained])
-        or not state.view.merged_rounds
-    ):
+    missing = [state.display_name(owner) for owner in list_members_that_train(state) if owner not in trained]
+    # Any site may have been in the merges whose history was not passed on.
+    is_history_known = best.round is not None and not state.count_merges(best).uncounted_merges
+    if not (missing and summary.rounds and is_history_known):
         return ""
+    origin = describe_round(best.round) if best.is_trained else "the initial model"
+    comparison = " than later models do" if (best.round or 0) < (summary.latest.round or 0) else ""
     return (
-        f"The {state.best_label} model ({f'round {best}' if best else 'the initial model'}) was not trained on the data of "
-        f"{join_with_and(missing)}. It may perform worse there{' than later models do' * (best < state.view.head_round)}."
+        f"The {state.best_label} model ({origin}) was not trained on the data of {join_with_and(missing)}. It may perform "
+        f"worse there{comparison}."
     )
 
 
@@ -90,14 +114,16 @@ def describe_provenance(state: DashboardState, changes: Sequence[TrainingScriptC
     `changes` are the changes of the training script, or None if this node has no record of them.
     """
     trained = _find_sites_in_best_model(state)
-    joined = first_join_round_by_member(state)
+    joined = first_training_round_by_member(state)
     sites = list_members_that_train(state)
     if contributors := [state.display_name(owner) for owner in sites if owner in trained]:
         yield f"The {state.best_label} model was trained on the data of {join_with_and(contributors)}."
     if warning := sites_not_in_best_model_warning(state):
         yield warning
     if late := [
-        f"{state.display_name(owner)} joined in round {joined[owner]}" for owner in sites if joined.get(owner, 1) > 1
+        f"{state.display_name(owner)} joined in round {joined[owner]}"
+        for owner in sites
+        if (joined.get(owner) or 1) > 1
     ]:
         yield f"Not all sites took part from the start: {join_with_and(late)}."
     if state.manifest.program is None:
@@ -122,13 +148,15 @@ def describe_provenance(state: DashboardState, changes: Sequence[TrainingScriptC
 def _describe_script_change(state: DashboardState, change: TrainingScriptChange, sites: Sequence[Address]) -> str:
     signers = [state.display_name(owner) for owner in sites if owner in change.signers]
     others = [state.display_name(owner) for owner in sites if owner not in change.signers]
+    summary = state.summarize()
+    agreed, used = (
+        None if each is None else summary.round_in_progress(each) for each in (change.agreed_round, change.used_round)
+    )
     sentences = [
         f"The training script was changed (change {change.number}: {', '.join([*change.files, change.cid])}).",
         f"The change was signed by {join_with_and(signers)}." * bool(signers),
-        f"The reporting member saw the change approved in round {change.agreed_round}."
-        * (change.agreed_round is not None),
-        f"The reporting member began training with the changed script in round {change.used_round}."
-        * (change.used_round is not None),
+        f"The reporting member saw the change approved in round {agreed}." * (agreed is not None),
+        f"The reporting member began training with the changed script in round {used}." * (used is not None),
         f"The reporting member has no signature from {join_with_and(others)} for this change. A site does not "
         f"run a script change that it has not signed." * bool(others),
     ]

@@ -84,11 +84,22 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
     if view is None:
         return
     yield "chain_block", "gauge", "Number of the latest block read from the blockchain.", [({}, view.block_number)]
-    yield "round", "gauge", "Number of the current training round.", [({}, view.round)]
+    yield "round", "gauge", "The contract's number for the current round.", [({}, view.round)]
     yield "phase", "gauge", "1 for the current phase of the round, 0 for the other phases.", [
         ({"phase": phase.name.lower()}, float(view.phase is phase)) for phase in Phase
     ]  # fmt: skip
-    yield "merged_rounds", "gauge", "Number of rounds that produced an aggregated model.", [({}, view.merged_rounds)]
+    yield (
+        "merged_rounds",
+        "gauge",
+        "Number of the contract's rounds that produced an aggregated model.",
+        [({}, view.merged_rounds)],
+    )
+    yield (
+        "total_rounds",
+        "gauge",
+        "Number of merged rounds since the start of the training.",
+        [({}, state.summarize().rounds)],
+    )
     yield "max_rounds", "gauge", "Number of completed rounds after which the swarm stops.", [({}, view.max_rounds)]
     yield "submissions", "gauge", "Number of model updates submitted in the current round.", [({}, view.count)]
     yield (

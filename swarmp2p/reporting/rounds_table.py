@@ -7,10 +7,11 @@ from typing import Any
 from swarmp2p.common.csv_output import format_csv
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.training_summary import TrainingSummary, describe_round
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.reporting.history import RoundRecord
 from swarmp2p.reporting.state import DashboardState
-from swarmp2p.reporting.view_model import best_round, build_metric_curves
+from swarmp2p.reporting.view_model import build_metric_curves
 
 
 def rounds_json(state: DashboardState) -> dict[str, Any]:
@@ -18,26 +19,28 @@ def rounds_json(state: DashboardState) -> dict[str, Any]:
 
     Times are Unix seconds, and members are identified by the Ethereum addresses of the accounts that own them.
     """
-    view, history = state.view, state.past
-    best = None if view is None else best_round(state, view)
+    history = state.past
+    summary = state.summarize()
     lineage = history.lineage()
     metric = state.manifest.metric
     return {
         "name": state.manifest.name,
         "metric": metric.name,
         "maximize": metric.maximize,
-        "is_best_judged": state.best_label == "best",
+        "is_best_judged": summary.is_best_judged,
+        "best_round": summary.best.round,
         "members": {to_hex(owner): state.member_name(owner) for owner in history.people},
-        "rounds": [
-            _round_json(state, record, lineage) | {"best": record.number == best} for record in history.rounds.values()
-        ],
+        "rounds": [_round_json(state, summary, record, lineage) for record in history.rounds.values()],
     }
 
 
-def _round_json(state: DashboardState, record: RoundRecord, lineage: set[int]) -> dict[str, Any]:
+def _round_json(
+    state: DashboardState, summary: TrainingSummary, record: RoundRecord, lineage: set[int]
+) -> dict[str, Any]:
     reports = state.past.reports.get(record.number, {})
     return {
         "round": record.number,
+        "training_round": summary.round_in_progress(record.number),
         "model": cid_text(record.merged, state.manifest.size) if record.merged else None,
         "trained_from": record.trained_from,
         "left_behind": bool(record.merged) and record.number not in lineage,
@@ -48,6 +51,7 @@ def _round_json(state: DashboardState, record: RoundRecord, lineage: set[int]) -
         "opened_at": record.opened_at or None,
         "sealed_at": record.sealed_at or None,
         "merged_at": record.merged_at or None,
+        "best": record.number == summary.best.contract_round,
     }
 
 
@@ -55,7 +59,8 @@ def rounds_csv(state: DashboardState) -> str:
     """Format the rounds as CSV, with one row per round and a column for each member's metric."""
     data = rounds_json(state)
     columns = ["round", "model", "trained_from", "left_behind", "best", "updates", "excluded", "metric"]
-    rows: list[list[object]] = [[*columns, *(f"metric {name or member}" for member, name in data["members"].items())]]
+    metric_columns = [f"metric {name or member}" for member, name in data["members"].items()]
+    rows: list[list[object]] = [[*columns, *metric_columns, "training_round"]]
     for row in data["rounds"]:
         with_counts = row | {
             "updates": len(row["updates"]),
@@ -64,22 +69,33 @@ def rounds_csv(state: DashboardState) -> str:
             "best": int(row["best"]),
         }
         metrics = (row["metrics"].get(member) for member in data["members"])
-        rows.append([*map(with_counts.get, columns), *metrics])
+        rows.append([*map(with_counts.get, columns), *metrics, row["training_round"]])
     return format_csv(rows)
 
 
 def format_rounds_as_text(state: DashboardState) -> Iterable[str]:
-    """Yield the rounds as the lines of a human-readable table."""
+    """Yield the rounds as the lines of a human-readable table. It adds the contract's numbers if any of them differs."""
     data = rounds_json(state)
-    yield f"{'round':>5}  {data['metric'][:12]:>12}  {'min … max':>19}  {'updates':>7}  {'seconds':>7}  model"
+    has_two_numbers = any(row["round"] != row["training_round"] for row in data["rounds"])
+
+    def format_numbers(training_round: object, contract_round: object) -> str:
+        return f"{training_round:>5}  {contract_round:>14}" if has_two_numbers else f"{training_round:>5}"
+
+    best_label = state.best_label
+    numbers = format_numbers("round", "contract round")
+    yield f"{numbers}  {data['metric'][:12]:>12}  {'min … max':>19}  {'updates':>7}  {'seconds':>7}  model"
     for row in data["rounds"]:
         values = sorted(row["metrics"].values())
         spread = f"{_format_metric(values[0])} … {_format_metric(values[-1])}" if len(values) > 1 else ""
         merged = len(row["updates"]) - len(row["excluded"])
         yield (
-            f"{row['round']:5}  {_format_metric(row['metric']):>12}  {spread:>19}  {merged:7}  {_format_duration(row):>7}  "
-            f"{_format_round_outcome(state, row)}"
+            f"{format_numbers(row['training_round'], row['round'])}  {_format_metric(row['metric']):>12}  {spread:>19}  "
+            f"{merged:7}  {_format_duration(row):>7}  {_format_round_outcome(state, row, best_label)}"
         )
+    best = state.summarize().best
+    if best.is_trained and not best.contract_round:
+        model = cid_text(best.digest, state.manifest.size)
+        yield f"The {best_label} model is from an earlier contract: {describe_round(best.round)}, CID {model}."
 
 
 def _format_metric(value: float | None) -> str:
@@ -91,12 +107,10 @@ def _format_duration(row: Mapping[str, Any]) -> str:
     return str(row["merged_at"] - row["opened_at"]) if is_known else ""
 
 
-def _format_round_outcome(state: DashboardState, row: Mapping[str, Any]) -> str:
+def _format_round_outcome(state: DashboardState, row: Mapping[str, Any], best_label: str) -> str:
     if row["model"] is None:
         return "in progress" if not state.past.rounds[row["round"]].is_over else "no merge"
-    marks = [
-        name for name, applies in ((state.best_label, row["best"]), ("rolled back", row["left_behind"])) if applies
-    ]
+    marks = [name for name, applies in ((best_label, row["best"]), ("rolled back", row["left_behind"])) if applies]
     names: list[str] = [state.display_name(from_hex(owner)) for owner in row["excluded"]]
     marks += [f"without {', '.join(names)}"] if names else []
     return " ".join([row["model"], *(["(" + "; ".join(marks) + ")"] if marks else [])])
@@ -131,5 +145,6 @@ def plot_rounds(state: DashboardState, path: Path) -> None:
     levels = {"target": metric.target, "alone": state.alone}
     reference_lines = {name: float(level) for name, level in levels.items() if level is not None}
     save_figure(
-        plot_training_curves(curve_data["rounds"], metric.name, curve_data["swarm"], members, reference_lines), path
+        plot_training_curves(curve_data["training_rounds"], metric.name, curve_data["swarm"], members, reference_lines),
+        path,
     )

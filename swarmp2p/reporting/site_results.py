@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
+from swarmp2p.core.training_summary import describe_round
 from swarmp2p.core.types import Address
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, summarize_details
@@ -33,7 +34,7 @@ from swarmp2p.peer.evaluation.signed_results import (
     statements_of_kind,
 )
 from swarmp2p.reporting.state import DashboardState
-from swarmp2p.reporting.view_model import JsonObject, best_round
+from swarmp2p.reporting.view_model import JsonObject
 
 REDACTED_SMALL_COUNT_LABEL, REDACTED_LARGE_COUNT_LABEL, WITHHELD_VALUE_LABEL = (
     f"<{MIN_CLASS_SIZE_TO_DISCLOSE}",
@@ -56,10 +57,20 @@ def latest_site_result_tables(state: DashboardState) -> dict[Address, Statement[
     return {owner: tables[owner] for owner in sorted(members, key=lambda owner: state.display_name(owner).lower())}
 
 
+def _find_training_round(state: DashboardState, tested: EvaluatedModel) -> int | None:
+    """Return the training's round of a merged model. All inherited models have the contract's round 0."""
+    summary = state.summarize()
+    is_best = (tested.round, tested.model) == (
+        summary.best.contract_round,
+        cid_text(summary.best.digest, state.manifest.size),
+    )
+    return summary.best.round if is_best else summary.round_of_model(tested.round)
+
+
 def model_display_name(state: DashboardState, tested: EvaluatedModel) -> str:
     """Return a human-readable name for a tested model, such as "swarm, round 7" or "north, alone"."""
     if tested.trained_by is None:
-        return f"swarm, round {tested.round}"
+        return f"swarm, {describe_round(_find_training_round(state, tested))}"
     owner = state.display_name(state.past.owner_of(from_hex(tested.trained_by)))
     return f"{owner}, {'alone' if tested.alone else 'last update'}"
 
@@ -232,7 +243,9 @@ class _SiteResultsBuilder(ResultFormatter):
         self._small_class_sites = sites_with_rare_test_class(state) if public else set()
         members = () if state.view is None else state.view.members
         self._observers = {member.owner for member in members if member.is_observer}
-        self._best_round = None if state.view is None else best_round(state, state.view)
+        best = None if state.view is None else state.summarize().best
+        self._best_round = None if best is None else best.contract_round
+        self._best_cid = None if best is None else cid_text(best.digest, state.manifest.size)
         self._is_best_judged = state.best_label == "best"
 
     def as_json(self) -> JsonObject:
@@ -266,7 +279,10 @@ class _SiteResultsBuilder(ResultFormatter):
         reported_rounds |= {table.says.share.round for table in self._tables.values() if table.says.share is not None}
         last_rounds = sorted(self._state.past.lineage(), reverse=True)[:RECENT_ROUNDS_IN_RESULTS_TABLE]
         for round_ in dict.fromkeys([self._best_round, *last_rounds]):
-            if round_ in reported_rounds and (model := self._model_cid(round_)) is not None:
+            if round_ not in reported_rounds:
+                continue
+            model = self._best_cid if round_ == self._best_round else self._model_cid(round_)
+            if model is not None:
                 yield EvaluatedModel(model=model, round=round_)
         for table in self._tables.values():
             local_models = (entry for entry in (table.says.loan, *table.says.results) if entry is not None)
@@ -282,11 +298,12 @@ class _SiteResultsBuilder(ResultFormatter):
 
     def _model_json(self, tested: EvaluatedModel) -> JsonObject:
         state, results = self._state, self._results_for_model(tested.model, tested.trained_by)
-        best = self._results_for_model(self._model_cid(self._best_round or 0), None) if tested.trained_by else {}
+        best = self._results_for_model(self._best_cid, None) if tested.trained_by else {}
         return {
             "model": tested.model,
             "name": model_display_name(state, tested),
             "round": None if tested.trained_by else tested.round,
+            "training_round": None if tested.trained_by else _find_training_round(state, tested),
             "best": tested.trained_by is None and tested.round == self._best_round,
             "is_best_judged": self._is_best_judged,
             "trained_by": tested.trained_by and to_hex(state.past.owner_of(from_hex(tested.trained_by))),

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
+from swarmp2p.core.training_summary import describe_round
 from swarmp2p.ml.detail_summary import CALIBRATION_SLOPE, OBSERVED_OVER_EXPECTED, describe_bad_calibration
 from swarmp2p.reporting.tables import DisplayTable, TableCell
 
@@ -110,7 +111,7 @@ class _TableFormatter:
         if any(not row["summed"] and "AUC" in row["metrics"] for row in model["together"]):
             note += " The combined AUC only compares cases from the same site."
         return DisplayTable(
-            f"{'Best' if _is_judged_best(model) else 'Latest'} model (round {model['round']}) by site",
+            f"{'Best' if _is_judged_best(model) else 'Latest'} model ({describe_round(model['training_round'])}) by site",
             note,
             ["site", "cases", *names],
             [

@@ -31,12 +31,14 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import SwarmContractEvent
 from swarmp2p.core.contributions import Contribution, Invitee, describe_shortfall
 from swarmp2p.core.errors import ChainUnreachable, SwarmError
-from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
+from swarmp2p.core.handover import EarlierTraining
+from swarmp2p.core.merge_tally import MergeTally
+from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
 from swarmp2p.core.types import NO_ADDRESS, Address
 from swarmp2p.money.earnings import PayStatement
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
 from swarmp2p.peer.files.role_file import KnownRoles
-from swarmp2p.peer.files.roster_file import read_roster_names
+from swarmp2p.peer.files.roster_file import read_earlier_training, read_roster_names
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.status.status_file import read_status
 from swarmp2p.reporting.history import SwarmHistory
@@ -89,6 +91,8 @@ class DashboardState:
     roles: KnownRoles = field(default_factory=KnownRoles)
     invitees: Sequence[Invitee] = ()
     """The sites that were asked to train, as far as the local peer's home has them."""
+    earlier: EarlierTraining = field(default_factory=EarlierTraining)
+    """What the contract has inherited, as far as the local peer's home knows."""
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -113,34 +117,40 @@ class DashboardState:
             self.chain_health = read_chain_health(home)
             self.roles = KnownRoles.read(home, self.manifest.contract)
             self.invitees = read_invitees(home, self.manifest)
+            self.earlier = read_earlier_training(home, self.manifest)
 
-    def contributions(self, model_round: int | None = None) -> dict[Address, Contribution]:
-        """Return each owner's part in the head, or in its ancestor from `model_round`. Absent sites are left out."""
-        contributions = self._list_contributions(model_round, ())
+    def summarize(self) -> TrainingSummary:
+        """Return the account of the whole training. The contract's state must have been read."""
+        assert self.view is not None
+        return TrainingSummary(self.view, self.manifest.config(), self.earlier, self.past.tally(self.past.head_round))
+
+    def count_merges(self, model: ModelSummary | None = None) -> MergeTally:
+        """Count the training's merges that lead to the latest model, or to the best one if that is passed."""
+        summary = self.summarize()
+        own = self.past.tally(self.past.head_round if model is None else model.contract_round)
+        return summary.count_contributions(model or summary.latest, own) or own
+
+    def contributions(self, model: ModelSummary | None = None) -> dict[Address, Contribution]:
+        """Return each owner's part in the latest model, or in `model`. Absent sites are left out."""
+        contributions = self._list_contributions(model, ())
         return {from_hex(each.address): each for each in contributions if each.role != "absent"}
 
-    def describe_shortfalls(self, model_round: int | None = None, *, names_invitees: bool = True) -> list[str]:
-        """Return a warning for each site whose data is missing from the head, or from its ancestor from `model_round`.
+    def describe_shortfalls(self, model: ModelSummary | None = None, *, names_invitees: bool = True) -> list[str]:
+        """Return a warning for each site whose data is missing from the latest model, or from `model`.
 
         Turn `names_invitees` off for text that may be published, because the holder of a ticket has agreed to nothing.
         """
-        contributions = self._list_contributions(model_round, self.invitees if names_invitees else ())
+        contributions = self._list_contributions(model, self.invitees if names_invitees else ())
         return [*filter(None, map(describe_shortfall, contributions))]
 
-    def _list_contributions(self, model_round: int | None, invitees: Sequence[Invitee]) -> tuple[Contribution, ...]:
-        tally = self.past.tally(self.past.head_round if model_round is None else model_round)
-        names = {owner: self.display_name(owner) for owner in self.past.people}
-        return self.roles.list_contributions(tally, self.manifest, {**self.names, **names}, invitees)
+    def _list_contributions(self, model: ModelSummary | None, invitees: Sequence[Invitee]) -> tuple[Contribution, ...]:
+        names = {**self.names, **{owner: self.display_name(owner) for owner in self.past.people}}
+        return self.roles.list_contributions(self.summarize(), self.count_merges(model), self.manifest, names, invitees)
 
     @property
     def best_label(self) -> str:
         """The word for the model that the swarm keeps: "best" if validation has chosen it, and otherwise "latest"."""
-        tally = self.past.tally(self.past.head_round)
-        return "best" if self.view and is_best_judged(self.view, self.manifest.contracts, tally) else "latest"
-
-    def explain_missing_judgment(self) -> str:
-        tally = self.past.tally(self.past.head_round)
-        return explain_missing_judgment(self.view, self.manifest.contracts, tally) if self.view else ""
+        return "best" if self.view and self.summarize().is_best_judged else "latest"
 
     def member_name(self, address: Address) -> str | None:
         """Return the name by which this site knows the member with this account address, or None if it has none.
@@ -378,6 +388,7 @@ async def poll_local_peer_files(
             updates["chain_health"] = read_chain_health(home)
             updates["roles"] = KnownRoles.read(home, manifest.contract)
             updates["invitees"] = read_invitees(home, manifest)
+            updates["earlier"] = read_earlier_training(home, manifest)
             updates["own_metrics"] = read_local_metrics(home)
             updates["statements"] = stores.setdefault(
                 manifest.contract, EvaluationStatementStore(home, manifest)

@@ -3,22 +3,23 @@
 They stay small however long a swarm trains, because curves have a limited number of points and lists are paginated.
 
 Members are identified by their owners' addresses, and models by the rounds that merged them. Round 0 is the genesis.
+Those are the contract's rounds. The page shows the training's, which are beside them under keys such as `training_round`.
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms.summary import single_founder_trust_warning
-from swarmp2p.core import round_rules
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contributions import Contribution
 from swarmp2p.core.model_slices import aggregator_count_per_slice, shuffle_members, slice_aggregator_at_rank
-from swarmp2p.core.round_rules import best_model, count_awaited_members
-from swarmp2p.core.types import Address, Bitmap, Digest, Phase, Status, StopReason, bitmap_of
+from swarmp2p.core.round_rules import count_awaited_members
+from swarmp2p.core.training_summary import ModelSummary, TrainingSummary, describe_uncounted_merges
+from swarmp2p.core.types import Address, Bitmap, Phase, Status, StopReason, bitmap_of
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.money.contribution_metering import recover_merge_signers
 from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
@@ -33,6 +34,8 @@ MAX_VISIBLE_MEMBERS = 12
 """The largest number of members that the page shows all at once."""
 MEDIAN_DURATION_WINDOW_ROUNDS = 50
 """The number of recent rounds over which the median duration of a round is taken."""
+_RETURNS = ("rolled_back", "reopened")
+"""The kinds of events that make an earlier model the latest one."""
 
 
 class SwarmStopReasonText(NamedTuple):
@@ -93,20 +96,25 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
     result |= {"notices": [*state.notices, *_record_notices(state)], "founded": manifest.founded}
     if view is None:
         return result | {"round": None}
-    best = best_round(state, view)
-    contributions = state.contributions()
+    summary = state.summarize()
+    if uncounted := describe_uncounted_merges(state.count_merges()):
+        result["notices"].append([uncounted])
     return result | {
-        "round": _current_round_json(state, view),
+        "round": _current_round_json(state, view) | {"training_round": summary.current_round},
         "merged_rounds": view.merged_rounds,
         "max_rounds": view.max_rounds,
-        "head": _model_json(state, view.head, view.head_round),
-        "best": _model_json(state, best_model(view, manifest.contracts), best),
-        "is_best_judged": state.best_label == "best",
-        "best_note": state.explain_missing_judgment(),
+        "total_rounds": summary.rounds,
+        "max_total_rounds": summary.max_rounds,
+        "head": _model_json(state, summary.latest),
+        "head_round": summary.latest.round,
+        "best": _model_json(state, summary.best),
+        "best_round": summary.best.round,
+        "is_best_judged": summary.is_best_judged,
+        "best_note": summary.explain_missing_judgment(),
         "shortfalls": state.describe_shortfalls()[:MAX_VISIBLE_MEMBERS],
         "ended": None if view.phase is not Phase.STOPPED else _swarm_stop_details_json(state, view),
         "seconds": _median_round_phase_durations(state),
-        "members": _members_json(state, view, contributions),
+        "members": _members_json(state, summary),
         "money": _stakes_and_rewards_json(state),
     }
 
@@ -117,13 +125,8 @@ def _record_notices(state: DashboardState) -> list[list[str]]:
     return [["This page shows the local record of the finished swarm, because its blockchain is not available."]]
 
 
-def best_round(state: DashboardState, view: View) -> int:
-    """Return the number of the round that merged the best model."""
-    return round_rules.round_of_best_model(view, state.manifest.contracts)
-
-
-def _model_json(state: DashboardState, digest: Digest, round_: int) -> JsonObject:
-    return {"round": round_, "cid": cid_text(digest, state.manifest.size)}
+def _model_json(state: DashboardState, model: ModelSummary) -> JsonObject:
+    return {"round": model.contract_round, "cid": cid_text(model.digest, state.manifest.size)}
 
 
 def _swarm_stop_details_json(state: DashboardState, view: View) -> JsonObject:
@@ -217,17 +220,19 @@ def _median_round_phase_durations(state: DashboardState) -> JsonObject:
     }
 
 
-def _members_json(state: DashboardState, view: View, contributions: Mapping[Address, Contribution]) -> list[JsonObject]:
+def _members_json(state: DashboardState, summary: TrainingSummary) -> list[JsonObject]:
     """Return all current and former members, sorted by name with the former ones last.
 
     In a large swarm, the members that the round waits for come first, because they could otherwise be on another page.
     In a small one, the members keep their positions.
     """
+    view = summary.view
+    contributions = state.contributions()
     enrolled = {member.owner: member for member in view.members if member.status is not Status.NONE}
     record = state.past.rounds.get(view.round)
     ready = _ready_members(state, view)
     rows = [
-        _member_json(state, view, enrolled.get(owner), owner, record, contributions[owner], ready)
+        _member_json(state, summary, enrolled.get(owner), owner, record, contributions[owner], ready)
         for owner in state.past.people
     ]
     order = {"waited": 0 if len(rows) > MAX_VISIBLE_MEMBERS else 1, "gone": 2}
@@ -236,13 +241,14 @@ def _members_json(state: DashboardState, view: View, contributions: Mapping[Addr
 
 def _member_json(
     state: DashboardState,
-    view: View,
+    summary: TrainingSummary,
     member: Member | None,
     owner: Address,
     round_record: RoundRecord | None,
     contribution: Contribution,
     ready: Bitmap,
 ) -> JsonObject:
+    view = summary.view
     record = state.past.people[owner]
     status = _member_status(view, member, record.departure)
     doing = "gone" if status in ("left", "expelled") else "resting"
@@ -267,7 +273,11 @@ def _member_json(
         "last_round": record.last_round,
         "metric": None
         if record.latest_metric is None
-        else {"round": record.latest_metric[0], "value": record.latest_metric[1]},
+        else {
+            "round": record.latest_metric[0],
+            "training_round": summary.round_of_model(record.latest_metric[0]),
+            "value": record.latest_metric[1],
+        },
         "link": None if doing == "gone" else _connection_status(state, record.key),
     }
 
@@ -347,14 +357,17 @@ def build_events_page(state: DashboardState, before: int | None, count: int) -> 
     events = state.past.happenings
     end = len(events) if before is None else max(0, min(before, len(events)))
     first = max(0, end - count)
+    summary = state.summarize() if state.view else None
     rows = [
         {
             "kind": event.kind,
             "round": event.round,
+            "training_round": summary and summary.round_in_progress(event.round),
             "at": event.at,
             "who": to_hex(event.member) if event.member else None,
             "name": state.member_name(event.member) if event.member else None,
             "to_round": event.to_round,
+            "to_training_round": summary.round_of_model(event.to_round) if summary and event.kind in _RETURNS else None,
             "votes": event.votes,
             "slash": event.slash,
             "reason": None if event.reason is StopReason.NONE else event.reason.name.lower(),
@@ -387,6 +400,7 @@ def build_metric_curves(state: DashboardState, max_points: int = MAX_CURVE_POINT
     durations = durations[:: max(1, -(-len(durations) // max_points))]
     return {
         "rounds": sampled_rounds,
+        "training_rounds": _number_models(state, sampled_rounds),
         "swarm": [_round_to_display_precision(metric_by_round[round_]) for round_ in sampled_rounds],
         "members": [
             {
@@ -404,10 +418,20 @@ def build_metric_curves(state: DashboardState, max_points: int = MAX_CURVE_POINT
         "own": _local_curve(state, max_points),
         "times": {
             "rounds": [round_ for round_, _, _ in durations],
+            "training_rounds": _number_models(state, (round_ for round_, _, _ in durations)),
             "collecting": [collecting for _, collecting, _ in durations],
             "merging": [merging for _, _, merging in durations],
         },
     }  # fmt: skip
+
+
+def _number_models(state: DashboardState, contract_rounds: Iterable[int]) -> list[int]:
+    """Return the training's rounds for an axis. An initial model of an unknown round comes just before the first merge."""
+    if state.view is None:
+        return []
+    summary = state.summarize()
+    numbers = map(summary.round_of_model, contract_rounds)
+    return [state.earlier.merges if number is None else number for number in numbers]
 
 
 def _local_curve(state: DashboardState, max_points: int) -> JsonObject:
@@ -419,6 +443,7 @@ def _local_curve(state: DashboardState, max_points: int) -> JsonObject:
     points = [points[index] for index in downsample_indices([value for _, value in points], max_points)]
     return {
         "rounds": [round_ for round_, _ in points],
+        "training_rounds": _number_models(state, (round_ for round_, _ in points)),
         "values": [_round_to_display_precision(value) for _, value in points],
     }
 
@@ -499,14 +524,15 @@ def build_models_page(state: DashboardState, before: int | None, count: int) -> 
         before: The round at which the previous page ended, or None for the first page.
         count: The largest number of merged rounds on the page.
     """
+    summary = state.summarize() if state.view else None
     history, lane_by_round = state.past, assign_lineage_graph_lanes(state.past)
     lineage = history.lineage()
     numbers = [round_ for round_ in history.parents if before is None or round_ < before]
     page_rounds = numbers[-count:][::-1]
-    rows = [_merged_model_row(state, history.rounds[round_], lane_by_round, lineage) for round_ in page_rounds]
+    rows = [_merged_model_row(state, summary, history.rounds[round_], lane_by_round, lineage) for round_ in page_rounds]
     has_more = len(numbers) > count
     if not has_more and (page_rounds or before is None):
-        rows.append(_common_model_row_fields(state, 0, state.manifest.genesis, lane_by_round))
+        rows.append(_common_model_row_fields(state, summary, 0, state.manifest.genesis, lane_by_round))
     return {
         "rows": rows,
         "total": len(history.parents),
@@ -517,10 +543,14 @@ def build_models_page(state: DashboardState, before: int | None, count: int) -> 
 
 
 def _merged_model_row(
-    state: DashboardState, record: RoundRecord, lanes: Mapping[int, int], lineage: set[int]
+    state: DashboardState,
+    summary: TrainingSummary | None,
+    record: RoundRecord,
+    lanes: Mapping[int, int],
+    lineage: set[int],
 ) -> dict[str, Any]:
     reports = state.past.reports.get(record.number, {})
-    return _common_model_row_fields(state, record.number, record.merged, lanes) | {
+    return _common_model_row_fields(state, summary, record.number, record.merged, lanes) | {
         "at": record.merged_at,
         "left_behind": record.number not in lineage,
         "included": len(record.submitted) - len(record.excluded),
@@ -532,17 +562,19 @@ def _merged_model_row(
 
 
 def _common_model_row_fields(
-    state: DashboardState, round_: int, digest: bytes, lanes: Mapping[int, int]
+    state: DashboardState, summary: TrainingSummary | None, round_: int, digest: bytes, lanes: Mapping[int, int]
 ) -> dict[str, Any]:
     history, view, lane = state.past, state.view, lanes.get(round_, 0)
     parents = history.parents
+    best = summary.best if summary and summary.is_best_judged else None
     return {
         "round": round_,
+        "training_round": summary and summary.round_of_model(round_),
         "parent": parents.get(round_),
         "cid": cid_text(digest, state.manifest.size),
         "metric": history.mean_metric(round_),
         "head": view is not None and view.head_round == round_,
-        "best": view is not None and best_round(state, view) == round_ and state.best_label == "best",
+        "best": best is not None and (best.contract_round, best.digest) == (round_, digest),
         "lane": lane,
         "through": sorted({lanes[child] for child, parent in parents.items() if parent < round_ < child} - {lane}),
         "children": sorted({lanes[child] for child, parent in parents.items() if parent == round_}),

@@ -57,6 +57,7 @@ def test_the_model_has_its_round_and_cid_and_is_not_final_before_the_end(
         "file": out.name,
         "which": kind,
         "round": round_,
+        "training_round": round_,
         "cid": expected,
         "final": False,
         "missing": None,

@@ -12,7 +12,8 @@ from swarmp2p.cli.run_output import (
     format_round_progress,
     join_status_parts_that_fit,
 )
-from tests.cli.run_line_support import status
+from swarmp2p.core.types import Phase
+from tests.cli.run_line_support import status, summary
 
 ME, BOB, CAROL, DAVE = (f"0x{digit * 40}" for digit in "1234")
 
@@ -68,10 +69,11 @@ def test_connectivity_problem_uses_display_names_and_omits_hints() -> None:
     assert format_connectivity_problem(status(), {}) == ""
 
 
-def test_progress_shows_the_merge_count_if_it_differs_from_the_round() -> None:
-    assert format_round_progress(status()) == "round 3/10"
-    assert format_round_progress(status(round=5)) == "round 5, 2/10 merged"
-    assert format_round_progress(status(phase="stopped", merged_rounds=10)) == "10/10 merged"
+def test_progress_counts_the_merges_of_the_whole_training() -> None:
+    assert format_round_progress(summary()) == "round 3/10"
+    assert format_round_progress(summary(round=6)) == "round 3/10"
+    assert format_round_progress(summary(earlier_merges=5)) == "round 8/15"
+    assert format_round_progress(summary(phase=Phase.STOPPED, merged_rounds=10)) == "10/10 merged"
 
 
 def test_narrow_status_line_drops_trailing_parts() -> None:

@@ -5,6 +5,7 @@ import json
 import logging
 import re
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -23,7 +24,7 @@ from swarmp2p.control.terms import manifest_file
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer import Round, SwarmPeer
-from tests.cli.run_line_support import status
+from tests.cli.run_line_support import status, summary
 from tests.cli.screen import Screen
 
 ME = f"0x{'1' * 40}"
@@ -60,6 +61,15 @@ def test_a_terminal_shows_whether_a_model_is_the_best_so_far(manifest: Path, mon
     ]
 
 
+def test_a_terminal_shows_the_round_of_the_training(manifest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    screen = Screen(9, 100)
+    monkeypatch.setattr(sys, "stdout", screen)
+    with LiveTerminalOutput(manifest, use_color=False) as output:
+        output.attach(cast("SwarmPeer", None))
+        output.on_merged(replace(merged(58, None), total_rounds=29))
+    assert screen.shown[0].endswith("round 29 merged 2 updates")
+
+
 def test_warnings_are_shortened_on_a_terminal_but_not_in_a_log_file(
     manifest: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,9 +92,9 @@ async def test_connectivity_problem_comes_first_in_the_status_line(
     output = LiveTerminalOutput(manifest, use_color=False)
     monkeypatch.setattr(output, "_line", SimpleNamespace(width=100, set_text=shown.append))
     why = (f"Cannot reach any member: {ME} (192.0.2.7:4001: no answer).", "Have it opened.")
-    output.attach(
-        cast("SwarmPeer", SimpleNamespace(address="", status=lambda: status(doing=("Train",), unreached=why)))
-    )
+    context = SimpleNamespace(summarize=summary)
+    peer = SimpleNamespace(address="", context=context, status=lambda: status(doing=("Train",), unreached=why))
+    output.attach(cast("SwarmPeer", peer))
     with trio.move_on_after(0.0):
         await output.follow_peer()
     assert shown == [

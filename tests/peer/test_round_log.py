@@ -19,12 +19,12 @@ def round_summary(
 ) -> str:
     """Return the message that is logged when the store's round ends."""
     log, sealed = RoundSummarizer(), merging()
-    assert log.check(sealed, store) == "", "earlier rounds are no news"
+    assert log.check(sealed, store, sealed.round - 1) == "", "earlier rounds are no news"
     after: View = replace(collecting(), round=sealed.round + 1, members=sealed.members, out=out)
     if merged:
         after = replace(after, head_round=sealed.round, included=included)
-    said = log.check(after, store, trouble)
-    assert log.check(after, store, trouble) == "", "once"
+    said = log.check(after, store, sealed.round - (not merged), trouble)
+    assert log.check(after, store, sealed.round - (not merged), trouble) == "", "once"
     return said
 
 
@@ -45,11 +45,11 @@ def test_summary_reports_an_included_update() -> None:
 
 def test_only_the_first_of_consecutive_missed_rounds_warns() -> None:
     log, store, view = RoundSummarizer(), a_store(), collecting()
-    log.check(view, store)
+    log.check(view, store, view.head_round)
     misses = []
     for included in (0b1110, FOUR, 0b1110, 0b1110, FOUR):
         view = replace(view, head_round=view.round, round=view.round + 1, included=included)
-        assert log.check(view, store)
+        assert log.check(view, store, view.head_round)
         misses.append(log.should_warn)
     assert misses == [False, False, True, False, False], "who has just come misses the round that is under way"
 

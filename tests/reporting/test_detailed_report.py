@@ -18,14 +18,13 @@ from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTab
 from swarmp2p.reporting.model_description import ModelDescription
 from swarmp2p.reporting.site_results import results_by_site
 from swarmp2p.reporting.site_tables import build_site_tables
-from swarmp2p.reporting.view_model import best_round
 from tests.peer.evaluation.made_up import CID, KEYS, stated
 from tests.reporting.told_swarm import SWARM, report_of
 
 
 def board_with(*sites):
     board = SWARM.board()
-    best = best_round(board, board.view)
+    best = board.summarize().best.contract_round
     about = {"model": cid_text(SWARM.model(best), SWARM.manifest.size), "round": best}
     board.names = {SWARM.address(index): f"site {index}" for index in range(SWARM.members)}
     results = [

@@ -92,13 +92,17 @@ def board_with_local_curve(events):
 
 
 def test_dashboard_has_the_local_curve_if_members_only_vote():
-    assert build_metric_curves(board_with_local_curve(None))["own"] == {"rounds": [1, 2, 4], "values": [0.1, 0.2, 0.4]}
+    assert build_metric_curves(board_with_local_curve(None))["own"] == {
+        "rounds": [1, 2, 4],
+        "training_rounds": [1, 2, 4],
+        "values": [0.1, 0.2, 0.4],
+    }
 
 
 @pytest.mark.integration
 def test_report_opens_with_performance_and_a_curve_and_ends_with_hashes():
     report = report_of(board_with_local_curve(40))
-    assert [row[-1] for row in csv.reader(report["rounds.csv"].splitlines())][1:] == ["0.1", "0.2", "", "0.4"]
+    assert [row[-2] for row in csv.reader(report["rounds.csv"].splitlines())][1:] == ["0.1", "0.2", "", "0.4"]
     assert "accuracy 0.90 [95% CI" in report["report.html"].partition("</header>")[0]
     assert "accuracy by round" in report["report.html"]
     assert not re.search(r"\bbaf[ky]|\b0x", report["report.html"].partition("<h2>Model lineage")[0])

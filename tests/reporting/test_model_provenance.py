@@ -41,7 +41,7 @@ def test_a_site_that_joined_after_the_best_round_is_not_in_the_model():
     ]
     files = report_of(board)
     assert files["report.html"].count("was not trained on the data of late") == 2, "also among the limits"
-    assert files["members.csv"].splitlines()[1].endswith(",4,0,5,4,21%,43%,")
+    assert files["members.csv"].splitlines()[1].endswith(",4,0,5,4,21%,43%,,5")
     assert sites_not_in_best_model_warning(board_with_best(5)) == ""
 
 

@@ -15,7 +15,6 @@ from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTab
 from swarmp2p.reporting.site_results import results_by_site
 from swarmp2p.reporting.site_tables import build_site_tables
 from swarmp2p.reporting.state import DashboardState
-from swarmp2p.reporting.view_model import best_round
 from tests.peer.evaluation.made_up import CID, cases
 from tests.reporting.told_swarm import SWARM, ToldSwarm, report_of
 
@@ -23,7 +22,7 @@ from tests.reporting.told_swarm import SWARM, ToldSwarm, report_of
 def board_with(*sites: ClassificationResults, swarm: ToldSwarm = SWARM, **changed: Any) -> DashboardState:
     """Return a dashboard state in which each site has evaluated the best model, unless `changed` overrides that."""
     board = swarm.board()
-    best = best_round(board, board.view)
+    best = board.summarize().best.contract_round
     about = {"model": cid_text(swarm.model(best), swarm.manifest.size), "round": best} | changed
     results = [
         EvaluationResult(**about, numbers={"ill": each.scores.cases[1], "loss": 0.3}, scores=each.scores)

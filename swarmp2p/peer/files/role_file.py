@@ -14,6 +14,7 @@ from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.contributions import Contribution, Invitee, RoleNotice, TrainingRole, list_contributions
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.merge_tally import MergeTally
+from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.core.types import Address
 
 _log = logging.getLogger(__name__)
@@ -50,11 +51,16 @@ class KnownRoles:
             _log.info("Could not save %s: %s", _path(home, contract), error)
 
     def list_contributions(
-        self, tally: MergeTally | None, manifest: Manifest, names: Mapping[Address, str], invitees: Sequence[Invitee]
+        self,
+        summary: TrainingSummary | None,
+        tally: MergeTally | None,
+        manifest: Manifest,
+        names: Mapping[Address, str],
+        invitees: Sequence[Invitee],
     ) -> tuple[Contribution, ...]:
         """Combine the roles with the counts in `tally`. Without one, the contributions are unknown.
 
-        `invitees` come from the home's tickets and roster. The founders are added to them.
+        `summary` numbers the rounds. `invitees` come from the home's tickets and roster. The founders are added to them.
         """
         if tally is None:
             return ()
@@ -67,6 +73,7 @@ class KnownRoles:
             is_endless=manifest.max_rounds == UNLIMITED_ROUNDS,
             initial_members=manifest.initial_members,
             invitees=[*invitees, *(Invitee("", founder) for founder in manifest.founders)],
+            training_round=None if summary is None else summary.round_in_progress,
         )
 
 

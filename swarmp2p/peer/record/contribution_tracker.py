@@ -40,7 +40,7 @@ class ContributionTracker:
         ctx = self._ctx
         summary = ctx.experiment.summarize(view or ctx.contract_view)
         tally = summary.count_contributions(summary.latest)
-        return self._roles.list_contributions(tally, ctx.manifest, ctx.hooks.member_names(), invitees)
+        return self._roles.list_contributions(summary, tally, ctx.manifest, ctx.hooks.member_names(), invitees)
 
     async def run(self) -> None:
         """Count each new merge, until cancelled."""
@@ -102,7 +102,7 @@ class ContributionTracker:
                     "%s has finished training, so the rounds from %d on learn nothing new from its data. If it "
                     "trains for a number of epochs, let it train until the swarm stops instead.",
                     each.name,
-                    each.since_round,
+                    each.since_training_round or each.since_round,
                 )
             else:
                 _log.info("%s", each)

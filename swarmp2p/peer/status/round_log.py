@@ -157,10 +157,10 @@ class RoundSummarizer:
         self.should_warn = False
         """Whether the round just reported starts a run of rounds without this member's update, and deserves a warning."""
 
-    def check(self, view: View, store: LocalState, error: str = "") -> str:
+    def check(self, view: View, store: LocalState, merges: int, error: str = "") -> str:
         """Describe how the last round ended, or return "" if that was already reported.
 
-        `error` is this member's latest unresolved error, if any.
+        `merges` counts the rounds of the whole training. `error` is this member's latest unresolved error, if any.
         """
         if self._last_reported_round is None:
             self._last_reported_round = max(view.head_round, view.round - 1)
@@ -172,16 +172,18 @@ class RoundSummarizer:
             self._lapses += is_lapse
             self.should_warn = is_lapse and self._lapses.bit_count() == 1
             self._was_included = is_included
-            return _describe_merged_round(view, store, current, error)
+            return _describe_merged_round(view, store, current, merges, error)
         if current is not None and self._last_reported_round < current.round < view.round:
             self._last_reported_round = current.round
-            return f"Round {current.round} was aborted without a new model: {_explain_aborted_round(view, current)}"
+            return f"Round {merges + 1} was aborted without a new model: {_explain_aborted_round(view, current)}"
         return ""
 
 
-def _describe_merged_round(view: View, store: LocalState, current: RoundMergeState | None, error: str) -> str:
+def _describe_merged_round(
+    view: View, store: LocalState, current: RoundMergeState | None, merges: int, error: str
+) -> str:
     me, count = view.member(store.me), view.included.bit_count()
-    summary = f"Round {view.head_round} merged {count} updates"
+    summary = f"Round {merges} merged {count} updates"
     if me is None:
         return summary
     if view.included >> me.index & 1:
@@ -265,13 +267,14 @@ async def log_round_outcomes(
     suspended = ctx.view.out
     while True:
         error = current_error()
-        if summary := rounds.check(ctx.view, ctx.store, str(error or "")):
+        merges = ctx.summarize().rounds
+        if summary := rounds.check(ctx.view, ctx.store, merges, str(error or "")):
             _log.log(logging.WARNING if rounds.should_warn else logging.INFO, "%s", _replace_addresses(ctx, summary))
         if newly_suspended := ctx.view.out & ~suspended:
             names = _replace_addresses(ctx, format_members(ctx.view, newly_suspended))
             _log.warning(
                 "Secure aggregation failed in round %d, so the next rounds do not wait for %s",
-                ctx.view.round - 1,
+                merges + 1,
                 names,
             )
         suspended = ctx.view.out

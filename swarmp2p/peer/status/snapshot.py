@@ -124,7 +124,7 @@ def _describe_lack_of_mergers(ctx: Context, wait: WaitReport | None) -> str | No
     """Return an error message if too many of the round's members only train, or else None."""
     if wait is None or wait.reason != WaitReason.MERGERS.value:
         return None
-    return f"Round {ctx.view.round} is waiting for {wait.text}. {wait.hint}"
+    return f"Round {ctx.summarize().current_round} is waiting for {wait.text}. {wait.hint}"
 
 
 def status_to_json(status: Status, contract: Address, me: Address, round_: RoundMergeState | None) -> dict[str, Any]:
@@ -168,6 +168,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
         current = status()
         wait = report_current_wait(context, current.unused_tickets)
         extra: dict[str, Any] = {
+            "training_round": context.summarize().current_round,
             "wait": None if wait is None else wait.to_json(),
             "metrics": dict(context.site.learner.metrics),
             "privacy": privacy,

@@ -84,7 +84,7 @@ class WaitLog:
             _log.log(
                 logging.WARNING if self._deserves_warning(report) else logging.INFO,
                 "Round %d is still waiting for %s (%s so far)%s",
-                ctx.view.round,
+                ctx.summarize().current_round,
                 report.text,
                 format_duration(elapsed),
                 f". {report.hint}" if is_new_hint else "",

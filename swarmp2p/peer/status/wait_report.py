@@ -83,13 +83,16 @@ class WaitReport:
         return asdict(self)
 
     def describe(self, round_: int, now: float) -> str:
-        """Return a sentence without its full stop, which includes the limit. `now` is the Unix time."""
+        """Return a sentence without its full stop, which includes the limit.
+
+        `round_` is `TrainingSummary.current_round`, and `now` is the Unix time.
+        """
         limit = "" if self.until is None or self.until <= now else f", for up to {format_duration(self.until - now)}"
         if self.reason == WaitReason.MODEL.value:
             return "This member is downloading the latest model"
         if self.reason == WaitReason.MASKING_PARTNERS.value:
             return f"Training waits for {self.text}"
-        if self.reason in (reason.value for reason in _FIRST_ROUND_REASONS):
+        if round_ == 1 and self.reason in (reason.value for reason in _FIRST_ROUND_REASONS):
             return f"The first round is waiting for {self.text}{limit}"
         return f"Round {round_} is waiting for {self.text}{limit}"
 

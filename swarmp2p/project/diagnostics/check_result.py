@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 FREE_TRANSACTIONS = "transactions are free on this blockchain"
 FEES_IN_TEST_CURRENCY = "test currency covers the transaction fees of all rounds"
+_WARNINGS = ("colluders", "expiry", "funds", "joining", "waiting")
 _CHECK_DISPLAY_NAMES = {"confined": "sandbox", "program": "script"}
 """The terminal labels of the checks whose names in the JSON output are frozen."""
 
@@ -22,7 +23,7 @@ class CheckResult:
     @property
     def heading(self) -> str:
         """The verdict and the subject, padded to a column."""
-        verdict = "FAIL" if self.mends else "warn" if self.what in ("expiry", "funds", "joining", "waiting") else "ok"
+        verdict = "FAIL" if self.mends else "warn" if self.what in _WARNINGS else "ok"
         return f"{verdict:<5}{_CHECK_DISPLAY_NAMES.get(self.what, self.what):<8}"
 
     @property

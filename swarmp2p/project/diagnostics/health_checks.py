@@ -29,6 +29,7 @@ from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.diagnostics.gas_balance import check_gas_balance
 from swarmp2p.project.diagnostics.route_probes import check_relay, open_probing_dialer, probe_member
+from swarmp2p.reporting.home_summary import read_training_summary
 
 EXPIRY_WARNING_DAYS = 60
 _MEMBERS_MAY_BE_OFFLINE = CheckResult("members", "training has ended, so the other members may be offline")
@@ -66,7 +67,8 @@ async def run_health_checks(
             clock_ok = CheckResult("clock", "the system clock is within a minute of the blockchain node's clock")
             on_result(CheckResult("clock", skew_message, (skew_hint,)) if clock_offset else clock_ok)
             view = await contract.state()
-            on_result(CheckResult("chain", f"the blockchain node is reachable; the swarm is in round {view.round}"))
+            current_round = read_training_summary(home, manifest, view).current_round
+            on_result(CheckResult("chain", f"the blockchain node is reachable; the swarm is in round {current_round}"))
             on_state(view, await contract.config())
             if own_address is not None:
                 on_result(await _check_membership(contract, own_address, view))
@@ -98,10 +100,12 @@ async def run_health_checks(
         on_result(CheckResult("chain", explained.args[0], (explained.hint,)))
 
 
-def check_ended_swarm(home: Path, view: View, on_result: Callable[[CheckResult], None]) -> None:
+def check_ended_swarm(home: Path, manifest: Manifest, view: View, on_result: Callable[[CheckResult], None]) -> None:
     """Check a member whose local record ends with the stop `view`, and whose blockchain does not answer."""
     _check_key(home, on_result)
-    message = f"the local record shows that training ended after {view.merged_rounds} rounds"
+    message = (
+        f"the local record shows that training ended after {read_training_summary(home, manifest, view).rounds} rounds"
+    )
     on_result(CheckResult("chain", f"{message}, so the blockchain need not be running"))
     on_result(_MEMBERS_MAY_BE_OFFLINE)
 

@@ -66,10 +66,12 @@ function members() {
 }
 
 async function loadCurves() {
-  state.curves = await read("curves.json");
+  const curves = await read("curves.json");
+  for (const each of [curves, curves.own, curves.times]) each.rounds = each.training_rounds;
+  state.curves = curves;
   const { metric } = state.summary.swarm;
   byId("learning-note").textContent = `${capital(metric.name)}, as measured ${metric.only_votes ? "on your test data" : "by each member on its own data"}. ${metric.maximize ? "Higher" : "Lower"} is better.`;
-  drawCurves(state.curves, { ...metric, best: state.summary.is_best_judged ? state.summary.best.round : null });
+  drawCurves(state.curves, { ...metric, best: state.summary.is_best_judged ? state.summary.best_round : null });
   drawTimes(state.curves.times);
   const { collecting, merging } = state.summary.seconds ?? {};
   byId("times-text").textContent = collecting === null || collecting === undefined ? "" : `Pale bars: training (median ${duration(collecting)}). Solid bars: merging (median ${duration(merging)}).`;

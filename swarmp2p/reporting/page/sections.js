@@ -13,7 +13,7 @@ function notice([said, ...mends]) {
 export function drawHead(summary) {
   const { swarm, round } = summary;
   byId("name").textContent = swarm.name;
-  document.title = round ? `${swarm.name}: round ${round.number}` : swarm.name;
+  document.title = round ? `${swarm.name}: round ${round.training_round}` : swarm.name;
   byId("purpose").textContent = swarm.purpose;
   const phase = byId("phase");
   phase.hidden = !round;
@@ -36,9 +36,9 @@ export function drawEnd(summary, curves) {
   card.hidden = !summary.ended;
   if (!summary.ended) return;
   byId("ended-title").textContent = summary.ended.explanation ?? "The swarm has stopped.";
-  const { metric } = summary.swarm, found = curves?.swarm[curves.rounds.indexOf(summary.best.round)];
-  fill(byId("ended-text"), [summary.ended, summary.best, summary.best_note, summary.merged_rounds, found], () => [
-    `${several(summary.merged_rounds, "round")} completed. The ${summary.is_best_judged ? "best" : "latest"} model is `, summary.best.round ? `from round ${summary.best.round}` : "the initial model", found === undefined || found === null ? "" : `, with ${metric.name} ${inWords(metric, found)}`, ". Training stopped ", since(summary.ended.at), ".", summary.best_note ? ` ${summary.best_note}` : ""]);
+  const { metric } = summary.swarm, found = curves?.swarm[curves.rounds.indexOf(summary.best_round)];
+  fill(byId("ended-text"), [summary.ended, summary.best, summary.best_round, summary.best_note, summary.total_rounds, found], () => [
+    `${several(summary.total_rounds, "round")} completed. The ${summary.is_best_judged ? "best" : "latest"} model is `, summary.best_round ? `from round ${summary.best_round}` : summary.best_round === null ? "from an earlier contract" : "the initial model", found === undefined || found === null ? "" : `, with ${metric.name} ${inWords(metric, found)}`, ". Training stopped ", since(summary.ended.at), ".", summary.best_note ? ` ${summary.best_note}` : ""]);
 }
 
 /** Formats a metric value. Accuracy is shown as a percentage. */
@@ -65,11 +65,11 @@ export function drawFigures(summary, curves) {
   const seconds = summary.seconds, both = (seconds.collecting ?? 0) + (seconds.merging ?? 0);
   const last = curves?.swarm.at(-1), own = summary.members.find((each) => each.link === "self")?.metric?.value;
   const change = compared(metric, curves, own), here = summary.own?.metrics[metric.name];
-  fill(byId("figures"), [summary.ended, summary.merged_rounds, summary.max_rounds, active, summary.members.length, seconds, last, own, here, metric, curves?.rounds.at(-1)], () => [
+  fill(byId("figures"), [summary.ended, summary.total_rounds, summary.max_total_rounds, active, summary.members.length, seconds, last, own, here, metric, curves?.rounds.at(-1)], () => [
     metric.only_votes && here !== undefined ? tile(`${capital(metric.name)} on your data`, inWords(metric, here), metric.alone === null ? "for the latest global model" : `your local model: ${inWords(metric, metric.alone)}`)
       : tile(`${capital(metric.name)} of the swarm`, inWords(metric, last), change),
-    summary.max_rounds === 2 ** 32 - 1 ? tile("Rounds completed", whole(summary.merged_rounds), summary.ended ? "finished" : "until the members stop") :
-    tile("Rounds completed", [whole(summary.merged_rounds), el("small", {}, ` of ${whole(summary.max_rounds)}`)], summary.ended ? "finished" : `${several(Math.max(0, summary.max_rounds - summary.merged_rounds), "round")} to go${both >= 1 ? `, about ${duration(both * (summary.max_rounds - summary.merged_rounds))}` : ""}`, el("dd", {}, el("progress", { max: summary.max_rounds, value: summary.merged_rounds, "aria-label": "Rounds completed" }))),
+    summary.max_total_rounds === 2 ** 32 - 1 ? tile("Rounds completed", whole(summary.total_rounds), summary.ended ? "finished" : "until the members stop") :
+    tile("Rounds completed", [whole(summary.total_rounds), el("small", {}, ` of ${whole(summary.max_total_rounds)}`)], summary.ended ? "finished" : `${several(Math.max(0, summary.max_total_rounds - summary.total_rounds), "round")} to go${both >= 1 ? `, about ${duration(both * (summary.max_total_rounds - summary.total_rounds))}` : ""}`, el("dd", {}, el("progress", { max: summary.max_total_rounds, value: summary.total_rounds, "aria-label": "Rounds completed" }))),
     tile("Active members", [whole(active), el("small", {}, ` of ${whole(summary.members.length)}`)], summary.ended ? "at the end" : "rounds wait for active members"),
     tile("Round duration", both ? duration(both) : seconds.collecting === null ? "–" : "under 1 s", seconds.collecting === null ? "no completed rounds yet" : `${duration(seconds.collecting)} training, ${duration(seconds.merging)} merging`),
   ]);
@@ -80,6 +80,8 @@ const isLate = ({ round, seconds }) => round.phase === "collecting" && seconds.c
 
 const STEPS = [["collecting", "Members train locally"], ["merging", "Updates are merged"], ["next", "Members load the new global model"]];
 
+const roundName = (round) => (round.training_round === 1 ? "The first round" : `Round ${round.training_round}`);
+
 /** Seconds after which a late round triggers a notice. */
 const LONG = 10;
 
@@ -88,9 +90,9 @@ function drawWaiting(summary) {
   const { round } = summary, wait = round.wait, waited = now() - (round.sealed_at || round.opened_at) > LONG;
   const isOverdue = wait && waited && (wait.is_problem || (wait.members.length && isLate(summary)));
   const absent = round.founders_to_join.length === round.not_joined ? listed(round.founders_to_join) : several(round.not_joined, "more member");
-  const said = round.not_joined && round.unused_tickets.length ? [`The first round is waiting for ${round.missing_members}.`, "Each holder must join with its ticket. Partners run `swarmp2p accept` and then `swarmp2p run`."]
-    : round.not_joined ? [`The first round is waiting for ${absent} to join.`, "Partners with a ticket run `swarmp2p accept` and then `swarmp2p run`. Partners with an invitation file run `swarmp2p join`."]
-    : isOverdue ? [`Round ${round.number} is waiting for ${wait.text}.`, "Each of these members must keep `swarmp2p run` running. They can run `swarmp2p check` to diagnose problems.",
+  const said = round.not_joined && round.unused_tickets.length ? [`${roundName(round)} is waiting for ${round.missing_members}.`, "Each holder must join with its ticket. Partners run `swarmp2p accept` and then `swarmp2p run`."]
+    : round.not_joined ? [`${roundName(round)} is waiting for ${absent} to join.`, "Partners with a ticket run `swarmp2p accept` and then `swarmp2p run`. Partners with an invitation file run `swarmp2p join`."]
+    : isOverdue ? [`Round ${round.training_round} is waiting for ${wait.text}.`, "Each of these members must keep `swarmp2p run` running. They can run `swarmp2p check` to diagnose problems.",
       round.phase === "collecting" && round.number > 1 && round.submitted >= round.threshold ? "Enough updates have arrived for the round to continue without these members." : "Aggregation is paused until then, and no progress is lost."] : null;
   if (said && wait?.hint) said.push(wait.hint);
   byId("waiting").hidden = !said;
@@ -102,14 +104,14 @@ export function drawRound(summary) {
   const { round } = summary, people = new Map(summary.members.map((each) => [each.id, each]));
   const named = (ids) => { const names = ids.slice(0, 5).map((id) => (people.has(id) ? nameOf(people.get(id)) : `${id.slice(0, 6)}…${id.slice(-4)}`)); return listed(ids.length > 5 ? [...names, `${ids.length - 5} more`] : names); };
   byId("round").hidden = Boolean(summary.ended);
-  byId("round-title").textContent = `Round ${round.number}`;
+  byId("round-title").textContent = `Round ${round.training_round}`;
   drawWaiting(summary);
   const at = round.phase === "merging" ? 1 : 0;
   fill(byId("steps"), [round.phase], () => STEPS.map(([, text], i) => el("li", { class: i < at ? "done" : null, "aria-current": i === at ? "step" : null }, text)));
-  fill(byId("round-text"), [round.phase, round.submitted, round.waits_for, round.wait?.text, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at], () => {
+  fill(byId("round-text"), [round.training_round, round.phase, round.submitted, round.waits_for, round.wait?.text, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at], () => {
     const reason = round.wait ? ` Waiting for ${round.wait.text}.` : "";
     if (round.phase === "merging") return [`${several(round.submitted, "update")} received. Merging for `, since(round.sealed_at, "for"), `.${reason}`];
-    if (round.not_joined) return `The first round is waiting for ${several(round.not_joined, "member")} who ${round.not_joined === 1 ? "has" : "have"} not joined yet.`;
+    if (round.not_joined) return `${roundName(round)} is waiting for ${several(round.not_joined, "member")} who ${round.not_joined === 1 ? "has" : "have"} not joined yet.`;
     return [`${round.submitted} of ${round.submitted + round.waits_for.length} updates received in `, since(round.opened_at, "for"), round.last_update_at ? ["; the last update arrived ", since(round.last_update_at)] : null, `.${reason}`];
   });
   fill(byId("slices"), [round.slices, summary.members.map(nameOf)], () => round.slices.slice(0, 16).map((each) =>
@@ -127,7 +129,7 @@ export function drawMembers(summary, first, count) {
     return el("tr", { class: each.doing },
       el("td", {}, el("span", { class: "who", title: each.id }, nameOf(each)), each.status === "idle" && tag("out", "idle"), each.status === "expired" && tag("out", "expired"), each.link && tag(each.link === "missing" ? "out" : "", LINKS[each.link]), el("span", { class: "quiet" }, each.weight ? several(each.weight, "sample") : each.doing === "gone" ? "" : "no updates submitted yet", el("span", { class: "slim" }, `${each.weight ? ", " : ""}${whole(each.merged)} merged`)), ...[each.shares, each.role].filter(Boolean).map((text) => el("span", { class: "quiet" }, text))),
       el("td", {}, el("span", { class: `doing ${each.doing}` }, doing), time && el("span", { class: "quiet" }, time)),
-      el("td", { class: "number" }, figure(each.metric?.value), each.metric && el("span", { class: "quiet" }, `round ${each.metric.round}`)),
+      el("td", { class: "number" }, figure(each.metric?.value), each.metric && el("span", { class: "quiet" }, each.metric.training_round === null ? "initial model" : `round ${each.metric.training_round}`)),
       el("td", { class: "number roomy" }, whole(each.merged), el("span", { class: "quiet" }, `of ${whole(each.possible_merges)}`)));
   }));
 }
@@ -194,13 +196,13 @@ const SAID = {
   excluded: (who) => [who, " was excluded from the aggregation"],
   expelled: (who, each) => [who, each.slash ? " was expelled and lost its stake" : " was expelled"],
   acquitted: (who) => [who, " was acquitted"],
-  rolled_back: (_, each) => [`The members rolled back to ${each.to_round ? `the model of round ${each.to_round}` : "the initial model"}`],
-  reopened: (_, each) => [`The members reopened the swarm with ${each.to_round ? `the model of round ${each.to_round}` : "the initial model"}`],
+  rolled_back: (_, each) => [`The members rolled back to ${each.to_training_round ? `the model of round ${each.to_training_round}` : "the initial model"}`],
+  reopened: (_, each) => [`The members reopened the swarm with ${each.to_training_round ? `the model of round ${each.to_training_round}` : "the initial model"}`],
   stopped: (_, each) => [each.explanation ?? "The swarm stopped"],
   aborted: () => ["The round ended without a merge"],
 };
 
 export function drawHappenings(page) {
   fill(byId("happenings-rows"), page, () => page.rows.length ? page.rows.map((each) =>
-    el("li", {}, el("span", { class: "quiet" }, `Round ${each.round}`), el("span", {}, SAID[each.kind](each.who ? el("strong", {}, nameOf({ id: each.who, name: each.name })) : null, each), each.votes ? el("span", { class: "quiet" }, ` (${several(each.votes, "vote")})`) : null, el("span", { class: "quiet" }, " ", since(each.at))))) : el("li", {}, el("span", { class: "quiet" }, "No events yet.")));
+    el("li", {}, el("span", { class: "quiet" }, `Round ${each.training_round}`), el("span", {}, SAID[each.kind](each.who ? el("strong", {}, nameOf({ id: each.who, name: each.name })) : null, each), each.votes ? el("span", { class: "quiet" }, ` (${several(each.votes, "vote")})`) : null, el("span", { class: "quiet" }, " ", since(each.at))))) : el("li", {}, el("span", { class: "quiet" }, "No events yet.")));
 }

@@ -14,7 +14,6 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.reporting.external_validation import ExternalValidation
 from swarmp2p.reporting.site_results import results_by_site
 from swarmp2p.reporting.state import DashboardState, dashboard_state_from_record
-from swarmp2p.reporting.view_model import best_round
 from swarmp2p.studies.documents import Evaluation, SiteId, address_of, site_id
 from swarmp2p.studies.results.attempt_manifest import deployed_manifest
 from swarmp2p.studies.results.run_folder import RunFolder, has_results
@@ -100,7 +99,7 @@ def _verify_and_measure(attempt: Attempt, names: Mapping[SiteId, str]) -> RunRes
     if not record.is_complete:  # A folder is settled only with a complete record.
         return RunResult(notes=("the record fails verification: its end is missing",), is_altered=True)
     state = dashboard_state_from_record(record, manifest, folder.home)
-    round_, sites = best_round(state, record.history.view), {key: site for site, key in attempt.keys.items()}
+    round_, sites = state.summarize().best.contract_round, {key: site for site, key in attempt.keys.items()}
     measurements, notes = _measure_from_tables(state, sites, names)
     if (mean := state.past.mean_metric(round_)) is not None:
         reports = state.past.reports[round_].items()
