@@ -471,7 +471,7 @@ def _propose_vote(manifest: Path, home: Path, out: Path | None, days: float, req
         if is_unsigned
         else f"signed {'once' if count == 1 else f'{count} times'}, {_format_signatures_needed(needed)}."
     )
-    subject = prefix_addresses_with_names(describe_vote(ballot.vote), load_member_names(manifest))
+    subject = prefix_addresses_with_names(describe_vote(ballots[0].vote), load_member_names(manifest))
     subject += describe_rollback_target(ballot, _read_summary_for_rollbacks(source, home, [ballot]))
     echo(f"{id_}: {subject}; {state}", err=is_unsigned)
     if not is_unsigned:

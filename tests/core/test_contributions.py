@@ -258,6 +258,6 @@ def test_a_restored_model_is_not_judged():
     ],
 )
 def test_a_missing_judgment_is_explained(view, explanation):
-    text = explain_missing_judgment(view, 3, MergeTally(round=3, last_judged=view.judged_round))
+    text = explain_missing_judgment(view, 3, MergeTally(round=3), view.judged_round)
     assert explanation in text
     assert bool(text) == bool(explanation)
