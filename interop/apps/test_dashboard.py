@@ -134,6 +134,7 @@ def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, 
 
 @pytest.fixture(scope="module")
 def told() -> ToldSwarm:
+    """A swarm with 23 merges, because a rollback takes one of its 24 rounds."""
     return ToldSwarm(5, 24, expels=15, idles=9, goes_back=13)
 
 
@@ -146,7 +147,7 @@ def test_page_fits_the_viewport_and_escapes_member_names(
     with serve_dashboard(merging(board, 4)) as url:
         browser.look(width, dark=dark)
         browser.open(url)
-        browser.until(lambda: EVIL in browser.text("#members-rows") and "Round 24" in browser.text("#models-rows"))
+        browser.until(lambda: EVIL in browser.text("#members-rows") and "Round 23" in browser.text("#models-rows"))
         assert browser.run("return document.documentElement.scrollWidth") <= width
         assert browser.run("return document.title").startswith(told.manifest.name)
         assert browser.run("return document.querySelectorAll('main script, main img').length") == 0
@@ -194,7 +195,7 @@ def test_learning_curves_are_keyboard_accessible(browser: Browser, told: ToldSwa
         browser.look(1600)
         browser.open(url)
         browser.until(
-            lambda: browser.run("return document.querySelector('#curves svg')") and "Round 24" in browser.text()
+            lambda: browser.run("return document.querySelector('#curves svg')") and "Round 23" in browser.text()
         )
         reached = []
         for _ in range(12):
@@ -253,7 +254,7 @@ def test_page_reports_an_unreachable_chain_and_recovers(browser: Browser, told: 
             board.past, board.view, board.trouble = there.past, there.view, ""
         browser.until(
             lambda: (
-                "Round 24" in browser.text("#models-rows")
+                "Round 23" in browser.text("#models-rows")
                 and browser.run("return !!document.querySelector('#curves svg')")
             )
         )
@@ -269,7 +270,7 @@ def test_seven_tabs_load_despite_the_browser_connection_limit(browser: Browser, 
         for tab in tabs:
             browser.ask("POST", "window", handle=tab)
             browser.open(url)
-            browser.until(lambda: browser.text("#live") == "live" and "Round 24" in browser.text("#models-rows"))
+            browser.until(lambda: browser.text("#live") == "live" and "Round 23" in browser.text("#models-rows"))
         for tab in tabs:
             browser.ask("POST", "window", handle=tab)
             browser.ask("DELETE", "window")

@@ -258,7 +258,8 @@ def test_members_upgrade_one_at_a_time(swarm):
 def test_masked_swarm_resumes_after_a_needed_member_loses_its_draft(swarm, releases, collect_timeout):
     swarm.found(CURRENT, 3, rule="weighted_mean;wire=masked", collect_timeout=collect_timeout, grace=10)
     nodes = [swarm.start(index, release, pause_in_round=2 * (index == 1)) for index, release in enumerate(releases)]
-    nodes[0].until("Round 3 is still waiting for 1 of 3")
+    waiting_round = 2 if releases[0] == CURRENT else 3  # Earlier releases also count the rounds that set up masks.
+    nodes[0].until(f"Round {waiting_round} is still waiting for 1 of 3")
     nodes[0].kill()
     (swarm.folder / "continue").touch()
     nodes[0], restarted = swarm.start(0, releases[0]), time.monotonic()
