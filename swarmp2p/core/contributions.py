@@ -6,10 +6,11 @@ can be its own claim. The contract does not know the sites that never joined, so
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
-from typing import Any, Literal, NamedTuple, TypeAlias
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple, TypeAlias
 
 from swarmp2p.core.merge_tally import MemberTally, MergeTally
+from swarmp2p.core.pickles import accepts_older_pickles
 from swarmp2p.core.types import Address
 
 TrainingRole: TypeAlias = Literal[
@@ -54,6 +55,7 @@ class Invitee:
     """Whether its ticket was revoked or declined."""
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True)
 class Contribution:
     """One member's part in the merges that lead to a model. Merges that were rolled back do not count."""
@@ -102,16 +104,6 @@ class Contribution:
         if self.role == "observes" and not self.possible_merges:
             merges = ""
         return f"{self.name}: {', '.join(filter(None, [merges, self.describe_shares(), self.describe_role()]))}"
-
-
-def _restore_contribution(contribution: Contribution, state: list[Any]) -> None:
-    """Unpickle a contribution, also from a release that lacked its last fields."""
-    for index, each in enumerate(fields(contribution)):
-        object.__setattr__(contribution, each.name, state[index] if index < len(state) else each.default)
-
-
-# In early releases of Python 3.11, `dataclass` would replace a method of this name.
-Contribution.__setstate__ = _restore_contribution  # type: ignore[attr-defined]
 
 
 def ignores_weights(rule: str) -> bool:

@@ -48,10 +48,32 @@ class EarlierTraining:
     """Whether the training keeps the strict voting rule of release 0.5.0."""
     revoked: Collection[Address] = ()
     """The keys that the founder refuses now. No later merge is expected of them."""
+    first_judged_round: int = 0
+    """The round of the first model that this contract has judged, or 0 if that is unknown."""
 
-    def after_vote(self, tally: MergeTally | None, config: Config) -> "EarlierTraining":
-        """Apply the vote on the initial model, if `tally` reaches the end of the first round."""
-        if not self.needs_vote or tally is None or not (tally.initial_reports or tally.merge_runs):
+    def find_best(self, view: View) -> EarlierModel | None:
+        """Return the earlier best model, unless the members have voted for one of this contract's.
+
+        If the first model that the contract judges is no improvement, it names that model's parent, which nobody has chosen.
+        """
+        return None if has_own_best(view) and view.best_round >= self.first_judged_round else self.best
+
+    def depends_on_events(self, view: View) -> bool:
+        """Return whether the best model is uncertain until `after_votes` has seen more of the contract's events."""
+        may_name_parent = 0 < view.best_round < view.judged_round and not self.first_judged_round
+        return self.needs_vote or (self.best is not None and may_name_parent)
+
+    def after_votes(self, tally: MergeTally | None, config: Config) -> "EarlierTraining":
+        """Add what the contract's events say of the best model, and its state does not."""
+        if tally is None:
+            return self
+        settled = self._after_vote_on_initial_model(tally, config)
+        if settled.best is not None and tally.first_judged_round and not settled.first_judged_round:
+            return replace(settled, first_judged_round=tally.first_judged_round)
+        return settled
+
+    def _after_vote_on_initial_model(self, tally: MergeTally, config: Config) -> "EarlierTraining":
+        if not self.needs_vote or not (tally.initial_reports or tally.merge_runs):
             return self
         verdict = count_votes(
             tally.initial_reports,
@@ -85,10 +107,11 @@ class EarlierTraining:
 
 
 def has_own_best(view: View) -> bool:
-    """Return whether the contract has judged one of its own merges to be the best."""
+    """Return whether the contract names one of its own merges as the best, and has judged any model."""
     return view.judged_round > 0 and view.best_round > 0
 
 
-def with_earlier_best(view: View, best: EarlierModel | None) -> View:
+def with_earlier_best(view: View, earlier: EarlierTraining) -> View:
     """Return the contract's state with the training's best model. An earlier one has the round 0, like the initial model."""
-    return view if best is None or has_own_best(view) else replace(view, best=best.digest, best_round=0)
+    best = earlier.find_best(view)
+    return view if best is None else replace(view, best=best.digest, best_round=0)

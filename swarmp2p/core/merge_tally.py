@@ -58,6 +58,7 @@ class MergeTally:
     has_judged: bool = False
     has_returned_unjudged: bool = False
     """Whether the head was restored before any model was judged. The contract's state then shows it as judged."""
+    first_judged_round: int = 0
     initial_reports: int = 0
     """The number of reports on the initial model, once its round has had enough of them to judge it."""
     initial_improvements: int = 0
@@ -188,7 +189,9 @@ class MergeTally:
                 self.has_returned_unjudged = not self.has_judged
 
     def _judge(self) -> None:
-        self.has_judged |= self.is_head_new and self.reports >= self.threshold
+        if self.is_head_new and self.reports >= self.threshold and not self.has_judged:
+            self.has_judged = True
+            self.first_judged_round = self.head_round
 
     def _count_votes_on_initial_model(self) -> None:
         if not (self.merge_runs or self.initial_reports) and self.reports >= self.threshold:

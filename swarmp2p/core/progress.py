@@ -20,7 +20,7 @@ NOTICE_LIFETIME_IN_INTERVALS = 3.3
 SCORE_TIMEOUT = 5.0
 """Seconds for which a member that is ready to vote waits for the others' comparisons."""
 FOLLOWER_TIMEOUT = 30.0
-"""The further seconds for which a vote on an inherited model waits, because the members follow a handover one by one."""
+"""Seconds for which a vote on an inherited model waits, because the members follow a handover one by one."""
 VOTE_TO_STOP_TRAINING_TIMEOUT = 10.0
 """Seconds allowed for the vote to stop. During this time, no round is started that would change nothing."""
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import UNLIMITED_ROUNDS, Config
-from swarmp2p.core.handover import EarlierModel, EarlierTraining, has_own_best, with_earlier_best
+from swarmp2p.core.handover import EarlierModel, EarlierTraining, with_earlier_best
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.model_judgment import explain_missing_judgment, is_best_judged
 from swarmp2p.core.round_rules import best_model, round_of_best_model
@@ -48,9 +48,9 @@ class TrainingSummary:
     """
 
     def __init__(self, view: View, config: Config, earlier: EarlierTraining, tally: MergeTally | None) -> None:
-        earlier = earlier.after_vote(tally, config)
-        earlier_best = None if has_own_best(view) else earlier.best
-        view = with_earlier_best(view, earlier_best)
+        earlier = earlier.after_votes(tally, config)
+        earlier_best = earlier.find_best(view)
+        view = with_earlier_best(view, earlier)
         self.view = view
         self._contracts = config.contracts
         self._earlier = earlier

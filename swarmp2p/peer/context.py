@@ -109,7 +109,7 @@ class Context:
         self._changed = trio.Event()
         self._view_changed = trio.Event()
         self.contract_view = self.view
-        self.view = with_earlier_best(self.view, self.experiment.earlier.best)
+        self.view = with_earlier_best(self.view, self.experiment.earlier)
         self.clock.sync_with_chain(self.view)
         self.models = ModelCatalog(
             self.config, self.rule, self.contract, self.content, lambda: self.view, lambda: self.store.round
@@ -210,7 +210,7 @@ class Context:
     def set_view(self, view: View) -> None:
         """Store a new snapshot (view) of the swarm contract's state, and wake the tasks that are waiting for a change."""
         self.contract_view = view
-        self.view = with_earlier_best(view, self.experiment.earlier.best)
+        self.view = with_earlier_best(view, self.experiment.earlier)
         self.clock.sync_with_chain(view)
         self._view_changed.set()
         self._view_changed = trio.Event()

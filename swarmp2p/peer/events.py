@@ -5,17 +5,16 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from multiformats import CID
 
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.contributions import Contribution
+from swarmp2p.core.pickles import accepts_older_pickles
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.cid_serialization import SerializableCID
-
-_RecordT = TypeVar("_RecordT")
 
 
 class _JsonMixin:
@@ -37,21 +36,7 @@ class _CidReprMixin:
         return f"{type(self).__name__}({', '.join(parts)})"
 
 
-def _accepts_older_pickles(cls: type[_RecordT]) -> type[_RecordT]:
-    """Let a record be unpickled from a release that lacked its last fields.
-
-    This is applied after `dataclass`, which replaces a class's own `__setstate__` in early releases of Python 3.11.
-    """
-
-    def restore(record: Any, state: list[Any]) -> None:
-        for index, data_field in enumerate(fields(record)):
-            object.__setattr__(record, data_field.name, state[index] if index < len(state) else data_field.default)
-
-    cls.__setstate__ = restore  # type: ignore[attr-defined]
-    return cls
-
-
-@_accepts_older_pickles
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class Round(_CidReprMixin, _JsonMixin):
     """The summary of a completed training round whose merged model this peer has loaded."""
@@ -118,7 +103,7 @@ class MergedModel(_CidReprMixin):
         return f"MergedModel(cid={self.cid}, round={self.round})"
 
 
-@_accepts_older_pickles
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class Result(_CidReprMixin, _JsonMixin):
     """The outcome of a stopped swarm: why it stopped, its final and best models, and its number of rounds."""
@@ -150,7 +135,7 @@ class Result(_CidReprMixin, _JsonMixin):
     """Which of the `total_rounds` merged `best`, or None if this peer lacks the history."""
 
 
-@_accepts_older_pickles
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class Status(_CidReprMixin, _JsonMixin):
     """A snapshot of what a peer is doing and which members it is waiting for.

@@ -176,7 +176,7 @@ class PeerMainLoop:
             self._scores,
             applied,
             self._training.step_ahead_residual,
-            self.contributions.count_votes_on_initial_model,
+            self.contributions.settle_best_model,
         )
         self._handlers: dict[type[Action], Callable[[Any], Awaitable[None]]] = {
             act.Train: self._training.train,

@@ -4,14 +4,18 @@ from dataclasses import replace
 
 import pytest
 
+from swarmp2p.common.identity import keccak256
 from swarmp2p.control.terms.handover_format import decode_handover, encode_handover
+from swarmp2p.core import actions as act
 from swarmp2p.core import contract_events as events
 from swarmp2p.core.contributions import list_contributions
+from swarmp2p.core.decisions.waits import find_wait
 from swarmp2p.core.handover import EarlierModel, EarlierTraining, with_earlier_best
 from swarmp2p.core.merge_tally import MemberTally, MergeTally, tally_events
 from swarmp2p.core.training_summary import TrainingSummary, describe_uncounted_merges
 from swarmp2p.core.types import ValidationReportFlag
-from tests.core.builders import CONFIG, collecting
+from swarmp2p.core.wait_reasons import WaitReason
+from tests.core.builders import CONFIG, PEER_SETTINGS, T0, a_store, collecting, wanted
 from tests.core.test_contributions import History
 
 BEST = EarlierModel(b"b" * 32, 2)
@@ -29,7 +33,7 @@ def test_the_earlier_best_model_stays_until_the_contract_has_judged_a_better_one
     view = collecting(head_round=2, merged_rounds=2, judged_round=judged_round, best_round=best_round, best=b"o" * 32)
     summary = TrainingSummary(view, CONFIG, EARLIER, None)
     assert (summary.best.digest == BEST.digest) == is_inherited
-    assert with_earlier_best(view, BEST).best == (BEST.digest if is_inherited else view.best)
+    assert with_earlier_best(view, EARLIER).best == (BEST.digest if is_inherited else view.best)
     assert summary.is_best_judged
     assert (summary.rounds, summary.latest.round) == (6, 6)
     assert not is_inherited or summary.best.round == 2
@@ -44,11 +48,32 @@ def test_the_first_round_votes_on_an_initial_model_that_was_never_judged(votes, 
             events.Updated(1, name.encode(), index, b"x", 1, flags.get(vote, ValidationReportFlag(0)))
         )
     pending = replace(EARLIER, needs_vote=True)
-    assert pending.after_vote(tally_events(history.events, 0), CONFIG) is pending
+    assert pending.after_votes(tally_events(history.events, 0), CONFIG) is pending
     history.merge()
     history.merge(a=1, b=1, c=1, validating="abc")  # These reports are on the first merge.
-    settled = pending.after_vote(tally_events(history.events, history.head), CONFIG)
+    settled = pending.after_votes(tally_events(history.events, history.head), CONFIG)
     assert (settled.best, settled.needs_vote) == (winner, False)
+
+
+def test_a_model_that_nobody_has_validated_does_not_replace_the_earlier_best_one():
+    history = History("a", "b")
+    history.merge(2, a=1, b=1)
+    history.merge(a=1, b=1, validating="ab")  # They find the second merge no better, so the contract names the first.
+    view = collecting(round=4, head_round=3, merged_rounds=3, judged_round=2, best_round=1, best=b"o" * 32)
+    tally = tally_events(history.events, history.head)
+    assert EARLIER.depends_on_events(view)
+    assert not EARLIER.after_votes(tally, CONFIG).depends_on_events(view)
+    assert TrainingSummary(view, CONFIG, EARLIER, tally).best.digest == BEST.digest
+    assert TrainingSummary(replace(view, best_round=2), CONFIG, EARLIER, tally).best.round == 6
+
+
+def test_a_paused_member_neither_trains_nor_submits_until_the_pause_ends():
+    view = collecting()
+    store = a_store(paused_until=T0 + 60)
+    assert {type(action) for action in wanted(view, store, T0)} == {act.Keep, act.Wake}
+    assert find_wait(view, store, CONFIG, PEER_SETTINGS, T0, keccak256).reason is WaitReason.HANDOVER
+    store.paused_until = T0
+    assert act.Train(view.head) in wanted(view, store, T0)
 
 
 def test_rounds_count_only_merges():

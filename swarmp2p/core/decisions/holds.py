@@ -176,12 +176,13 @@ def _wait_for_scores(view: View, store: LocalState, config: Config, now: float, 
     """Give the others' scores of the head a moment to arrive, because this member's vote depends on them."""
     if not store.needs_scores:
         return None
-    timeout = store.wait.score_timeout
+    until = since + store.wait.score_timeout
     if store.votes_on_initial_model and view.round == 1 and is_vote_open(view, store):
-        timeout += FOLLOWER_TIMEOUT
-        if (absent := count_awaited_members(view, config)) and now < since + timeout:
-            return Wait(WaitReason.SCORES, until=since + timeout, count=absent)
-    until = since + timeout
+        # In a swarm with a deadline, a device may be online only briefly, so a late one must not wait again.
+        start = since if store.wait.limit else view.opened_at - store.unix_offset
+        until = max(until, start + FOLLOWER_TIMEOUT)
+        if (absent := count_awaited_members(view, config)) and now < until:
+            return Wait(WaitReason.SCORES, until=until, count=absent)
     if now >= until or not (senders := awaited_comparisons(view, store)):
         return None
     awaited = bitmap_of(member.index for member in view.members if member.address in senders)

@@ -15,7 +15,7 @@ from swarmp2p.peer.record.merge_counter import MergeCounter
 _log = logging.getLogger(__name__)
 
 MAX_ATTEMPTS_TO_COUNT_VOTES = 3
-"""The models whose loading may wait for the chain's history. Afterward, the vote is learned from the record."""
+"""The models whose loading may wait for the chain's history. Afterward, the record supplies it."""
 
 
 class ContributionTracker:
@@ -61,10 +61,11 @@ class ContributionTracker:
             await self._count(view, asks_chain=True)
             self._completed_round = view.round
 
-    async def count_votes_on_initial_model(self) -> None:
-        """Find out which earlier model is the best, if the first round has decided that."""
+    async def settle_best_model(self) -> None:
+        """Read the latest events, if they decide whether a model of an earlier contract is the best one."""
         ctx = self._ctx
-        if ctx.experiment.earlier.needs_vote and self._attempts_to_count_votes < MAX_ATTEMPTS_TO_COUNT_VOTES:
+        is_uncertain = ctx.experiment.earlier.depends_on_events(ctx.contract_view)
+        if is_uncertain and self._attempts_to_count_votes < MAX_ATTEMPTS_TO_COUNT_VOTES:
             self._attempts_to_count_votes += 1
             await self._count(ctx.view, asks_chain=True)
 
@@ -75,7 +76,7 @@ class ContributionTracker:
                 return
             earlier = ctx.experiment.earlier
             ctx.experiment.record_tally(await self._counter.count(view, asks_chain=asks_chain))
-            if ctx.experiment.earlier is not earlier:  # The vote may have changed the best model.
+            if ctx.experiment.earlier is not earlier:  # The best model may be another one.
                 ctx.set_view(ctx.contract_view)
             self._log_shortfalls(view)
 

@@ -128,7 +128,11 @@ class ContentGarbageCollector:
         digests = {ctx.config.purpose}  # The swarm's terms, if they are a document that this home has.
         digests |= ctx.files.pinned_digests
         # A vote on an inherited initial model may make it the best one, even after `Keep` was decided.
-        digests.add(ctx.config.genesis if ctx.experiment.earlier.needs_vote else ctx.view.best)
+        earlier = ctx.experiment.earlier
+        digests.add(ctx.config.genesis if earlier.needs_vote else ctx.view.best)
+        # The contract may name a model that nobody has chosen, and only its events tell.
+        if earlier.best is not None and (earlier.needs_vote or not earlier.first_judged_round):
+            digests.add(earlier.best.digest)
         if ctx.files.publishes_models:
             digests |= ctx.public_digests()
         if ctx.view.phase is not Phase.STOPPED or ctx.view.head not in ctx.store.held:

@@ -37,9 +37,9 @@ class Experiment:
         return self._earlier
 
     def record_tally(self, tally: MergeTally | None) -> None:
-        """Store a new count of this contract's merges, and with it the members' vote on the initial model."""
+        """Store a new count of this contract's merges, and with it what it says of the best model."""
         self.tally = tally
-        self._earlier = self._earlier.after_vote(tally, self._config)
+        self._earlier = self._earlier.after_votes(tally, self._config)
 
     def summarize(self, view: View) -> TrainingSummary:
         earlier = replace(self._earlier, revoked=self._roster.current.revoked)

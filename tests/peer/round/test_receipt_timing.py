@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from swarmp2p.core.chain_view import View
+from swarmp2p.core.handover import EarlierTraining
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.bandwidth_receipts import POST_ROUND_RECEIPT_SIGNING_DELAY, TransferReceiptExchange
 from tests.core.builders import MERGED, a_store, collecting, merging, stopped
@@ -28,7 +29,7 @@ NEXT_ROUND = collecting(round=4, head=MERGED, head_round=3)
 async def test_signing_waits_briefly_for_the_training_phase(autojump_clock, changes, expected):
     """Each change is a new chain view or a model that the peer has loaded. Times are multiples of the signing delay."""
     mocks = {field.name: MagicMock() for field in fields(Context) if field.init and field.default_factory is MISSING}
-    context = Context(**mocks | {"view": collecting()})
+    context = Context(**mocks | {"view": collecting(), "experiment": MagicMock(earlier=EarlierTraining())})
     context.view, context.store = collecting(), a_store()
     start = trio.current_time()
 

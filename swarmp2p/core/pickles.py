@@ -1,0 +1,20 @@
+"""Support for the records that earlier releases have pickled."""
+
+from dataclasses import fields
+from typing import Any, TypeVar
+
+_RecordT = TypeVar("_RecordT")
+
+
+def accepts_older_pickles(cls: type[_RecordT]) -> type[_RecordT]:
+    """Let a record be unpickled from a release that lacked its last fields.
+
+    This is applied after `dataclass`, which replaces a class's own `__setstate__` in early releases of Python 3.11.
+    """
+
+    def restore(record: Any, state: list[Any]) -> None:
+        for index, data_field in enumerate(fields(record)):
+            object.__setattr__(record, data_field.name, state[index] if index < len(state) else data_field.default)
+
+    cls.__setstate__ = restore  # type: ignore[attr-defined]
+    return cls
