@@ -1,14 +1,14 @@
 """Leave the homes of a swarm that was moved, recovered or stranded. test_released_handovers.py runs this with release 0.5.0.
 
-The standard input has the scenario, the directory for the homes and the founder's address, as JSON.
+The standard input has the scenario, the directory for the homes and the founder's address, as JSON. The imports are that release's too.
 """
 
 import json
 import shutil
 import sys
+import time
 from pathlib import Path
 
-from interop.support.cli_runner import wait_until
 from interop.support.counting_learner import CountingLearner
 from swarmp2p.peer.hosting import founder_contact
 from swarmp2p.peer.hosting.own_history import OwnHistory
@@ -16,6 +16,11 @@ from tests.peer.hosting.homes import Homes
 
 MOVE = {"experiment": "production", "start_from": "default"}
 DEVICES = ("north", "south")
+
+
+def wait_until(condition):
+    while not condition():
+        time.sleep(0.1)
 
 
 def start(homes, limit, **options):

@@ -266,6 +266,7 @@ class SwarmPeer:
             epsilon (float): The largest differential privacy budget that each member's training may spend
                 (docs/guides/training/privacy.md). By default, each member decides for itself.
             initial_model (str | Path): The safetensors file of the initial model. Defaults to the learner's weights.
+                With `start_from` and no learner, it only chooses the training method.
             draft (str | Path | dict): Any other setting (docs/reference/configuration.md), as the path of a draft file
                 or as a dict such as `{"timing": {"merge_timeout": 900}}`. The other arguments take precedence over it.
             validators (bool): Whether the members run the blockchain together, so that the swarm can outlive its
@@ -279,8 +280,9 @@ class SwarmPeer:
                 dots, dashes and underscores. A new name starts another swarm for the same members, who need no new
                 tickets. Defaults to the experiment that the home ran last, or to "default" in a new home.
             start_from (str | None): For a new `experiment`, an earlier one whose latest model becomes the initial model,
-                or "NAME:best" for its best one. It also supplies the settings that you omit. With this argument or
-                another blockchain, running members follow by themselves (docs/guides/operations/move-and-recover.md).
+                or "NAME:best" for its best one. Its best model, its contributions and the settings that were stated for
+                it carry over. With this argument or another blockchain, running members follow by themselves
+                (docs/guides/operations/move-and-recover.md).
             recover (bool): Whether to continue from the members' newest model if they prove that this home is from an
                 older backup. Otherwise, the founder warns and waits for `swarmp2p fleet --recover`.
             listen (str | list[str]): The addresses to listen on. Defaults to those of the last run, or to
