@@ -14,7 +14,7 @@ from tests.peer.hosting.homes import Homes
 from tools.revisions import ROOT, checkout, run_script
 
 
-@pytest.mark.parametrize("scenario", ["stranded", *long_cases(["moved", "recovered"])])
+@pytest.mark.parametrize("scenario", ["moved", *long_cases(["recovered", "stranded"])])
 def test_the_training_ends_with_every_round_of_release_0_5_0(tmp_path, capsys, scenario):
     homes = Homes(tmp_path)
     with checkout("6ea9773b") as release:
