@@ -93,7 +93,7 @@ async def _read_swarm(
     earlier = read_earlier_training(home, source.manifest)
     view = await condition.wait(source, contract, earlier.merges)
     rpc = None if isinstance(contract, RecordedContract) else contract.rpc
-    tally = await RecordTally(home, source.manifest).read(view, rpc, is_exact=earlier.needs_vote)
+    tally = await RecordTally(home, source.manifest).read(view, rpc, is_exact=earlier.depends_on_events(view))
     return view, tally, [] if tally is None else await _find_earlier_expulsions(contract, view, tally)
 
 

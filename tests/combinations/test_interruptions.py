@@ -16,6 +16,8 @@ SAMPLE_SIZE = 12
 ALL_SEQUENCES = 300
 TRUE_WARNINGS = ("On this member's validation data", "No member has sent the newest model")
 """The sites disagree on the best model, and the last merge before a loss of the founder may reach no other member."""
+WARNINGS_WITHOUT_FOUNDER = ("The founder's chain is off", "This swarm has already finished")
+"""A member that starts while the founder is off says so at once."""
 _uninterrupted = {}
 
 
@@ -43,6 +45,12 @@ async def test_interruptions_change_nothing(virtual_time, few_threads, tmp_path_
     monkeypatch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
     folder = tmp_path_factory.mktemp("parts")
     async with open_sites(sequence.training, folder, sequence.seed, has_own_chain=sequence.has_own_chain) as operators:
+
+        def is_undue(record):
+            is_at_start = record.getMessage().startswith(WARNINGS_WITHOUT_FOUNDER)
+            return not (is_at_start and FOUNDER not in operators.peers)
+
+        monkeypatch.setattr(caplog.handler, "filters", [is_undue])
         await operators.begin(3)
         for event in sequence.events:
             await operators.wait_for_random_step()
