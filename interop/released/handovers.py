@@ -1,6 +1,7 @@
-"""Leave the homes of a swarm that was moved, recovered or stranded. test_released_handovers.py runs this with release 0.5.0.
+"""Leave the homes of a swarm that was moved, recovered or stranded.
 
-The standard input has the scenario, the directory for the homes and the founder's address, as JSON. The imports are that release's too.
+test_released_handovers.py runs this with the code and the test helpers of release 0.5.0. The standard input has the scenario,
+the directory for the homes and the founder's address, as JSON.
 """
 
 import json
