@@ -86,14 +86,14 @@ def _infer_stated_settings(source: Manifest, members: int) -> Draft:
     meet them.
     """
     stored = Draft().with_stored(source, *_TERMS)
-    derivable = (*_DERIVED_TIMEOUTS, "timing.abandon_after", "leaders", "min_updates")
+    derivable = [*_DERIVED_TIMEOUTS, "timing.abandon_after", "leaders", "min_updates"]
     base = stored.without(*derivable).with_defaults({"initial_model": APP_DEFAULTS["initial_model"]})
     base = base.with_defaults({"timing": {"offline_grace": "auto"}}).with_stored(source, "members.founders")
     try:
         defaults = normalize_draft_manifest(base.build())
     except ConfigError:  # Its rule needs more updates than the default.
         defaults = base.with_stored(source, "min_updates").build()
-        derivable = derivable[:-1]
+        derivable.remove("min_updates")
     defaults = replace(defaults, rpc=source.rpc, settings=source.settings)
     defaults = derive_timeouts(
         defaults.with_genesis(source.genesis, source.size, source.schema, source.update_size, source.update_schema)
