@@ -166,8 +166,8 @@ class Home:
             lock = open_locked(path / "lock", wait=False)
         except BlockingIOError:
             raise HomeLocked(
-                f"The peer's home directory {path} is in use by another process.",
-                "Only one peer can run with a key at a time. Stop the other process, or use a different home directory.",
+                f"The peer's home directory {path} is in use by another process, or by another peer in this one.",
+                "Only one peer can run with a key at a time. Stop the other one, or use a different home directory.",
             ) from None
         except OSError as error:
             reason = "it is a file" if os.path.isfile(path) else error.strerror

@@ -137,7 +137,7 @@ UNIONS: list[tuple[str, list[str], list[str], list[str]]] = [
         [],
         ["zurich"],
     ),
-    ("everything", [*FACTS], ["renewal", "order"], ["impostor", "zurich", "east"]),
+    ("everything", [*FACTS], ["renewal", "order", "pause"], ["impostor", "zurich", "east"]),
 ]
 """A name, the facts that a member has received, those of them that it drops, and the holders of the revoked keys."""
 
