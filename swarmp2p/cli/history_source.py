@@ -216,10 +216,13 @@ class HistorySource:
             return self._read_record()
 
     def _read_record(self) -> "Record":
+        from swarmp2p.reporting.home_summary import read_training_summary
+
         record = self._load_record()
         self.uses_record = True
         echo(f"Read the local record {self._path}{f', because {self._reason}' if self._reason else ''}.", err=True)
-        echo(record.describe_end(), err=True)
+        summary = read_training_summary(self._home, self.manifest, record.history.view)
+        echo(record.describe_end(summary.current_round), err=True)
         for item in dict.fromkeys(record.unverified()):
             echo(
                 f"Warning: Without the blockchain, the local record of the swarm's history does not prove {item}.",

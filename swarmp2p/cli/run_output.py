@@ -377,6 +377,8 @@ class PlainTextRunOutput:
     def on_merged(self, round_: "Round", **extra_fields: Any) -> None:
         """Report that the peer has loaded the merged model of a round."""
         model, included = str(round_.merged), round_.included
+        if round_.total_rounds not in (0, round_.number):  # After `start_from`, masks or a failed round.
+            extra_fields["training_round"] = round_.total_rounds
         self.emit("round", number=round_.number, merged=model, included=included, metric=round_.metric, **extra_fields)
 
     def attach(self, peer: "SwarmPeer") -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
+from swarmp2p.common.experiment_names import EXPERIMENT_FILE, EXPERIMENTS_FOLDER
 from swarmp2p.common.files import read_toml
 from swarmp2p.common.locks import locked
 from swarmp2p.common.project_dir import write_file_readable_by_others
@@ -26,6 +27,8 @@ def names_file(manifest: Path) -> Path:
     Returns:
         The path next to the manifest, such as `swarm.names.toml`. The file need not exist.
     """
+    if manifest.parent.parent.name == EXPERIMENTS_FOLDER and (manifest.parents[2] / EXPERIMENT_FILE).exists():
+        manifest = manifest.parents[2] / manifest.name  # All experiments of a home have the same members.
     return manifest.with_name(f"{manifest.stem}.names.toml")
 
 

@@ -106,7 +106,7 @@ class TrainingSummary:
         if contract_round >= self.view.round and self.view.head_round != self.view.round:
             return self.rounds + 1
         if self._tally is None or contract_round > self._tally.round:
-            return None
+            return self.round_of_model(contract_round)
         return self._earlier.merges + self._tally.count_merges_until(contract_round - 1) + 1
 
     def count_contributions(self, model: ModelSummary, own: MergeTally | None = None) -> MergeTally | None:

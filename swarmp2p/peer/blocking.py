@@ -310,9 +310,9 @@ class BlockingSwarmPeer:
         try:
             _wait_for_future(self._thread.opened, self._timeout, cancellable=True)
             is_final = not self._peer._participation.expects_reopening()
-            if self._options.get("learner") is not None and (status := self.status()).phase == "stopped" and is_final:
+            if self._options.get("learner") is not None and self.status().phase == "stopped" and is_final:
                 # Without a warning, a cross-validation loop would test a model that has seen its test data.
-                _log.warning(_SWARM_STOPPED_WARNING, status.merged_rounds)
+                _log.warning(_SWARM_STOPPED_WARNING, self._peer.context.summarize().rounds)
         except BaseException:
             self._close()
             raise

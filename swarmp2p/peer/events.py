@@ -85,7 +85,7 @@ class BestModel(_CidReprMixin, _JsonMixin):
 
     cid: SerializableCID
     round: int
-    """The number of the round that merged the model."""
+    """The `Round.number` that merged the model, or 0 if it is from the experiment that `start_from` names."""
     path: Path
 
 
@@ -95,7 +95,7 @@ class MergedModel(_CidReprMixin):
 
     cid: CID
     round: int
-    """The number of the round that merged the model."""
+    """The `Round.number` that merged the model, or 0 if it is from the experiment that `start_from` names."""
     weights: dict[str, Any] = field(compare=False)
     """NumPy arrays or PyTorch tensors by name, which the caller may keep and change."""
 
@@ -115,7 +115,7 @@ class Result(_CidReprMixin, _JsonMixin):
     best: SerializableCID
     """The CID of the best merged model by the members' reports, or of the final one unless `is_best_judged`."""
     rounds: int
-    """The number of merged rounds."""
+    """The number of merged rounds in this experiment, including any that a rollback has discarded."""
     without_final_model: tuple[str, ...] = field(default=(), compare=False)
     """The names or addresses of the other members that have not confirmed that they have the final model.
 

@@ -261,7 +261,7 @@ class PeerMainLoop:
         """Return whether an error is normal while another member restarts. If that lasts, another warning names it."""
         ctx = self._ctx
         view = ctx.view
-        if isinstance(error, ChainUnreachable | WrongChain):
+        if isinstance(error, ChainUnreachable | WrongChain) or ctx.chain.error:  # A restored chain rejects calls.
             return depends_on_founder(ctx)
         authors = {member.address for member in view.members if view.submitted >> member.index & 1} - {ctx.store.me}
         is_author_away = view.phase is Phase.MERGING and not authors <= ctx.reachable_members()

@@ -233,7 +233,9 @@ class FleetNodeServices:
                 if (issued.seat or issued.address in roster.offered_seats) and not issued.is_revoked
             ]
             if untaken := sorted(roster.names[key] for key in roster.offered_seats - roster.seated - roster.revoked):
-                self._report(f"To take its seat, each of these needs --allow-validator: {list_first_names(untaken)}.")
+                self._report(
+                    f"These take their seats once they run with --allow-validator: {list_first_names(untaken)}."
+                )
             self._report(
                 f"The seats of the validators are for {join_with_and(seats)}. The fleet survives the loss of this machine "
                 f"once {MIN_VALIDATORS} are running, if another of them accepts connections."

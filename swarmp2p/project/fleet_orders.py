@@ -11,11 +11,13 @@ import trio
 from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import KEY_FILE, Key
 from swarmp2p.common.liveness import running_since
+from swarmp2p.control.audit.record_tally import RecordTally
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
+from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.peer.hosting.creating import load_own_swarm
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.home_description import describe_home
@@ -30,6 +32,7 @@ from swarmp2p.peer.hosting.outdated_founder import (
 )
 from swarmp2p.peer.hosting.stored_role import Role
 from swarmp2p.project.fleet_tickets import FleetTickets
+from swarmp2p.reporting.home_summary import read_training_summary
 
 CONFIRMATION_TIMEOUT = 120.0
 """Seconds for which the command waits for the devices. The order stands afterward too."""
@@ -98,7 +101,9 @@ class FleetOrders:
         roster = self._records.roster.current
         has_validators = self._records.has_validators
         members = list_members(roster, self._manifest, view, time.time(), tickets, has_validators=has_validators)
-        for line in _format_members(members):
+        tally = await RecordTally(self._home, self._manifest).read(view)
+        summary = read_training_summary(self._home, self._manifest, view, tally)
+        for line in _format_members(members, summary):
             self._report(line)
         for order in list_orders(roster, self._manifest, view):
             if order.action != "revoke" or order.waits_for:
@@ -213,12 +218,13 @@ class FleetOrders:
         return [order for order in given if order.state != "done"]
 
 
-def _format_members(members: Sequence[MemberInfo]) -> Iterator[str]:
+def _format_members(members: Sequence[MemberInfo], summary: TrainingSummary) -> Iterator[str]:
     rows = [("Name", "State", "Expires", "Last round", "Seat", "Key")]
     for member in members:
         expires = "-" if member.expires is None else f"{member.expires:%Y-%m-%d}"
         seat = "yes" if member.seat else "no"
-        rows.append((member.name, member.state, expires, str(member.last_round or "-"), seat, member.address or "-"))
+        last_round = member.last_round and summary.round_in_progress(member.last_round)
+        rows.append((member.name, member.state, expires, str(last_round or "-"), seat, member.address or "-"))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()

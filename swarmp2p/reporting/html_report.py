@@ -438,7 +438,8 @@ def _limitations_section_sentences(
 ) -> Iterator[str]:
     manifest, tables = state.manifest, {table["member"]: table for table in sites["statements"]}
     if state.record is not None and not state.record.is_complete:
-        yield f"These results come from a member's local record and may not be final. {state.record.describe_end()}"
+        end = state.record.describe_end(state.summarize().current_round)
+        yield f"These results come from a member's local record and may not be final. {end}"
     elif state.view is not None and state.view.phase is not Phase.STOPPED:
         yield "The swarm is still running, so these results are preliminary."
     elif early := [table["name"] for table in tables.values() if not table["final"]]:

@@ -97,3 +97,5 @@ async def test_the_founder_returns_to_a_best_model_of_an_earlier_contract(virtua
         merged = founder.status().merged_rounds
         await operators.until(lambda: founder.status().merged_rounds > merged)
         assert founder.status().max_rounds == 50
+        assert [(each.action, each.state) for each in founder.orders()] == [("return", "done")]
+    assert all(len(models) == 1 for models in operators.models_by_round.values())

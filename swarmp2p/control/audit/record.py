@@ -76,11 +76,17 @@ class Record:
         """The best model according to the members' reports, or the latest one if there were too few reports."""
         return best_model(self.history.view, self.history.config.contracts)
 
-    def describe_end(self) -> str:
-        """Say in one sentence at which round the record ends, and whether it is incomplete."""
+    def describe_end(self, training_round: int | None = None) -> str:
+        """Say in one sentence at which round the record ends, and whether it is incomplete.
+
+        `training_round` is that round as counted from the start of the training.
+        """
+        end = f"round {self.last_round}"
+        if training_round not in (None, self.last_round):
+            end = f"round {training_round} (the contract's {end})"
         if self.is_complete:
-            return f"The record ends in round {self.last_round}, in which the swarm stopped."
-        return f"The record is incomplete: it ends in round {self.last_round}, before the swarm had stopped."
+            return f"The record ends in {end}, in which the swarm stopped."
+        return f"The record is incomplete: it ends in {end}, before the swarm had stopped."
 
     def unverified(self) -> Iterator[str]:
         """Describe the decisions of wallet contracts in the record, which only the chain can verify."""

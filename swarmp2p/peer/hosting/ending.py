@@ -14,8 +14,9 @@ from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
-from swarmp2p.peer.hosting.membership import Membership
+from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 
 if TYPE_CHECKING:
     from swarmp2p.peer.connections.transfers import TlsConnectionManager
@@ -28,15 +29,14 @@ LAST_MERGE_DELAY = 3.0
 """Seconds in which a merge that was sent before the pause reaches the chain."""
 
 
-async def pause_training(ctx: Context, membership: Membership) -> None:
+async def pause_training(ctx: Context, records: FounderRecords, exchange: RosterExchange) -> None:
     """Pause the members of the founder's swarm, and return once its latest model no longer changes."""
-    assert membership.records is not None
-    pause = await trio.to_thread.run_sync(membership.records.pause, ctx.manifest.contract, PAUSE_SECONDS)
-    membership.exchange.apply()
+    pause = await trio.to_thread.run_sync(records.pause, ctx.manifest.contract, PAUSE_SECONDS)
+    exchange.apply()
     view = ctx.view
     others = [each.address for each in view.members if view.active >> each.index & 1 and each.address != ctx.store.me]
     with trio.move_on_after(timeouts.adapt(PAUSE_DELIVERY_TIMEOUT)):
-        while not all(membership.exchange.has_informed(member, pause) for member in others):
+        while not all(exchange.has_informed(member, pause) for member in others):
             await trio.sleep(CHECK_INTERVAL)
     if (await ctx.contract.state()).phase is Phase.MERGING:
         await trio.sleep(timeouts.adapt(LAST_MERGE_DELAY))

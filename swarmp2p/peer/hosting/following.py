@@ -126,9 +126,10 @@ class Follower:
         origin = self._roster.current.origin_of(contract)
         merges = read_latest_merge(self._home.path, self._terms.contract).merges
         if origin.source == self._terms.contract and merges > origin.merges:
+            earlier = self._roster.current.earlier_training(self._terms.contract).merges
             self._warn(
-                f"The founder continues after {origin.merges} merges, but this member has the model of {merges}. That "
-                f"model stays in {self._home.path / 'experiments'}."
+                f"The founder continues after round {earlier + origin.merges}, but this member has the model of round "
+                f"{earlier + merges}. That model stays in {self._home.path / 'experiments'}."
             )
         raise Restart(staged)
 

@@ -66,7 +66,7 @@ class Membership:
         if rounds is not None:
             own_rounds = rounds - ctx.experiment.origin.earlier_merges
             await trio.to_thread.run_sync(self.records.ask_for_rounds, ctx.manifest.contract, ctx.view, own_rounds)
-        more_rounds = MoreRounds(ctx, self.records, report, can_restart=can_restart)
+        more_rounds = MoreRounds(ctx, self.records, self.exchange, report, can_restart=can_restart)
         duties = FounderDuties(ctx, self.records, self.exchange, report, more_rounds)
         for service in (self.exchange, duties, self.orders):
             await nursery.start(service.run)

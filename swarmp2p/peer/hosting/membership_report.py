@@ -15,6 +15,8 @@ from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.status.status_text import list_first_names
 
+_RETURN_DESCRIPTION = "return to the best model"
+
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
@@ -121,8 +123,17 @@ def list_orders(
     """Return the revocations, the renewals and the votes that were ordered. `connected` includes the caller, if known."""
     report = _OrderReport(roster, manifest, view, connected)
     votes = [report.describe_vote(order) for order in roster.orders if order.contract == manifest.contract]
+    if _has_returned_to_best(roster, manifest.contract):
+        votes.insert(0, Order(RETURN, _RETURN_DESCRIPTION, "done"))
     renewals = [report.describe_renewals()] if roster.facts(Renewal) else []
     return [*report.describe_revocations(), *renewals, *votes, *report.describe_raised_limit()]
+
+
+def _has_returned_to_best(roster: Roster, contract: Address) -> bool:
+    """Return whether a swarm is the result of an order to return, which was given in its predecessor."""
+    source = roster.origin_of(contract).source
+    returns = (order for order in roster.orders if order.contract == source and order.action == RETURN)
+    return any(roster.outcomes.get(str(order.id)) for order in returns)
 
 
 def describe_renewals(roster: Roster, manifest: Manifest, view: View) -> Order:
@@ -186,7 +197,7 @@ class _OrderReport:
             STOP: "stop",
             ROLLBACK: f"roll back to round {self._origin.earlier_rounds + order.arg}",
             CONTINUE: self._describe_limit(order.arg),
-            RETURN: "return to the best model",
+            RETURN: _RETURN_DESCRIPTION,
         }
         description = descriptions.get(order.action, order.action)
         is_open = order == self._roster.open_order(order.contract)

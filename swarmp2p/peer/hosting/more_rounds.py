@@ -19,8 +19,10 @@ from swarmp2p.core.training_summary import ModelSummary
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.saved_models import Merge, ModelKind
+from swarmp2p.peer.hosting.ending import pause_training
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.orders import find_order_to_continue
+from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 
 if TYPE_CHECKING:
     from swarmp2p.peer.hosting.handover import History
@@ -48,10 +50,17 @@ class MoreRounds:
     """A founder's duty to act on a raised limit. `can_restart` says whether its caller handles `Restart`."""
 
     def __init__(
-        self, ctx: Context, records: FounderRecords, report: Callable[[str], object], *, can_restart: bool
+        self,
+        ctx: Context,
+        records: FounderRecords,
+        exchange: RosterExchange,
+        report: Callable[[str], object],
+        *,
+        can_restart: bool,
     ) -> None:
         self._ctx = ctx
         self._records = records
+        self._exchange = exchange
         self._report = report
         self._can_restart = can_restart
         self._stop_at_start = ctx.view.round if ctx.view.phase is Phase.STOPPED else None
@@ -84,9 +93,12 @@ class MoreRounds:
         summary = history.summarize(ctx.site.roster.current)
         is_within_contract = summary.best.contract_round or summary.best.digest == ctx.config.genesis
         if not is_within_contract and self._can_have_parts():
-            if self._can_restart and await ctx.models.has_model(summary.best.digest):
-                await self._found_next_part(history, "best", order.arg)
-            return
+            if not (self._can_restart and await ctx.models.has_model(summary.best.digest)):
+                return
+            if history.view.phase is not Phase.STOPPED:
+                await pause_training(ctx, self._records, self._exchange)
+                history = await self._read_history()
+            await self._found_next_part(history, "best", order.arg)
         if not is_within_contract:
             _log.warning(
                 "This swarm cannot return to the best model%s, because it has rewards or members without tickets. It "

@@ -201,11 +201,12 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
                 ctx = member.context
                 assert isinstance(ctx.contract, SwarmContract)
                 assert member.membership is not None
+                assert member.membership.records is not None
                 scope.deadline += terms.merge_timeout if terms.size >= LARGE_MODEL_BYTES else 0
                 for multiaddrs in (await ctx.contract.addresses()).values():
                     dial_registered_multiaddrs(ctx, multiaddrs)
                 if kind is not None and not _stands_still(home, terms, ctx.view):
-                    await pause_training(ctx, member.membership)
+                    await pause_training(ctx, member.membership.records, member.membership.exchange)
                 while True:
                     history = await _read_chain(home, terms, ctx.contract)
                     if kind is None or await _fetch_and_save(ctx, history, kind):
