@@ -30,6 +30,21 @@ INTERNAL = {
     "objects: description title type unit": "These were the defaults of keys in data.toml.",
     **dict.fromkeys(
         (
+            "objects: best best_label best_round block contract days end manifest merged record today version",
+            "objects: best best_round block contract days end manifest merged record today version",
+            "objects: best best_round block contract days end manifest merged today version",
+        ),
+        "These were the variables of the report's template.",
+    ),
+    **dict.fromkeys(
+        (
+            "objects: cid has_stopped missing_cid missing_round round",
+            "objects: best_note cid has_stopped is_best_judged missing_cid missing_round round tally",
+        ),
+        "These were the fields of an internal class. `export --json` keeps its keys.",
+    ),
+    **dict.fromkeys(
+        (
             "objects: apply rounds rule sync_interval",
             "objects: chain local members model rewards timing",
             "objects: collect_timeout grace interval merge_timeout",
@@ -103,6 +118,7 @@ ASSEMBLED = (
     "objects: time_information time_score",  # These sums of a Cox model are now added up over its strata.
     "objects: chain_id purse ",  # `chain --json` now joins two dicts.
     "objects: peer rank recovered_seconds ",  # So does `demo --json`.
+    "objects: current is_loading previous",  # `experiment.json` now keeps further keys during a switch.
     "objects: eth_accounts eth_blockNumber ",  # The methods of the embedded chain are now in several tables.
 )
 """The beginnings of recorded objects that are now put together from parts, so that only their single keys can be found."""

@@ -45,6 +45,18 @@ def stored_files(home):
     return {path: path.read_bytes() for path in home.rglob("*") if path.is_file() and "sqlite" not in path.name}
 
 
+async def join_until_warned(options, has_warned):
+    async def join():
+        async with SwarmPeer.join(**options):
+            raise AssertionError("The member has started without its founder")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(join)
+        while not has_warned():
+            await trio.sleep(0.1)
+        nursery.cancel_scope.cancel()
+
+
 def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
     caplog.set_level(logging.DEBUG, "swarmp2p")
     with BlockingSwarmPeer.create(**member(tmp_path / "a", 0), members=2, rounds=3, sync_interval=1) as founder:
@@ -70,7 +82,7 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
     assert "the home is limited to 1 MB" in caplog.text
     with pytest.raises(SwarmError, match="founder is unreachable"):
         BlockingSwarmPeer.join(**member(tmp_path / "b"), timeout=2).start()
-    assert "already finished" in caplog.text
+    trio.run(join_until_warned, member(tmp_path / "b"), lambda: "already finished" in caplog.text)
     kept[-1].weights["mean"][:] = 0
     assert load_weights(tmp_path / "c")["mean"][0] == 5.25
     best = load_file(founder.export(tmp_path / "best.safetensors"))
