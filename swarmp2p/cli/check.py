@@ -201,7 +201,7 @@ def _check_colluders(terms: "Manifest", home: Path, view: "View") -> "CheckResul
         "colluders",
         f"this swarm has colluders={terms.f}, which it may have inherited from a smaller experiment. A swarm of its size "
         f"gets colluders={default}, so that more members verify each merge. To get that, the founder starts a new "
-        "experiment with `start_from`, which derives the value anew, or passes `colluders` to the new experiment.",
+        "experiment with `start_from`, which derives the value again, or passes `colluders` to the new experiment.",
     )
 
 

@@ -196,7 +196,7 @@ class Origin(Fact):
 
 @dataclass(frozen=True, slots=True)
 class Handover(Fact):
-    """What a swarm inherits besides its initial model. `handover_format` converts it."""
+    """The state that a swarm inherits besides its initial model. `handover_format` converts it."""
 
     KIND = "handover"
     contract: bytes

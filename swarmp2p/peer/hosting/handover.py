@@ -77,7 +77,7 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class HandoverPlan:
-    """What a successor inherits from the swarm with the terms `source`.
+    """The state that a successor inherits from the swarm with the terms `source`.
 
     Attributes:
         source: Those terms.

@@ -89,16 +89,17 @@ class MoreRounds:
 
     async def _return_to_best(self, order: VoteOrder) -> None:
         ctx = self._ctx
+        if not (self._can_restart and await ctx.models.has_model(ctx.view.best)):
+            return
         history = await self._read_history()
         summary = history.summarize(ctx.site.roster.current)
         is_within_contract = summary.best.contract_round or summary.best.digest == ctx.config.genesis
         if not is_within_contract and self._can_have_parts():
-            if not (self._can_restart and await ctx.models.has_model(summary.best.digest)):
-                return
             if history.view.phase is not Phase.STOPPED:
                 await pause_training(ctx, self._records, self._exchange)
                 history = await self._read_history()
-            await self._found_next_part(history, "best", order.arg)
+            raised = ctx.site.roster.current.raised_limit(ctx.manifest.contract, history.view)
+            await self._found_next_part(history, "best", max(order.arg, raised.rounds if raised else 0))
         if not is_within_contract:
             _log.warning(
                 "This swarm cannot return to the best model%s, because it has rewards or members without tickets. It "

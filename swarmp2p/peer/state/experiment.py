@@ -33,7 +33,7 @@ class Experiment:
 
     @property
     def earlier(self) -> EarlierTraining:
-        """What this contract has inherited. The founder signs that before it invites anybody."""
+        """The state that this contract has inherited. The founder signs it before it invites anybody."""
         return self._earlier
 
     def record_tally(self, tally: MergeTally | None) -> None:
