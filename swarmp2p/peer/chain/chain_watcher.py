@@ -159,7 +159,7 @@ class ChainWatcher:
                 "To rejoin, ask the swarm's members for a new invitation.",
             )
         before = ctx.contract_view
-        if before.phase is Phase.STOPPED and view.phase is not Phase.STOPPED and ctx.site.roster.current.orders:
+        if before.phase is Phase.STOPPED and view.phase is not Phase.STOPPED and ctx.site.roster.current.entries:
             record_model_loading_started(ctx.store)  # The final model was loaded without momentum, so load it again.
         ctx.set_view(view)
         if not states_equal_ignoring_block(view, before):

@@ -150,7 +150,9 @@ def plan_handover(
         else:
             known = inherit(summary.describe_model(start.digest, start.round))
         is_judged = known == best or (known.digest == summary.latest.digest and summary.is_latest_judged)
-        ancestors = _find_ancestors(known.digest, history, ancestors)
+        # Members have the predecessors of the last model that they loaded, but need not have those of the best one.
+        is_last_loaded = known.digest == summary.latest.digest or start.merges < known_merges
+        ancestors = _find_ancestors(known.digest, history.lineage, ancestors) if is_last_loaded else []
 
     initial = known
     if (unproven := start.merges - known_merges) > 0:
@@ -188,12 +190,10 @@ def _inherit_model(
     return EarlierModel(model.digest, model.round or 0, tally, origin.earlier_rounds + model.contract_round)
 
 
-def _find_ancestors(model: Digest, history: History, before_genesis: Sequence[Digest]) -> list[Digest]:
-    """Return the predecessors of the latest model, newest first. Members need not have kept those of any other model."""
-    *earlier, latest = history.lineage
-    if model != latest:
-        return []
-    return [*reversed(earlier), *before_genesis]
+def _find_ancestors(model: Digest, lineage: Sequence[Digest], before_genesis: Sequence[Digest]) -> list[Digest]:
+    """Return the predecessors of a model in `lineage`, newest first."""
+    newest_first = [*reversed(lineage)]
+    return [*newest_first[newest_first.index(model) + 1 :], *before_genesis] if model in newest_first else []
 
 
 def sign_handover(records: FounderRecords, plan: HandoverPlan, successor: Manifest) -> None:

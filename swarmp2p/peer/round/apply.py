@@ -201,7 +201,10 @@ class ModelLoader:
             ctx.site.learner.state.on_model_chosen(action.digest, merges)
             validate = is_validated and action.digest != store.applied
             peer_action_outcomes.record_model_loading_started(ctx.store)  # This change does not require a new decision.
+            is_final = self._is_over()
             self._metric = await self._load(action.digest, validate=validate) if ctx.site.trains else None
+            if ctx.site.trains and is_final and not self._is_over():  # The swarm has been reopened, so add the momentum.
+                self._metric = await self._load(action.digest, validate=validate)
         while action.digest == ctx.view.head and ctx.is_waiting_for_record:
             await ctx.wait_for_change()
         if action.digest == ctx.view.head and action.digest != store.applied:
