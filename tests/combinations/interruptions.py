@@ -157,6 +157,9 @@ class Operators:
                     await trio.sleep(1)
         has_ended.set()
 
+    def cancel(self, name):
+        self._runs[name][0].cancel()
+
     async def stop(self, name):
         scope, has_ended = self._runs.pop(name)
         del self.peers[name]
@@ -299,12 +302,12 @@ async def open_sites(training, folder, seed, *, has_own_chain):
         await trio.sleep(0.5 + thread._learner.weight / 1000)
         return await train(thread, base, batches)
 
-    def refuse_merges(_, roster, contract):
+    def refuse_merges(_, roster, contract, *, leaves):
         proxy = SimpleNamespace(is_ended=lambda transaction: False)
-        ending.refuse_merges_in_left_contracts(
-            SimpleNamespace(relay=SimpleNamespace(rpc_proxy=proxy)), roster, contract
-        )
+        tls = SimpleNamespace(relay=SimpleNamespace(rpc_proxy=proxy))
+        ending.refuse_merges_in_left_contracts(tls, roster, contract, leaves=leaves)
         chains.is_ended = proxy.is_ended
+        chains.is_served |= leaves
 
     with pytest.MonkeyPatch.context() as patch, unwrapped():
         async with open_memory_network(seed) as network, trio.open_nursery() as nursery:

@@ -9,6 +9,7 @@ from safetensors.numpy import save_file
 from swarmp2p import load_weights
 from swarmp2p.ml.merge.method_tensors import uses_auto
 from tests.combinations.interruptions import FOUNDER, Training, open_sites
+from tests.combinations.memory_hosting import ContractClient
 
 pytestmark = pytest.mark.integration
 
@@ -99,3 +100,24 @@ async def test_the_founder_returns_to_a_best_model_of_an_earlier_contract(virtua
         assert founder.status().max_rounds == 50
         assert [(each.action, each.state) for each in founder.orders()] == [("return", "done")]
     assert all(len(models) == 1 for models in operators.models_by_round.values())
+
+
+async def test_a_move_gets_a_last_merge_that_nobody_has_seen_on_the_chain(virtual_time, sites, monkeypatch):
+    finalize = ContractClient.finalize
+
+    async with sites(OVERFITTING._replace(founder_trains=False)) as operators:
+
+        async def finalize_and_switch_off(client, round_, *arguments):
+            receipt = await finalize(client, round_, *arguments)
+            if round_ == 3:
+                client.rpc.is_served = False
+                operators.cancel(FOUNDER)
+                monkeypatch.setattr(ContractClient, "finalize", finalize)
+            return receipt
+
+        monkeypatch.setattr(ContractClient, "finalize", finalize_and_switch_off)
+        await operators.begin(3)
+        await operators.until(lambda: ContractClient.finalize is finalize)
+        await operators.move()
+        facts = await operators.finish()
+    assert {(each["rounds"], each["north.merges"]) for each in facts.values()} == {(6, 6)}

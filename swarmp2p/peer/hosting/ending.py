@@ -42,10 +42,17 @@ async def pause_training(ctx: Context, records: FounderRecords, exchange: Roster
         await trio.sleep(timeouts.adapt(LAST_MERGE_DELAY))
 
 
-def refuse_merges_in_left_contracts(tls: "TlsConnectionManager | None", roster: Roster, current: Address) -> None:
-    """Keep the members that have yet to follow to the swarm `current` from merging on the founder's own chain."""
+def refuse_merges_in_left_contracts(
+    tls: "TlsConnectionManager | None", roster: Roster, current: Address, *, leaves: bool
+) -> None:
+    """Keep the members that have yet to follow to the swarm `current` from merging on the founder's own chain.
+
+    With `leaves`, the founder is about to leave that swarm too.
+    """
     sources = {origin.source for origin in roster.origins.values()}
     left = {contract for contract in sources if current in roster.successors(contract)}
+    if leaves:
+        left.add(current)
     if left and tls is not None and tls.relay.rpc_proxy is not None:
         tls.relay.rpc_proxy.is_ended = partial(is_merge_in, left)
 

@@ -169,9 +169,10 @@ async def watch_standing(
             await inquire()
         except NotAMember:
             raise
-        except (FounderRunsOtherExperiment, FounderOutdated):
+        except (FounderRunsOtherExperiment, FounderOutdated) as error:
             backoff.reset()
-            delay = OTHER_EXPERIMENT_INQUIRY_DELAY
+            is_about_to_move = isinstance(error, FounderOutdated) and error.is_recovering
+            delay = FIRST_INQUIRY_DELAY if is_about_to_move else OTHER_EXPERIMENT_INQUIRY_DELAY
         except (SwarmError, OSError) as error:
             _log.debug("Could not ask the founder about this membership: %s", error)
         due = trio.current_time() + (FIRST_INQUIRY_DELAY if is_urgent() else delay)

@@ -91,7 +91,7 @@ class MemberSetup:
         approve: The site's function that judges the swarm's terms, if it has one.
         rounds: The number of merged rounds that a founder's program asks for, if it states one.
         recovers: Whether a founder recovers as soon as its members prove it out of date.
-        serves_chain: Whether the members can use the chain through this one. Without that, the embedded one stands still.
+        ends_training: Whether a founder's embedded chain refuses further merges, while the members can still read it.
         stage_move: Prepares a ticket's holder for the founder's next swarm. It is set by a caller that handles `Restart`.
         hooks: The peer's calls to the layers above it. Starting the member adds those that its home needs.
     """
@@ -103,7 +103,7 @@ class MemberSetup:
     approve: Approve | None = None
     rounds: int | None = None
     recovers: bool = False
-    serves_chain: bool = True
+    ends_training: bool = False
     stage_move: StageMove | None = None
     hooks: PeerHooks = field(default_factory=PeerHooks)
 
@@ -247,10 +247,8 @@ async def start_member(
         opening = open_resources(home, terms, options, reach, network, fallbacks(), roster)
         async with nullcontext() if follower is None else follower.explaining_wrong_chain():
             resources = await stack.enter_async_context(opening)
-        if not setup.serves_chain and resources.tls is not None:
-            resources.tls.relay.rpc_proxy = None
         if description.role is Role.FOUNDER and description.hosts_chain:
-            refuse_merges_in_left_contracts(resources.tls, roster.current, terms.contract)
+            refuse_merges_in_left_contracts(resources.tls, roster.current, terms.contract, leaves=setup.ends_training)
         if follower is not None:
             await follower.wait_for_own_history(resources.contract)
         hooks = _add_hooks(setup.hooks, resources, description, follower, validator)

@@ -196,7 +196,8 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
                         return history
                 own = setup.options
                 options = PeerOptions(learner=None, home=own.home, content=own.content, ipfs=own.ipfs, mdns=own.mdns)
-                errand = MemberSetup(options, setup.manifest, is_errand=True, serves_chain=False)
+                # The members may have to see the last merge on the chain before they store its model.
+                errand = MemberSetup(options, setup.manifest, is_errand=True, ends_training=True)
                 member = await stack.enter_async_context(start_member(home, errand))
                 ctx = member.context
                 assert isinstance(ctx.contract, SwarmContract)
@@ -227,7 +228,7 @@ async def catch_up_with_chain(home: Home, setup: MemberSetup, kind: ModelKind | 
 
 
 def _stands_still(home: Home, terms: Manifest, view: View) -> bool:
-    """Return whether nobody can merge. The members reach the embedded chain only while the founder serves it."""
+    """Return whether nobody can merge. The founder's embedded chain is off, or refuses merges."""
     may_reopen = FounderRecords(home.path, home.key).roster.current.open_order(terms.contract) is not None
     return bool(NodeSettings.load(home.path).chain_port) or (view.phase is Phase.STOPPED and not may_reopen)
 
