@@ -8,6 +8,7 @@ from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Action, Apply, Keep, Train
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Digest, Phase
+from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.state.model_files import should_keep_incomplete_model_file
@@ -29,6 +30,7 @@ class ContentGarbageCollector:
         self._ctx = context
         self._history_length = max(context.rule.heads, parse_model_adoption_rule(context.manifest.apply).heads)
         """The number of earlier models that the next round reads."""
+        self._knows_method = False
         self._on_collected = on_collected
         self._needed: frozenset[Digest] | None = None
         """The files that the latest `Keep` action asked to keep."""
@@ -161,7 +163,10 @@ class ContentGarbageCollector:
         if self._ctx.site.trains and self._ctx.view.head in self._ctx.store.held:
             with suppress(SwarmError, OSError):  # Loading the model reports the error.
                 self._history_length = max(self._history_length, (await self._ctx.apply_rule()).heads)
+                self._knows_method = True
         view, count = self._ctx.view, self._history_length
+        if self._ctx.site.trains and not self._knows_method:  # After a restart, only the missing head can tell.
+            count = max(count, AdaptiveMomentumRule.heads)
         if not count:
             return []
         before_head = await self._ctx.models.ancestors(

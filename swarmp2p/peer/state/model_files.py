@@ -12,7 +12,7 @@ from swarmp2p.common.files import open_atomic_write
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.core.chain_view import RoundResult, View
 from swarmp2p.core.config import Config
-from swarmp2p.core.errors import SchemaMismatch, SwarmError
+from swarmp2p.core.errors import ChainUnreachable, SchemaMismatch, SwarmError
 from swarmp2p.core.local_state import LocalState, RoundMergeState
 from swarmp2p.core.model_slices import chunk_range_of_slice
 from swarmp2p.core.tensor_schema import ModelFileSchema, require_chunk_aligned_elements
@@ -145,6 +145,11 @@ class ModelCatalog:
         if key in self._results:
             return self._results[key]
         result = await self._contract.result(round_)
+        if result.merged == NO_DIGEST and round_ == view.head_round:
+            # Its answers would make this peer delete the models that it needs.
+            raise ChainUnreachable(
+                "The blockchain node lacks the latest merge, because it lags behind or was restored."
+            )
         if result.merged != NO_DIGEST and round_ <= view.head_round:
             self._results = {
                 cached_key: cached for cached_key, cached in self._results.items() if cached_key[:2] == key[:2]
