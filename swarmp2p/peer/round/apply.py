@@ -203,7 +203,8 @@ class ModelLoader:
             peer_action_outcomes.record_model_loading_started(ctx.store)  # This change does not require a new decision.
             is_final = self._is_over()
             self._metric = await self._load(action.digest, validate=validate) if ctx.site.trains else None
-            if ctx.site.trains and is_final and not self._is_over():  # The swarm has been reopened, so add the momentum.
+            # A last model is loaded without momentum, but the swarm may have been reopened in the meantime.
+            if ctx.site.trains and is_final and not self._is_over():
                 self._metric = await self._load(action.digest, validate=validate)
         while action.digest == ctx.view.head and ctx.is_waiting_for_record:
             await ctx.wait_for_change()
