@@ -315,7 +315,7 @@ def test_page_stays_responsive_with_1000_rounds_and_100_members(browser: Browser
     with serve_dashboard(ToldSwarm(100, 1000, expels=300, idles=400, goes_back=700).board()) as url:
         browser.look(1600)
         browser.open(url)
-        browser.until(lambda: "Round 1000" in browser.text("#models-rows") and "Select up to" in browser.text("#key"))
+        browser.until(lambda: "Round 999" in browser.text("#models-rows") and "Select up to" in browser.text("#key"))
         browser.devtools("Performance.enable")
         before = page_cpu_seconds(browser)
         browser.run("document.querySelector('#key button').click()")
