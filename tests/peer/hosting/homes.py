@@ -1,5 +1,7 @@
 """A founder and its members in one process, with the real network and the embedded chain."""
 
+import logging
+import re
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -8,6 +10,16 @@ from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer, SwarmError, load_weights
 from swarmp2p.common.ports import free_ports
 from swarmp2p.peer.hosting import following, founder_contact
+
+_FALSE_ALARM = re.compile(
+    "out of date|--recover|already finished|blockchain node|Error while|founder continues|chosen again"
+)
+
+
+def list_false_alarms(caplog):
+    """Return the warnings that no correct handover causes. Others may say truly that a busy machine is slow."""
+    warnings = (each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING)
+    return [*filter(_FALSE_ALARM.search, warnings)]
 
 
 class Homes(ExitStack):

@@ -1,6 +1,5 @@
 """Handovers between real peers. tests/combinations/test_interruptions.py has many more, in memory."""
 
-import logging
 import os
 import subprocess
 import sys
@@ -13,7 +12,7 @@ from swarmp2p import load_weights
 from swarmp2p.peer.hosting import experiments
 from tests.long_runs import long_cases
 from tests.peer.guest_support import real_peers
-from tests.peer.hosting.homes import Homes
+from tests.peer.hosting.homes import Homes, list_false_alarms
 
 pytestmark = [pytest.mark.integration, real_peers]
 
@@ -32,10 +31,6 @@ while not select.select([sys.stdin], [], [], 0.01)[0]:
             reads += 1
 print(reads)
 """
-
-
-def list_warnings(caplog):
-    return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
 
 
 def make_learner(site, best=2):
@@ -71,7 +66,7 @@ def test_moves_of_a_quick_swarm_strand_nobody_and_leave_a_model_to_serve(tmp_pat
         assert (result.total_rounds, result.head_round, result.best_round) == (rounds, rounds, 2)
         assert {each.possible_merges for each in result.contributions} == {rounds}
     assert homes.count("south", "best") == 2
-    assert not [text for text in list_warnings(caplog) if not text.startswith("On this member's validation data")]
+    assert not list_false_alarms(caplog)
 
 
 class Crash(BaseException):

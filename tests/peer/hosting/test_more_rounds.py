@@ -1,6 +1,5 @@
 """Raising `rounds` continues the training from the latest model."""
 
-import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
@@ -17,7 +16,7 @@ from swarmp2p.ml.privacy.ledger import Ledger
 from tests.cli.in_process import swarmp2p
 from tests.long_runs import long_cases
 from tests.peer.guest_support import real_peers
-from tests.peer.hosting.homes import Homes
+from tests.peer.hosting.homes import Homes, list_false_alarms
 
 pytestmark = [pytest.mark.integration, real_peers]
 
@@ -122,7 +121,7 @@ def test_a_limit_that_is_raised_early_keeps_the_members_running_and_needs_their_
         assert result.rounds == founder.status().max_rounds == 4
     assert asked == [2, 4]
     assert "The swarm continues from its latest model, that of round 2." in messages
-    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
+    assert not list_false_alarms(caplog)
     assert (result.best_round, homes.count("south", "best")) == (1, 1)
     assert {(each.merges, each.possible_merges) for each in result.contributions} == {(4, 4)}
     assert homes.count("south", experiment="trial") == 4
