@@ -248,7 +248,10 @@ class FounderRecords:
         if limit <= view.merged_rounds:
             raise ConfigError(f"The swarm has merged all of its {limit} rounds.", "Pass the number of further rounds.")
         has_earlier_best = self._has_earlier_best(contract, view)
-        if view.stop_reason is StopReason.MAX_ROUNDS and (view.best != view.head or has_earlier_best):
+        # An earlier order may be about to reopen the swarm. A vote for this one would then be void, but a limit stays.
+        pending = self.roster.current.open_order(contract)
+        may_reopen = pending is not None and pending.action == CONTINUE and pending.arg < limit
+        if view.stop_reason is StopReason.MAX_ROUNDS and (view.best != view.head or has_earlier_best or may_reopen):
             self.sign(RoundLimit(self._next_id(), contract, limit, view.round))
         elif has_earlier_best:
             self._order(contract, RETURN, limit, view.round, view.ballot)
