@@ -40,6 +40,7 @@ MIGRATION := .tools/migration/installed
 TRACKING := .tools/tracking/installed
 DEBIAN_ROOT := .tools/debian-root/etc/debian_version
 RAY := .tools/ray/installed
+OLDEST_TRANSFORMERS := .tools/oldest-transformers/installed
 RDATASETS := .tools/rdatasets/installed
 GENE_TABLES := .tools/gene-tables/leukemia.csv
 SITE_TOOLS := .tools/docs/installed
@@ -109,6 +110,11 @@ $(FRAMEWORKS): tools/frameworks interop/acceptance/frameworks/requirements.txt c
 
 $(RAY): constraints.txt | $(VENV)
 	$(BIN)/python tools/uv pip install --quiet --compile-bytecode --target $(@D) -c constraints.txt ray==2.61.0
+	@touch $@
+
+$(OLDEST_TRANSFORMERS): | $(VENV)
+	$(BIN)/python tools/uv pip install --quiet --compile-bytecode --no-deps --target $(@D) \
+		transformers==5.0.0 peft==0.18.0 accelerate==1.10.0 huggingface-hub==1.3.0 tokenizers==0.22.2
 	@touch $@
 
 $(RDATASETS): | $(VENV)

@@ -44,7 +44,7 @@ def deptry(*options: str) -> None:
 
 
 def test_declared_dependencies_match_the_imports() -> None:
-    imported_by_others = "DEP002=onnx|onnxscript|onnxruntime|accelerate|peft"  # PyTorch
+    imported_by_others = "DEP002=onnx|onnxscript|onnxruntime|accelerate|peft|py-ecc"  # PyTorch
     in_a_project = "DEP001=train"  # The MONAI template's predict.py imports the train.py beside it.
     deptry("--optional-dependencies-dev-groups", "dev", "--per-rule-ignores", f"{imported_by_others},{in_a_project}")
 

@@ -220,6 +220,9 @@ accept-auto: $(VENV) ## Compare processes that use method="auto" with their simu
 	@tools/system-packages fashion-mnist
 	OMP_NUM_THREADS=1 $(BIN)/python -m pytest interop/acceptance/sites/accept_auto_method.py -s -o faulthandler_timeout=3600 $(ARGS)
 
+accept-architectures: $(VENV) $(OLDEST_TRANSFORMERS) ## Export fourteen architectures under the oldest and the newest Transformers, and load them without swarmp2p
+	$(BIN)/python -m pytest interop/acceptance/fine_tuning/accept_architectures.py -o faulthandler_timeout=3600 $(ARGS)
+
 accept-fine-tuning: $(VENV) ## Fine-tune pretrained text and image models at three sites, and load the exports without swarmp2p
 	@tools/system-packages fashion-mnist
 	@tools/system-packages fortunes

@@ -15,7 +15,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -100,28 +99,15 @@ def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, 
                 browser.look(1600)
                 browser.open(json.loads(dashboard.stdout.readline())["url"])
                 browser.until(lambda: "Round 1" in browser.text("#round"))
-
-            def missing() -> Any:
-                """Return the only member whose update is missing in the round after the kill."""
-                text = browser.text("#round")
-                in_it = re.search(
-                    rf"Round {KILLED_IN + 1}\b.*3 of 4 updates received.*?Waiting for (?:1 of 4 members: )?(0x\w+…\w+)",
-                    text,
-                    re.S,
-                )
-                return in_it and in_it[1]
-
-            victim = browser.until(missing)
-            members = rows(browser, "#members-rows tr")
-            assert [victim in row for row in members if "submitted" not in row] == [True]
-            save_screenshot(browser, "killed")
             browser.until(lambda: f"Round {ROUNDS}" in browser.text("#models-rows"))
             browser.until(lambda: "All planned rounds are complete." in browser.text("#ended"))
             counts = {
-                victim in row: int(row.removesuffix(f"of {ROUNDS}").split()[-1])
+                row.split()[0]: int(row.removesuffix(f"of {ROUNDS}").split()[-1])
                 for row in rows(browser, "#members-rows tr")
             }
-            assert counts[False] == ROUNDS > counts[True], "rounds that its update is in"
+            assert len(counts) == 4
+            (victim,) = [member for member, merges in counts.items() if merges < ROUNDS]
+            save_screenshot(browser, "killed")
             models = rows(browser, "#models-rows tr")
             by_round = {int(row.split()[1]): row for row in models if row.startswith("Round")}
             assert sorted(by_round) == list(range(1, ROUNDS + 1))
@@ -136,6 +122,16 @@ def test_dashboard_shows_a_killed_aggregator_and_the_recovery(browser: Browser, 
 def told() -> ToldSwarm:
     """A swarm with 23 merges, because a rollback takes one of its 24 rounds."""
     return ToldSwarm(5, 24, expels=15, idles=9, goes_back=13)
+
+
+def test_page_names_the_member_for_which_a_round_waits(browser: Browser, told: ToldSwarm) -> None:
+    """A live swarm waits only for a moment for a member that is offline, which a browser can miss."""
+    with serve_dashboard(replace(told.board(), names={told.address(0): "north"})) as url:
+        browser.look(1600)
+        browser.open(url)
+        browser.until(lambda: "updates received" in browser.text("#round"))
+        assert re.search(r"3 of 4 updates received.*north", browser.text("#round"), re.S)
+        assert sum("submitted" in row for row in rows(browser, "#members-rows tr") if "north" not in row) == 3
 
 
 @pytest.mark.parametrize(("width", "dark"), SIZES)

@@ -18,13 +18,19 @@ from tests.reader.blocks import ROOT
 pytestmark = pytest.mark.real_start
 
 PROGRAM = """
-import asyncio, os, signal, sys, warnings
+import asyncio, faulthandler, logging, os, signal, sys, warnings
 import numpy as np, trio
 from swarmp2p import BlockingSwarmPeer, SwarmError, SwarmPeer
 from swarmp2p.adapters.numpy import SwarmCallback
 from tests.peer.guest_support import member
 
 warnings.filterwarnings("ignore", ".*multi-threaded.*", DeprecationWarning)
+# A fork during another thread's write to standard error inherits that stream's lock, and Python then hangs at its exit.
+logging.disable()
+# A process that hangs prints its stacks and ends.
+faulthandler.register(signal.SIGALRM, chain=True)
+os.register_at_fork(after_in_child=lambda: signal.alarm(400))
+signal.alarm(500)
 folder, rpc, listen = sys.argv[1:]
 os.chdir(folder)
 

@@ -1,5 +1,6 @@
 """A learner that trains a compiled Keras model on in-memory arrays."""
 
+import math
 from collections.abc import Iterator, Sized
 from typing import Any
 
@@ -7,9 +8,11 @@ import keras
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.adapters.earlier_batches import skip_earlier_batches
 from swarmp2p.adapters.keras import KerasModel
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 
 
 class KerasLearner(KerasModel):
@@ -55,6 +58,8 @@ class KerasLearner(KerasModel):
         self._require_samples()
         self._fixed_weight: int | None = None
         self._batches = _shuffled_batches(y, batch_size)
+        self._batch_size = batch_size
+        self._has_plan = False
         self._validation_data = validation_data
 
     @property
@@ -70,6 +75,15 @@ class KerasLearner(KerasModel):
         if not len(self._y):
             raise ConfigError(
                 "The training data passed to KerasLearner is empty.", "Pass at least one sample in `x` and `y`."
+            )
+
+    def use_training_plan(self, plan: TrainingPlan) -> None:
+        """Skip the batches of earlier rounds. A peer calls this, and only its first plan counts."""
+        if not self._has_plan:
+            self._has_plan = True
+            rows = len(self._y)
+            self._batches = skip_earlier_batches(
+                self._batches, plan.earlier_batches, rows, math.ceil(rows / self._batch_size)
             )
 
     def train(self, interval: int) -> None:

@@ -86,6 +86,7 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         trainer.should_stop = self._join_swarm(
             pl_module,
             trainer.optimizers,
+            trainer.train_dataloader,
             _training_dataset(trainer),
             lambda: _run_validation(trainer),
             lambda: trainer.received_sigterm,
@@ -101,7 +102,7 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         self._warn_if_new_rows_are_ignored(trainer)
         has_stepped = trainer.global_step != self._last_global_step  # Gradients may still be accumulating.
         self._last_global_step = trainer.global_step
-        if has_stepped and self._after_optimizer_step(_training_dataset(trainer)):
+        if has_stepped and self._after_optimizer_step(trainer.train_dataloader, _training_dataset(trainer)):
             trainer.should_stop = True
         # Finish here, before `on_train_end`, so that the last validation and the last checkpoint use the final model.
         elif _is_final_training_step(trainer):

@@ -14,7 +14,8 @@ import torch
 
 from swarmp2p.adapters.torch_non_iid_methods import CONTROL_VARIATE_SUFFIX
 from swarmp2p.adapters.torch_pretrained import describe_pretrained_model
-from swarmp2p.adapters.torch_weights import TorchModel, unwrap_module
+from swarmp2p.adapters.torch_weights import TorchModel
+from swarmp2p.adapters.torch_wrappers import unwrap_module
 from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError, SchemaMismatch

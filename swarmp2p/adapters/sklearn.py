@@ -14,6 +14,7 @@ from sklearn.neural_network import MLPRegressor
 from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state, gen_batches, indexable, shuffle
 
+from swarmp2p.adapters.earlier_batches import skip_earlier_batches
 from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.sklearn_auto_method import create_auto_method
 from swarmp2p.adapters.sklearn_pipeline import (
@@ -27,6 +28,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.auto_learner import GeneralMethods
+from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 
 _log = logging.getLogger(__name__)
 
@@ -326,12 +328,23 @@ class SklearnLearner(FittedEstimatorAdapter):
         # Rows that the caller drops from a DataFrame in place must not shift the others against their targets.
         self._x, self._y = x.copy(deep=False) if hasattr(x, "iloc") else x, y
         self._batches = _batch_indices(estimator, len(y), size) if len(y) else None
+        self._batch_size = size
+        self._has_plan = False
         self._description = WeightsWithMetadata(
             {},
             columns=self._preprocessing.columns,
             classes=getattr(estimator, "classes_", None),
             vocabulary=self._preprocessing.categories,
         )
+
+    def use_training_plan(self, plan: TrainingPlan) -> None:
+        """Skip the batches of earlier rounds. A peer calls this, and only its first plan counts."""
+        if self._batches is not None and not self._has_plan:
+            self._has_plan = True
+            rows = len(self._y)
+            self._batches = skip_earlier_batches(
+                self._batches, plan.earlier_batches, rows, max(1, rows // self._batch_size)
+            )
 
     def train(self, interval: int) -> None:
         """Call `partial_fit` on the next `interval` batches.

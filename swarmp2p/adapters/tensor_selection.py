@@ -47,6 +47,18 @@ def select_shared_tensor_names(
     return selected
 
 
+def with_or_without_prefix(share: SharedTensorSelector, prefix: str, names: Collection[str]) -> SharedTensorSelector:
+    """Return a selector for `names` that also understands a `share` which expects them to start with `prefix`.
+
+    A tensor that either reading excludes is not shared, so that a personal layer never leaves its site by mistake.
+    """
+    if share is None or share == "trainable":
+        return share
+    is_shared = _make_shared_tensor_name_filter((), share)
+    readings = [{name for name in names if is_shared(start + name)} for start in ("", prefix)]
+    return set.intersection(*filter(None, readings)).__contains__ if any(readings) else share
+
+
 def is_excluded_by_name(name: str, share: SharedTensorSelector) -> bool:
     """Return whether `share` has a pattern with a leading `!` that matches the name of an unshared tensor."""
     patterns = [] if share is None or callable(share) else [share] if isinstance(share, str) else share

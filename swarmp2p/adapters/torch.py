@@ -18,6 +18,7 @@ from swarmp2p.adapters.torch_rank_loop import MultiRankTrainingLoop
 from swarmp2p.adapters.torch_replicas import RANK_ZERO_WAIT_TIMEOUT, DataParallelReplicaGroup  # noqa: F401 - released here
 from swarmp2p.adapters.torch_spectral_norm import refresh_spectral_norm
 from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
+from swarmp2p.adapters.torch_wrappers import unwrap_optimizer
 from swarmp2p.adapters.training_loop import PostTrainingParticipationMode
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import require_safe_output_path
@@ -119,9 +120,7 @@ class SwarmCallback(MultiRankTrainingLoop):
                 'SwarmCallback does not support method="ditto", because Ditto trains a second model on each batch.',
                 "Wrap your training step in a TorchLearner instead. See docs/guides/training/non-iid-data.md.",
             )
-        if type(optimizer).__name__ == "AcceleratedOptimizer":  # Accelerate's wrapper runs no step hooks of its own.
-            optimizer = optimizer.optimizer  # type: ignore[union-attr]
-        self._optimizer = optimizer
+        self._optimizer = optimizer = unwrap_optimizer(optimizer)
         if privacy is None:  # Attach once now, so that an unsuitable optimizer is reported immediately.
             self._torch_model.by_method.attach(optimizer)
             self._torch_model.by_method.detach()
@@ -180,6 +179,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         require_package_extra_installed("privacy", "opacus", "dp_accounting")
         from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks
 
+        optimizer = unwrap_optimizer(optimizer)
         self._torch_model.by_method.detach()
         if self._private_training is None or self._private_training.was_bypassed():
             self._load_merged_model("head")  # Discard anything that was trained without privacy.

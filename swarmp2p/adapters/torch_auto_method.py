@@ -66,7 +66,7 @@ class TorchAutoMethod(FedAvg):
 
     def on_weights_loaded(self, weights: Mapping[str, Any]) -> None:
         self._training.on_weights_loaded(
-            {name: torch.as_tensor(weights[name]).cpu() for name in AUTO_TENSORS & weights.keys()}
+            {name: torch.as_tensor(weights[name], device="cpu") for name in AUTO_TENSORS & weights.keys()}
         )
 
     def reset(self) -> None:
@@ -112,8 +112,7 @@ class TorchAutoMethod(FedAvg):
             names = [name for name, parameter in self._shared.items() if optimizer.state.get(parameter)]
             # Optimizers have no common base class for this. An `eps` guards a division by the gradients' size.
             if names and any("eps" in group or "betas" in group for group in optimizer.param_groups):
-                inner = getattr(optimizer, "optimizer", None) or getattr(optimizer, "original_optimizer", optimizer)
-                trained.setdefault(type(inner).__name__, []).extend(names)
+                trained.setdefault(type(optimizer).__name__, []).extend(names)
         return trained
 
     def read(self, tensor: Tensor, block: Block = ()) -> TensorElementArray:
@@ -121,7 +120,7 @@ class TorchAutoMethod(FedAvg):
 
     def write(self, tensor: Tensor, values: BlockReader) -> None:
         for block in iter_blocks(tensor.shape):
-            tensor.detach()[block].copy_(torch.as_tensor(values(block)))
+            tensor.detach()[block].copy_(torch.as_tensor(values(block), device="cpu"))
 
 
 def _find_batch_norms(module: torch.nn.Module) -> list[tuple[BatchNormTensors[str], _BatchNorm]]:

@@ -3,11 +3,13 @@
 import logging
 from collections import deque
 from collections.abc import Iterable, Iterator, Sized
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 from torch.utils.data import (
+    BatchSampler,
     DataLoader,
+    Dataset,
     IterableDataset,
     RandomSampler,
     SequentialSampler,
@@ -15,18 +17,22 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from swarmp2p.adapters.earlier_batches import locate_batch
+from swarmp2p.adapters.torch_rows import find_length
 from swarmp2p.core.errors import ConfigError
 
 _log = logging.getLogger(__name__)
 
 
-def cycle_batches(batches: Iterable[Any]) -> Iterator[Any]:
-    """Yield the batches of one epoch after another.
+def cycle_batches(batches: Iterable[Any], earlier_batches: int = 0) -> Iterator[Any]:
+    """Yield the batches of one epoch after another, from the place that `earlier_batches` batches would have reached.
 
     Raises:
         ConfigError: If an epoch has no batch, or a sampler still draws rows that its dataset has lost.
     """
     epochs = _ResizableEpochs(batches) if _draws_indices(batches) else batches
+    if earlier_batches and (rest := _finish_earlier_epoch(batches, epochs, earlier_batches)) is not None:
+        yield from rest
     while True:
         is_empty = True
         for batch in _iterate_by_position(epochs) if isinstance(epochs, deque) else epochs:
@@ -38,6 +44,22 @@ def cycle_batches(batches: Iterable[Any]) -> Iterator[Any]:
                 "Pass a DataLoader or a list, not a generator. If the dataset is smaller than one batch, do not "
                 "set drop_last=True.",
             )
+
+
+def _finish_earlier_epoch(batches: Iterable[Any], epochs: Iterable[Any], earlier_batches: int) -> Iterator[Any] | None:
+    """Return the rest of the epoch that a restart has interrupted, or None to start a new one."""
+    if isinstance(batches, deque):  # A buffer of recent batches has no fixed order to continue in.
+        return None
+    if not (length := find_length(batches)):
+        if isinstance(batches, DataLoader):
+            _log.warning(
+                "The DataLoader has no length, so this member cannot skip the batches of earlier rounds. Unless it "
+                "reads a live stream, shuffle its data with another seed at each start, or give its dataset a length."
+            )
+        return None
+    if isinstance(epochs, _ResizableEpochs):
+        return epochs.continue_after(earlier_batches)
+    return islice(batches, earlier_batches % length, None)
 
 
 def discard_persistent_workers(loader: DataLoader[Any]) -> None:
@@ -58,6 +80,11 @@ def _iterate_by_position(batches: deque[Any]) -> Iterator[Any]:
         position += 1
 
 
+class _EmptyRows(Dataset[None]):
+    def __getitem__(self, index: Any) -> None:
+        return None
+
+
 class _ResizableEpochs:
     """The epochs of a `DataLoader`, which end early if the indices that it has drawn no longer suit its dataset."""
 
@@ -69,12 +96,31 @@ class _ResizableEpochs:
         self._resume_at = 0
         self._has_warned = False
 
+    def continue_after(self, earlier_batches: int) -> Iterator[Any]:
+        """Draw the shuffles of the earlier epochs without loading data, and return the rest of the interrupted one."""
+        loader = self._loader
+        epochs, offset = locate_batch(earlier_batches, len(loader), self._size)
+        if loader.batch_sampler is None:
+            sampling = {"sampler": loader.sampler, "batch_size": None}
+        else:
+            sampling = {"batch_sampler": loader.batch_sampler}
+        empty_loader = DataLoader(_EmptyRows(), collate_fn=bool, generator=loader.generator, **sampling)
+        for _ in range(epochs):
+            deque(islice(empty_loader, len(loader) + 1), maxlen=0)  # Some samplers have a length, but never end.
+        if type(loader.batch_sampler) is not BatchSampler:
+            return islice(self, offset, None)
+        return self._iterate_epoch(offset * loader.batch_sampler.batch_size)
+
     def __iter__(self) -> Iterator[Any]:
+        return self._iterate_epoch()
+
+    def _iterate_epoch(self, skipped_rows: int = 0) -> Iterator[Any]:
         dataset = self._loader.dataset
         if len(dataset) != self._size:
             self._follow_size(len(dataset))
         is_shuffled = isinstance(self._sampler, RandomSampler | WeightedRandomSampler | SubsetRandomSampler)
         first_row = self._resume_at if self._resume_at + (self._loader.batch_size or 0) <= self._size else 0
+        first_row = first_row or skipped_rows
         self._resume_at = 0
         for count, batch in enumerate(self._iterate_from(first_row), 1):
             yield batch
@@ -85,14 +131,14 @@ class _ResizableEpochs:
                 return
 
     def _iterate_from(self, first_row: int) -> Iterator[Any]:
-        """Return the batches of a whole epoch, or those of an unshuffled one from `first_row` on."""
+        """Return the batches of a whole epoch, or only those after the sampler's first `first_row` draws."""
         loader = self._loader
         if not first_row:
             return iter(loader)
-        loader.batch_sampler.sampler = range(first_row, self._size)
+        loader.batch_sampler.sampler = islice(self._sampler, first_row, None)
         try:
             batches = iter(loader)
-            return chain([next(batches)], batches)  # The sampler is read when the first batch is drawn.
+            return chain([*islice(batches, 1)], batches)  # The sampler is read when the first batch is drawn.
         finally:
             loader.batch_sampler.sampler = self._sampler
 

@@ -134,6 +134,6 @@ def shard_like(value: Any, target: Any) -> Any:
         return value
     from torch.distributed.tensor import distribute_tensor
 
-    whole = torch.as_tensor(value).to(target.device_mesh.device_type)
+    whole = torch.as_tensor(value, device=target.device_mesh.device_type)
     shard = distribute_tensor(whole, target.device_mesh, target.placements)
     return shard if shard.device == target.device else shard.to(target.device)

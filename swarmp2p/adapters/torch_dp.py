@@ -19,7 +19,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sampler, SequentialSampler
 
 from swarmp2p.adapters.torch_batches import discard_persistent_workers
-from swarmp2p.adapters.torch_weights import unwrap_module
+from swarmp2p.adapters.torch_wrappers import unwrap_module
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.accountant import PrivacyAccountant
 from swarmp2p.ml.privacy.budget import PrivacyBudget
@@ -156,7 +156,7 @@ def require_dp_compatible(model: torch.nn.Module) -> None:
         raise ConfigError(
             f"Differential privacy needs per-example gradients, which cannot be computed through a "
             f"{type(model).__name__} wrapper.",
-            "Pass the underlying model, without torch.compile or a data-parallel wrapper.",
+            "Pass the underlying model, without torch.compile, a data-parallel wrapper or your own PrivacyEngine.",
         )
     for name, module in model.named_modules():
         validate = ModuleValidator.VALIDATORS.get(type(module))

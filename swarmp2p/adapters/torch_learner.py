@@ -13,7 +13,9 @@ from swarmp2p.adapters.torch_batches import cycle_batches
 from swarmp2p.adapters.torch_distributed import require_single_process
 from swarmp2p.adapters.torch_modes import TrainingModes
 from swarmp2p.adapters.torch_non_iid_methods import Ditto
+from swarmp2p.adapters.torch_rows import RowCounter
 from swarmp2p.adapters.torch_weights import TorchModel
+from swarmp2p.adapters.torch_wrappers import unwrap_optimizer
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, parse_training_method
@@ -38,7 +40,8 @@ class TorchLearner(TorchModel):
             arguments.
         evaluate: A function that returns the metric on validation data. It runs in evaluation mode and without
             gradients, and may take the model as its argument. With `None`, no metrics are reported.
-        weight: This member's weight in the merge. Defaults to the current length of the `DataLoader`'s dataset.
+        weight: This member's weight in the merge. Defaults to the number of rows that the `DataLoader` can
+            currently draw from its dataset.
         share: The tensors to share with the swarm, by default all. Pass `"trainable"` for LoRA adapters or a frozen base.
         privacy: A differential privacy budget with `epsilon`. It requires `batches` to be a `DataLoader`. The learner
             is finished once the budget is spent, which by default is in the swarm's last round.
@@ -83,10 +86,12 @@ class TorchLearner(TorchModel):
             model, share, keeps_buffers=privacy is not None, names=names, dataset=getattr(batches, "dataset", None)
         )
         self.model = model
-        self._counted_batches = batches
+        self._loader = batches
+        self._rows = RowCounter()
+        optimizer = unwrap_optimizer(optimizer)
         self._fixed_weight = weight
         if weight is None:
-            _count_samples(batches)
+            self._rows.count(batches)
         self._remaining_batches = 0
         """The number of batches left in the current interval."""
         self._private_training: DifferentialPrivacyHooks | None = None
@@ -104,10 +109,10 @@ class TorchLearner(TorchModel):
 
     @property
     def weight(self) -> int:
-        """This member's weight in the merge. Unless it was set, it is the dataset's current length."""
+        """This member's weight in the merge. Unless it was set, it is the number of rows that the loader can draw."""
         if self._private_training is not None and self.finished:  # This member only submits the swarm's own model.
             return 1
-        return _count_samples(self._counted_batches) if self._fixed_weight is None else self._fixed_weight
+        return self._rows.count(self._loader) if self._fixed_weight is None else self._fixed_weight
 
     @weight.setter
     def weight(self, weight: int) -> None:
@@ -157,7 +162,8 @@ class TorchLearner(TorchModel):
         return self._private_training.data
 
     def use_training_plan(self, plan: TrainingPlan) -> None:
-        """Spread a budget without `steps` or `noise_multiplier` over the planned batches. Peers and simulations call this.
+        """Skip the batches of earlier rounds, or spread a privacy budget without `steps` or `noise_multiplier` over the
+        planned ones. Peers and simulations call this.
 
         Args:
             plan: The swarm's plan for this member. Only the first one counts.
@@ -167,6 +173,8 @@ class TorchLearner(TorchModel):
         """
         if self._private_training is not None:
             self._private_training.account.plan_steps(plan.batches)
+        elif plan.earlier_batches and not self._has_trained:
+            self._batches = cycle_batches(self._loader, plan.earlier_batches)
 
     @property
     def finished(self) -> bool:
@@ -220,6 +228,7 @@ class TorchLearner(TorchModel):
             batch = next(self._batches)
             self._has_trained = True
             self.by_method.train_batch(partial(self._step, *(batch if isinstance(batch, tuple | list) else (batch,))))
+            self.after_batch()
             if self._private_training is not None:
                 self._private_training.require_private()
             if self.finished:  # The budget was spent, so this batch changed nothing.
@@ -266,13 +275,3 @@ def _bind_model_if_required(evaluate: Callable[..., Any] | None, model: torch.nn
     except TypeError:
         return partial(evaluate, model)
     return evaluate
-
-
-def _count_samples(batches: Any) -> int:
-    try:
-        return len(batches.dataset)
-    except (AttributeError, TypeError):
-        raise ConfigError(
-            "Cannot determine the number of training samples from the batches.",
-            "Pass the number of samples as weight=….",
-        ) from None

@@ -16,11 +16,14 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
+from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 
 CONTROL_VARIATE_SUFFIX = ":c"
 """The suffix that is added to a parameter's name to name its SCAFFOLD control variate among the weights."""
+PERSONAL_MODEL_PREFIX = "swarmp2p.ditto/"
+"""The prefix of the tensors of Ditto's personal model among a member's personal weights."""
 
 
 class FedAvg:
@@ -69,6 +72,13 @@ class FedAvg:
     def adjusted_tensors(self) -> list[Tensor]:
         """Return the module's vectors that `before_training` may change."""
         return []
+
+    def get_personal_model(self) -> Mapping[str, Tensor]:
+        """Return the trained tensors of this member's personalized model, if the training method keeps one."""
+        return {}
+
+    def set_personal_model(self, tensors: Mapping[str, Tensor]) -> None:
+        """Restore the result of `get_personal_model`, or raise `SchemaMismatch` if it does not fit."""
 
     def train_batch(self, step: Callable[[], object]) -> None:
         """Train on one batch by calling `step`."""
@@ -201,7 +211,9 @@ class Scaffold(_GradientCorrectingTrainingMethod):
         # The variates are flat, because flat tensors count as untrained even if the initial model lists none, so they
         # get no momentum.
         self._swarm_variates = {
-            name: torch.zeros(parameter.numel(), dtype=torch.promote_types(parameter.dtype, torch.float32))
+            name: torch.zeros(
+                parameter.numel(), dtype=torch.promote_types(parameter.dtype, torch.float32), device="cpu"
+            )
             for name, parameter in shared.items()
         }
         self._local_variates: Mapping[str, Tensor] | None = None
@@ -241,7 +253,7 @@ class Scaffold(_GradientCorrectingTrainingMethod):
             means = self._mean_gradients()  # The means of a diverged interval would corrupt all later intervals.
             self._local_variates = means if all(mean.isfinite().all() for mean in means.values()) else None
         for name, variate in self._swarm_variates.items():
-            variate.copy_(torch.as_tensor(weights[name + CONTROL_VARIATE_SUFFIX]))
+            variate.copy_(torch.as_tensor(weights[name + CONTROL_VARIATE_SUFFIX], device="cpu"))
         if not any(variate.any() for variate in self._swarm_variates.values()):
             self._local_variates = None  # All updates were withheld, so the correction would cancel the gradient.
         self._corrections, self._gradient_sums, self._steps = {}, {}, 0
@@ -274,6 +286,8 @@ class Ditto(FedProx):
     _inactive_tensors: list[Tensor] | None = None
     """The tensors of whichever model is not currently in the module."""
     _is_personal = False
+    _restored: Mapping[str, Tensor] = {}
+    """The saved tensors of the personal model, until it is first used. Its other tensors are those of the swarm's model."""
 
     def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
         super().attach(optimizer)
@@ -289,6 +303,25 @@ class Ditto(FedProx):
                 "Exit the `with learner.personal():` block first.",
             )
         return super().get_extra_tensors()
+
+    def get_personal_model(self) -> Mapping[str, Tensor]:
+        if self._inactive_tensors is None:
+            return self._restored
+        pairs = zip(self._swappable_by_name().items(), self._inactive_tensors, strict=True)
+        return {
+            name: personal
+            for (name, own), personal in pairs
+            if own.requires_grad or not isinstance(own, torch.nn.Parameter)
+        }
+
+    def set_personal_model(self, tensors: Mapping[str, Tensor]) -> None:
+        if self._inactive_tensors is not None:  # The program has loaded a personal model itself.
+            return
+        own = self._swappable_by_name()
+        for name, tensor in tensors.items():
+            if name not in own or own[name].shape != tensor.shape:
+                raise SchemaMismatch(f"The model no longer trains a tensor {name} of the shape {[*tensor.shape]}.")
+        self._restored = tensors
 
     def train_batch(self, step: Callable[[], object]) -> None:
         self._get_anchor()
@@ -316,27 +349,34 @@ class Ditto(FedProx):
                 self._swap_models(self._swappable_tensors())
 
     def _swappable_tensors(self) -> list[Tensor]:
+        return [tensor.data for tensor in self._swappable_by_name().values()]
+
+    def _swappable_by_name(self) -> dict[str, Tensor]:
         """Return the tensors to swap between Ditto's personal model and the swarm's model.
 
         These are the optimizer's parameters and the persistent buffers, except those of feature scalers, which both
         models share.
         """
         if self._inactive_tensors is None:
-            self._trained_parameters = [tensor for group in self._optimizer.param_groups for tensor in group["params"]]
-            self._buffers = [
-                (submodule, name)
-                for submodule in self._module.modules()
+            names = {id(tensor): name for name, tensor in tensors_by_shared_name(self._module).items()}
+            parameters = (tensor for group in self._optimizer.param_groups for tensor in group["params"])
+            self._trained_parameters = {
+                names.get(id(tensor), f"#{index}"): tensor for index, tensor in enumerate(parameters)
+            }
+            self._buffers = {
+                to_shared_name(f"{prefix}.{name}".removeprefix(".")): (submodule, name)
+                for prefix, submodule in self._module.named_modules()
                 for name, _ in submodule.named_buffers(recurse=False)
                 if not isinstance(submodule, ScalerLayer) and name not in submodule._non_persistent_buffers_set
-            ]
-        return [
-            tensor.data
-            for tensor in (*self._trained_parameters, *(getattr(submodule, name) for submodule, name in self._buffers))
-        ]
+            }
+        return self._trained_parameters | {name: getattr(*place) for name, place in self._buffers.items()}
 
     def _swap_models(self, tensors: list[Tensor]) -> None:
         outgoing = [current.clone() for current in tensors]
-        for tensor, incoming in zip(tensors, self._inactive_tensors or outgoing, strict=True):
+        if self._inactive_tensors is None:
+            self._inactive_tensors = [*map(self._restored.get, self._swappable_by_name(), outgoing)]
+            self._restored = {}
+        for tensor, incoming in zip(tensors, self._inactive_tensors, strict=True):
             tensor.copy_(incoming)
         self._optimizer.state, self._inactive_optimizer_state = self._inactive_optimizer_state, self._optimizer.state
         self._inactive_tensors, self._is_personal = outgoing, not self._is_personal

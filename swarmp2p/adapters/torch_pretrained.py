@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import re
+import sys
 from collections.abc import Collection, Iterator
 from functools import cache
 from typing import Any
@@ -11,9 +12,11 @@ from typing import Any
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
-from swarmp2p.adapters.torch_names import to_shared_name
+from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
+from swarmp2p.adapters.torch_wrappers import inherits
 from swarmp2p.ml.merge.weights_description import ADAPTER_METADATA_KEY, PRETRAINED_METADATA_KEY
 from swarmp2p.ml.pretrained_directory import PretrainedLayout
+from swarmp2p.ml.pretrained_saving import list_tensor_names
 
 _log = logging.getLogger(__name__)
 
@@ -34,14 +37,19 @@ def find_pretrained_model(module: Module) -> tuple[str, Any] | None:
     """Return the outermost Transformers or PEFT model that has all trained parameters, after its tensors' name prefix."""
     trained = {id(parameter) for parameter in module.parameters() if parameter.requires_grad}
     for name, layer in module.named_modules():
-        is_pretrained = _inherits(layer, "PeftModel") or _inherits(layer, "PreTrainedModel") or _own_adapters(layer)
+        is_pretrained = inherits(layer, "PeftModel") or inherits(layer, "PreTrainedModel") or _own_adapters(layer)
         if is_pretrained and trained <= {*map(id, layer.parameters())}:
             return _name_prefix(name), layer
     return None
 
 
-def describe_pretrained_model(module: Module, shared_names: Collection[str]) -> dict[str, str]:
-    """Return the metadata with the settings that members compare, and with those that an exported directory needs."""
+def describe_pretrained_model(
+    module: Module, shared_names: Collection[str], unsupplied: Collection[str] = ()
+) -> dict[str, str]:
+    """Return the metadata with the settings that members compare, and with those that an exported directory needs.
+
+    `unsupplied` names the frozen tensors that the base checkpoint lacks.
+    """
     metadata = {}
     settings = {
         f"{prefix}{adapter}.{key}": value
@@ -53,7 +61,7 @@ def describe_pretrained_model(module: Module, shared_names: Collection[str]) -> 
     if settings:
         metadata[ADAPTER_METADATA_KEY] = json.dumps(settings, sort_keys=True)
     if found := find_pretrained_model(module):
-        metadata[PRETRAINED_METADATA_KEY] = _describe_layout(*found, shared_names).to_json()
+        metadata[PRETRAINED_METADATA_KEY] = _describe_layout(*found, shared_names, unsupplied).to_json()
     return metadata
 
 
@@ -66,6 +74,23 @@ def warn_if_frozen_base_is_shared(module: Module) -> None:
         _warn_of_frozen_bytes(frozen, total)
 
 
+def warn_if_additions_are_large(module: Module, names: Collection[str]) -> None:
+    """Point out the avoidable traffic of the frozen tensors that are shared because the base checkpoint lacks them."""
+    tensors = {tensor for name, tensor in tensors_by_shared_name(module).items() if name in names}
+    if (size := sum(tensor.numel() * tensor.element_size() for tensor in tensors)) >= LARGE_FROZEN_BYTES:
+        _warn_of_additions(list_tensor_names(names), size)
+
+
+@cache
+def _warn_of_additions(names: str, size: int) -> None:
+    _log.warning(
+        "The base checkpoint cannot supply these frozen tensors, so their %.1f MB are sent in every round: %s. To avoid "
+        "that, save the changed base once with save_pretrained(), and load it at every member of a new swarm.",
+        size / 1e6,
+        names,
+    )
+
+
 @cache  # A simulation builds the same model many times.
 def _warn_of_frozen_bytes(frozen: int, total: int) -> None:
     _log.warning(
@@ -76,20 +101,16 @@ def _warn_of_frozen_bytes(frozen: int, total: int) -> None:
     )
 
 
-def _inherits(layer: object, class_name: str) -> bool:
-    return any(base.__name__ == class_name for base in type(layer).__mro__)
-
-
 def _name_prefix(module_name: str) -> str:
     return to_shared_name(f"{module_name}.") if module_name else ""
 
 
 def _own_adapters(layer: Any) -> dict[str, Any]:
     """Return the PEFT configurations by adapter name. Wrappers that only forward the attribute have none."""
-    configs = layer.peft_config if _inherits(layer, "PeftModel") else vars(layer).get("peft_config")
+    configs = layer.peft_config if inherits(layer, "PeftModel") else vars(layer).get("peft_config")
     if not isinstance(configs, dict):
         return {}
-    return {name: config for name, config in configs.items() if _inherits(config, "PeftConfigMixin")}
+    return {name: config for name, config in configs.items() if inherits(config, "PeftConfigMixin")}
 
 
 def _find_adapters(module: Module) -> Iterator[tuple[str, str, Any]]:
@@ -107,7 +128,9 @@ def _belongs_to_adapter(tensor_name: str, adapter: str) -> bool:
     return adapter in parts[-3:] and "modules_to_save" not in parts
 
 
-def _describe_layout(prefix: str, model: Any, shared_names: Collection[str]) -> PretrainedLayout:
+def _describe_layout(
+    prefix: str, model: Any, shared_names: Collection[str], unsupplied: Collection[str]
+) -> PretrainedLayout:
     adapters = {name: _to_json_object(config.to_dict()) for name, config in _own_adapters(model).items()}
     for adapter in adapters.values():
         adapter["inference_mode"] = True
@@ -116,20 +139,21 @@ def _describe_layout(prefix: str, model: Any, shared_names: Collection[str]) -> 
             adapter["base_model_name_or_path"] = None
     tensors = {prefix + to_shared_name(name): value for name, value in model.state_dict(keep_vars=True).items()}
     shared = {id(value) for name, value in tensors.items() if name in shared_names}
-    unshared = (
+    unshared = [
         name
         for name, value in tensors.items()
         if id(value) not in shared and ".original_module." not in name
         if not adapters
         or getattr(value, "requires_grad", False)
         or name.endswith(".running_mean")
+        or name in unsupplied
         or any(_belongs_to_adapter(name, adapter) for adapter in adapters)
-    )
-    is_peft_model = _inherits(model, "PeftModel")
+    ]
+    is_peft_model = inherits(model, "PeftModel")
     base = model.get_base_model() if is_peft_model else model
     config = {}
     generation = {}
-    if _inherits(base, "PreTrainedModel"):
+    if inherits(base, "PreTrainedModel"):
         try:
             config = _to_json_object(base.config.to_diff_dict())
         except (TypeError, ValueError, AssertionError):  # A custom configuration may have no defaults to compare with.
@@ -138,7 +162,8 @@ def _describe_layout(prefix: str, model: Any, shared_names: Collection[str]) -> 
         config["dtype"] = str(base.dtype).removeprefix("torch.")
         if getattr(base, "generation_config", None) is not None:
             generation = _to_json_object(base.generation_config.to_diff_dict())
-    return PretrainedLayout(prefix, is_peft_model, next(unshared, ""), config, generation, adapters)
+    release = str(getattr(sys.modules.get("transformers"), "__version__", "")) if config else ""
+    return PretrainedLayout(prefix, is_peft_model, list_tensor_names(unshared), config, generation, adapters, release)
 
 
 def _to_json_object(settings: dict[str, Any]) -> dict[str, Any]:

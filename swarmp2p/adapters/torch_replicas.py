@@ -5,7 +5,8 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import Any, TypeAlias, TypeVar
 
 import torch
 from torch import distributed
@@ -13,10 +14,12 @@ from torch import distributed
 from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, world_size
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
+from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from swarmp2p.sandbox.rank_processes import OtherRankFailed
 from swarmp2p.sandbox.script_api import get_script_context
 
 ResultT = TypeVar("ResultT")
+_Layout: TypeAlias = Sequence[tuple[str, list[int], torch.dtype]]
 _log = logging.getLogger(__name__)
 
 RANK_ZERO_WAIT_TIMEOUT = timedelta(days=365)
@@ -55,6 +58,8 @@ class DataParallelReplicaGroup:
         self._steps: dict[str, Callable[..., Any]] = {
             "gather": self._gather_weights,
             "load": self._load_weights,
+            "gather_personal": model.gather_personal_weights,
+            "load_personal": self._load_personal_weights,
             "prepare": self._prepare_training,
             "reset": model.reset_training_state,
             "evaluate": self._evaluate_on_this_rank,
@@ -86,9 +91,32 @@ class DataParallelReplicaGroup:
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights on all ranks."""
-        tensors = {name: torch.as_tensor(value) for name, value in weights.items()}
+        self._broadcast("load", weights)
+
+    def save_personal_weights(self, path: Path) -> bool:
+        """Write the trained tensors that are not shared, and return whether there are any."""
+        weights = self._run_step("gather_personal") if self._model.may_have_personal_weights() else {}
+        if weights:
+            write_weights(weights, path)
+        return bool(weights)
+
+    def load_personal_weights(self, path: Path) -> None:
+        """Restore the trained tensors that are not shared on all ranks."""
+        self._broadcast("load_personal", read_weights(path, "torch"))
+
+    def _broadcast(self, command: str, weights: Mapping[str, Any]) -> None:
+        tensors = {name: torch.as_tensor(value, device="cpu") for name, value in weights.items()}
         layout = [(name, [*tensor.shape], tensor.dtype) for name, tensor in tensors.items()]
-        self._run_step("load", layout, tensors=tensors)
+        self._run_step(command, layout, tensors=tensors)
+
+    def after_batch(self) -> None:
+        """Count a batch of rank 0."""
+        self._model.after_batch()
+
+    @property
+    def batches_per_step(self) -> int | None:
+        """The number of batches over which rank 0 accumulates gradients, once that has been observed."""
+        return self._model.batches_per_step
 
     def reset_training_state(self) -> None:
         """Reset the optimizers and the training method on all ranks."""
@@ -223,18 +251,22 @@ class DataParallelReplicaGroup:
         }
         return gathered, self.gather_objects(self._model.sample_parameters()) if self._checks_replicas else []
 
-    def _load_weights(
-        self, layout: Sequence[tuple[str, list[int], torch.dtype]], tensors: Mapping[str, torch.Tensor] | None = None
-    ) -> None:
-        def receive() -> Iterator[tuple[str, torch.Tensor]]:
-            for name, shape, dtype in layout:
-                tensor = torch.empty(shape, dtype=dtype, device="cpu") if tensors is None else tensors[name]
-                if tensor.numel():
-                    with self._communicating():  # The tensor is sent as bytes, because Gloo lacks some dtypes.
-                        distributed.broadcast(tensor.cpu().contiguous().view(-1).view(torch.uint8), 0, self._group)
-                yield name, tensor
+    def _receive(
+        self, layout: _Layout, tensors: Mapping[str, torch.Tensor] | None
+    ) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield the `tensors` of rank 0 on every rank, one at a time."""
+        for name, shape, dtype in layout:
+            tensor = torch.empty(shape, dtype=dtype, device="cpu") if tensors is None else tensors[name]
+            if tensor.numel():
+                with self._communicating():  # The tensor is sent as bytes, because Gloo lacks some dtypes.
+                    distributed.broadcast(tensor.contiguous().view(-1).view(torch.uint8), 0, self._group)
+            yield name, tensor
 
-        self._model.set_weights(self._model.shard_tensors(receive()))
+    def _load_personal_weights(self, layout: _Layout, tensors: Mapping[str, torch.Tensor] | None = None) -> None:
+        self._model.set_personal_weights(dict(self._receive(layout, tensors)))
+
+    def _load_weights(self, layout: _Layout, tensors: Mapping[str, torch.Tensor] | None = None) -> None:
+        self._model.set_weights(self._model.shard_tensors(self._receive(layout, tensors)))
         if self._checks_replicas and self.is_rank_zero:
             self._loaded_sample = self._model.sample_parameters()
 

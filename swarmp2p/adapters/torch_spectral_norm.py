@@ -40,7 +40,7 @@ class _NormalizedWeight:
 
         All ranks must call this for a sharded model.
         """
-        weights = [gather_tensor(torch.as_tensor(state[name])) for name in self.weight_names]
+        weights = [gather_tensor(_to_tensor(state[name])) for name in self.weight_names]
         with torch.autocast(weights[0].device.type, enabled=False):
             matrix = self.to_matrix(*weights)
             matrix = matrix.to(torch.promote_types(matrix.dtype, torch.float32))
@@ -49,7 +49,7 @@ class _NormalizedWeight:
             for _ in range(POWER_ITERATIONS):
                 u = normalize(matrix @ v, dim=0)
                 v = normalize(matrix.mH @ u, dim=0)
-            old_u, old_v = (torch.as_tensor(state[name]).to(matrix) for name in (self.u_name, self.v_name))
+            old_u, old_v = (_to_tensor(state[name]).to(matrix) for name in (self.u_name, self.v_name))
             norm, old_norm = torch.vdot(u, matrix @ v), torch.vdot(old_u, matrix @ old_v)
         vectors = {self.u_name: u.to(weights[0].dtype), self.v_name: v.to(weights[0].dtype)}
         return vectors, bool((norm - old_norm).abs() <= MAX_RELATIVE_NORM_ERROR * norm.abs())
@@ -140,3 +140,8 @@ def _parametrized_matrix(steps: ParametrizationList, index: int, *inputs: Tensor
     norm: Any = steps[index]
     matrix: Tensor = norm._reshape_weight_to_matrix(*inputs)
     return matrix
+
+
+def _to_tensor(value: Any) -> torch.Tensor:
+    """Convert an array. A tensor keeps its device, whatever the default device is."""
+    return value if isinstance(value, torch.Tensor) else torch.as_tensor(value, device="cpu")

@@ -2,7 +2,8 @@
 
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,7 +19,9 @@ from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_replicas import DataParallelReplicaGroup
+from swarmp2p.adapters.torch_rows import RowCounter
 from swarmp2p.adapters.torch_weights import TorchModel
+from swarmp2p.adapters.torch_wrappers import unwrap_optimizer
 from swarmp2p.adapters.training_loop import (
     LoopModel,
     TrainingLoop,
@@ -46,16 +49,21 @@ def sharded_training_unsupported_error() -> ConfigError:
     )
 
 
-class _DatasetLength:
-    """A member's default weight, which the training thread keeps equal to the length of the trainer's dataset."""
+class _RowsInUse:
+    """A member's default weight, which the training thread keeps equal to the rows that the trainer's loader can draw."""
 
-    def __init__(self, length: int) -> None:
-        self.declared = length
-        """The initial length, which the member's invitation must allow."""
-        self.current = length
+    def __init__(self, loader: Any, dataset: Any) -> None:
+        self._counter = RowCounter()
+        self._current = self._counter.count(loader, dataset)
+        self.declared = self._current
+        """The initial number, which the member's invitation must allow."""
+
+    def update(self, loader: Any, dataset: Any) -> None:
+        with suppress(ConfigError):  # A reloaded dataset without a length keeps the last weight.
+            self._current = self._counter.count(loader, dataset)
 
     def __call__(self) -> int:
-        return self.current
+        return self._current
 
 
 class BaseTrainerSwarmCallback:
@@ -103,10 +111,12 @@ class BaseTrainerSwarmCallback:
         self._manifest, self._share = manifest, share
         self._metric = metric
         self._method = require_general_method(method, type(self).__name__)
-        self._default_weight: _DatasetLength | None = None
+        self._default_weight: _RowsInUse | None = None
         self._loop: TrainingLoop | None = None
         self._unstarted_loop = UnstartedLoop()
         self._replicas: DataParallelReplicaGroup | None = None
+        self._final_personal: tuple[TorchModel, dict[str, torch.Tensor]] | None = None
+        """The model and its personal layers, if the swarm had stopped before this run began."""
         """The replica group, if several processes train the model together."""
 
     @property
@@ -121,6 +131,7 @@ class BaseTrainerSwarmCallback:
         self,
         model: torch.nn.Module,
         optimizers: Sequence[torch.optim.Optimizer],
+        loader: Any,
         dataset: Any,
         measure: Callable[[], Mapping[str, Any] | None],
         shutdown_requested: Callable[[], bool] = lambda: False,
@@ -130,7 +141,8 @@ class BaseTrainerSwarmCallback:
         Args:
             model: The module that the trainer trains.
             optimizers: The optimizers that train it.
-            dataset: The training data, whose length is this member's default weight.
+            loader: The loader of the training data, whose rows are this member's default weight.
+            dataset: The training data.
             measure: A function that runs the trainer's evaluation and returns metrics by name, or `None`.
             shutdown_requested: A function that returns whether the trainer has caught a termination signal.
         """
@@ -141,16 +153,11 @@ class BaseTrainerSwarmCallback:
         if (metric := self._metric) is not None:
             options["evaluate"] = lambda: self._metrics_to_report(measure(), metric)
         if options.get("weight") is None:
-            if not isinstance(dataset, Sized):
-                raise ConfigError(
-                    "Cannot determine the number of training samples, because the dataset has no length.",
-                    "Pass the number of samples as `weight`.",
-                )
-            options["weight"] = self._default_weight = _DatasetLength(len(dataset))
+            options["weight"] = self._default_weight = _RowsInUse(loader, dataset)
         replica = TorchModel(
             model, self._share, method=str(self._method), names=select_declared_classes(options), dataset=dataset
         )
-        replica.by_method.attach(optimizers)
+        replica.by_method.attach([*map(unwrap_optimizer, optimizers)])
         loop_model: LoopModel = replica
         self._replicas = None
         if world_size() > 1:
@@ -171,15 +178,19 @@ class BaseTrainerSwarmCallback:
             return self._loop.__enter__().stopped
 
         stopped = self._run_on_rank_zero(enter)
+        self._final_personal = None
+        if stopped:  # A trainer may take a step all the same, and no merged model would undo that for these tensors.
+            own = replica.gather_personal_weights()
+            self._final_personal = replica, {name: tensor.to("cpu", copy=True) for name, tensor in own.items()}
         _active_callback_thread_local.open = self
         return stopped
 
-    def _after_optimizer_step(self, dataset: Any) -> bool:
+    def _after_optimizer_step(self, loader: Any, dataset: Any) -> bool:
         """Count an optimizer step on `dataset`, merge the weights with the swarm after every `sync_interval` steps, and
         return whether the swarm has stopped.
         """
-        if self._default_weight is not None and isinstance(dataset, Sized):
-            self._default_weight.current = len(dataset)
+        if self._default_weight is not None:
+            self._default_weight.update(loader, dataset)
 
         def merge() -> bool:
             try:
@@ -219,6 +230,9 @@ class BaseTrainerSwarmCallback:
         if getattr(_active_callback_thread_local, "open", None) is self:
             _active_callback_thread_local.open = None
             self._run_on_rank_zero(leave)
+            if self._final_personal is not None:
+                replica, weights = self._final_personal
+                replica.set_personal_weights(weights)
 
     def _load_final_model(self, *, best: bool = False) -> None:
         """Load the swarm's final model on all ranks, after the trainer and its other callbacks have written weights."""

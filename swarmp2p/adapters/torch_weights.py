@@ -1,6 +1,5 @@
 """Access to the tensors of a `torch.nn.Module` that are shared with the swarm, under names that all members use."""
 
-import hashlib
 import json
 import logging
 import re
@@ -14,14 +13,16 @@ from typing import Any, cast
 import torch
 from torch.nn.modules.loss import _Loss
 
-from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, FrozenTensorCheck, TensorFingerprint
+from swarmp2p.adapters.frozen_tensors import FrozenTensorCheck
 from swarmp2p.adapters.tensor_selection import (
     NormalizationRunningStatistics,
     SharedTensorSelector,
     is_excluded_by_name,
     select_shared_tensor_names,
+    with_or_without_prefix,
 )
 from swarmp2p.adapters.torch_auto_method import TorchAutoMethod
+from swarmp2p.adapters.torch_base_checkpoint import find_unsupplied_tensors
 from swarmp2p.adapters.torch_constants import describe_constants, quantized_state
 from swarmp2p.adapters.torch_distributed import (
     MULTI_GPU_GUIDE,
@@ -33,32 +34,44 @@ from swarmp2p.adapters.torch_distributed import (
     wait_for_all_ranks,
 )
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
+from swarmp2p.adapters.torch_frozen import describe_frozen_base, fingerprint_tensors
 from swarmp2p.adapters.torch_labels import find_dataset_classes, find_output_weight
 from swarmp2p.adapters.torch_modes import preserving_modes
 from swarmp2p.adapters.torch_names import (
     CHECKPOINT_WRAPPER_NAME_PREFIX,  # noqa: F401 - released here
-    TORCH_COMPILE_NAME_PREFIX,
+    TORCH_COMPILE_NAME_PREFIX,  # noqa: F401 - released here
     tensors_by_shared_name,
     to_shared_name,
 )
-from swarmp2p.adapters.torch_non_iid_methods import TRAINING_METHOD_CLASSES, FedAvg, unshared_tensor_name_prefixes
+from swarmp2p.adapters.torch_non_iid_methods import (
+    PERSONAL_MODEL_PREFIX,
+    TRAINING_METHOD_CLASSES,
+    FedAvg,
+    unshared_tensor_name_prefixes,
+)
 from swarmp2p.adapters.torch_optimizers import reset_optimizers
+from swarmp2p.adapters.torch_personal import PersonalTensors
 from swarmp2p.adapters.torch_pretrained import (
     describe_pretrained_model,
     find_pretrained_model,
+    warn_if_additions_are_large,
     warn_if_frozen_base_is_shared,
 )
 from swarmp2p.adapters.torch_spectral_norm import SpectralNormEstimates
+from swarmp2p.adapters.torch_steps import OptimizerStepObserver
+from swarmp2p.adapters.torch_wrappers import has_opacus_wrapper
+from swarmp2p.adapters.torch_wrappers import unwrap_module as unwrap_module
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.dataset_labels import describe_labels
+from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import parse_training_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
+from swarmp2p.ml.merge.wrapped_names import OPACUS_NAME_PREFIX, WRAPPED_METADATA_KEY, has_wrapped_names, to_wrapped_name
 from swarmp2p.ml.tied_tensors import LOCAL_TENSORS_METADATA_KEY, TIED_TENSORS_METADATA_KEY, write_initial_model
 
 _log = logging.getLogger(__name__)
 
 SAMPLED_VALUES_PER_PARAMETER = 256
-CHECKSUM_DTYPE_BY_ITEM_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 CLASS_WEIGHTS_NAME = re.compile(r"(class|pos|loss)_?weights?$")
 
 
@@ -124,9 +137,19 @@ class TorchModel:
         }
         parameters = inner.named_parameters(remove_duplicate=False)
         trainable = {to_shared_name(name) for name, parameter in parameters if parameter.requires_grad}
-        selected = set(select_shared_tensor_names(tensors, trainable, share))
+        self._accepts_wrapped_names = has_opacus_wrapper(module)
+        self._uses_wrapped_names = False
+        selector = with_or_without_prefix(share, OPACUS_NAME_PREFIX, tensors) if self._accepts_wrapped_names else share
+        selected = set(select_shared_tensor_names(tensors, trainable, selector))
         self._statistics = NormalizationRunningStatistics(_normalization_buffer_names(inner) & tensors.keys(), share)
         selected |= self._statistics.names
+        self._unsupplied = find_unsupplied_tensors(inner, selected) & tensors.keys()
+        """The frozen tensors that `share` leaves out, although the base checkpoint cannot supply them."""
+        self._additions = self._unsupplied if share == "trainable" else frozenset()
+        """Those of them that are shared all the same. They are optional, because earlier releases left them out."""
+        self._has_warned_of_missing_additions = False
+        warn_if_additions_are_large(inner, self._additions)
+        selected |= self._additions
         self._selected_names = {shared_name: name for shared_name, name in tensors.items() if shared_name in selected}
         """The module's name for each tensor that `share` selects, keyed by its name among the weights."""
         self._omits_aliases = share is None or share == "trainable"  # Patterns and functions are taken literally.
@@ -140,6 +163,7 @@ class TorchModel:
         """The tensors that seem to hold this site's settings, until a model has been loaded."""
         self._declared_names = dict(names or {})
         self._dataset_classes = find_dataset_classes(dataset)
+        self._steps = OptimizerStepObserver()
         self._set_method(method)
         if share is None:
             warn_if_frozen_base_is_shared(inner)
@@ -169,7 +193,7 @@ class TorchModel:
         """The first shared name of each tied parameter, by its further names. A swarm's model may omit those."""
         self._trained_names = [names[shared_name] for shared_name in shared]
         self.by_method: FedAvg = (
-            TorchAutoMethod(self._module, names, is_private=self._keeps_buffers)
+            TorchAutoMethod(self._module, names.keys() - self._additions, is_private=self._keeps_buffers)
             if method.name == "auto"
             else TRAINING_METHOD_CLASSES[method.name](method, self._module, shared)
         )
@@ -180,11 +204,14 @@ class TorchModel:
         self._received_buffers: dict[str, torch.Tensor] = {}
         """The buffers that are submitted as they were when the swarm's model was loaded."""
         self._frozen_check = self._create_frozen_check(local_prefixes)
+        own_settings = _loss_buffer_names(self._module) | {
+            *filter(CLASS_WEIGHTS_NAME.search, dict(self._module.named_buffers()))
+        }
+        self._personal = PersonalTensors(self._module, {*names, *map(to_shared_name, own_settings)})
         self._description = self._discover_description(local_prefixes)
 
     def _discover_description(self, personal_prefixes: tuple[str, ...]) -> WeightsWithMetadata:
-        base = self._compute_base_digest()
-        discovered: dict[str, Any] = {"base": base}
+        discovered: dict[str, Any] = {}
         output = find_output_weight(self._module)
         output_names = {name for name, tensor in tensors_by_shared_name(self._module).items() if tensor is output}
         has_personal_head = output is not None and output.requires_grad and output_names.isdisjoint(self._shared_names)
@@ -192,8 +219,12 @@ class TorchModel:
             discovered["classes"] = get_class_labels(self._module)
             discovered["labels"] = [] if output is None else describe_labels(self._dataset_classes, len(output))
         description = WeightsWithMetadata({}, **discovered | self._declared_names)
-        description.metadata |= describe_constants(self._find_constants(personal_prefixes, includes_base=base is None))
-        description.metadata |= describe_pretrained_model(self._module, self._shared_names)
+        base = describe_frozen_base(self._module, self._shared_names, self._additions)
+        description.metadata |= base
+        description.metadata |= describe_constants(self._find_constants(personal_prefixes, includes_base=not base))
+        description.metadata |= describe_pretrained_model(self._module, self._shared_names, self._unsupplied)
+        if self._accepts_wrapped_names:
+            description.metadata[WRAPPED_METADATA_KEY] = "opacus"
         return description
 
     def _find_constants(self, personal_prefixes: tuple[str, ...], *, includes_base: bool) -> dict[str, Any]:
@@ -243,28 +274,10 @@ class TorchModel:
             if not (tensor.requires_grad or id(tensor) in exempt or name.startswith(personal_prefixes))
         }
         parameters = {name for name in unshared if isinstance(tensors[name], torch.nn.Parameter)}
-        fingerprint = partial(_fingerprint_tensors, self._module)
+        fingerprint = partial(fingerprint_tensors, self._module)
         if self._shares_trainable:
             return FrozenTensorCheck(fingerprint, required=parameters, expected=unshared)
         return FrozenTensorCheck(fingerprint, expected=parameters)
-
-    def _compute_base_digest(self) -> str | None:
-        """Return a digest of the frozen parameters that are not shared, such as the base model under LoRA adapters.
-
-        Only the signs of each parameter's first values are hashed, so all precisions give the same digest. The result
-        is `None` if there are no such parameters, or some are quantized or on the meta device.
-        """
-        digest, has_frozen = hashlib.sha256(), False
-        for name, parameter in self._module.named_parameters():
-            # PEFT keeps an unused copy of a layer from before training.
-            if not (
-                parameter.requires_grad or to_shared_name(name) in self._shared_names or ".original_module." in name
-            ):
-                if parameter.is_meta or not parameter.is_floating_point():
-                    return None
-                digest.update(gather_tensor(parameter).reshape(-1)[:256].float().signbit().cpu().numpy().tobytes())
-                has_frozen = True
-        return digest.hexdigest() if has_frozen else None
 
     def get_weights(self) -> dict[str, torch.Tensor]:
         """Return CPU copies of the shared tensors, by name."""
@@ -291,11 +304,15 @@ class TorchModel:
 
     def describe_weights(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Return copies of the shared `tensors` as an update, with metadata and the training method's own tensors."""
-        optional = {*self._statistics.names, *self._aliases, *self._loss_buffers}.intersection(tensors)
-        weights = WeightsWithMetadata(
-            tensors | self._received_buffers | self.by_method.get_extra_tensors(),
-            optional=optional | self.by_method.optional_names,
+        optional = {*self._statistics.names, *self._aliases, *self._loss_buffers, *self._additions}.intersection(
+            tensors
         )
+        optional |= self.by_method.optional_names
+        tensors = tensors | self._received_buffers | self.by_method.get_extra_tensors()
+        if self._uses_wrapped_names:
+            tensors = {to_wrapped_name(name): tensor for name, tensor in tensors.items()}
+            optional = {*map(to_wrapped_name, optional)}
+        weights = WeightsWithMetadata(tensors, optional=optional)
         weights.metadata |= self._description.metadata
         if self._aliases and self._omits_aliases:
             weights.metadata[TIED_TENSORS_METADATA_KEY] = json.dumps(self._aliases, sort_keys=True)
@@ -341,8 +358,11 @@ class TorchModel:
         """
         require_supported_parallelism(self._module, allow_sharded=True)  # DeepSpeed may have wrapped it since.
         self._description.require_same_meaning(weights)
+        self._uses_wrapped_names = self._accepts_wrapped_names and has_wrapped_names(weights)
+        weights = self._without_wrapped_names(weights)
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
         required = self._shared_names.keys() - self._statistics.names - self._aliases.keys() - self._loss_buffers
+        required -= self._additions
         expected = names.keys() | required | self.by_method.extra_names
         if mismatched := sorted((weights.keys() ^ expected) - self.by_method.optional_names):
             raise SchemaMismatch(
@@ -352,18 +372,74 @@ class TorchModel:
                 "Use the same model, `share` and `method` at every site.",
             )
         self._statistics.warn_if_missing((self._shared_names.keys() - names.keys()) & self._statistics.names)
+        self._warn_if_additions_are_missing(weights)
         self._warn_if_settings_are_replaced(weights)
         loaded = self.shard_tensors((shared_name, weights[shared_name]) for shared_name in names)
         self._load_state({names[shared_name]: value for shared_name, value in loaded.items()})
         vectors = self._spectral_norms.refresh(names)
         torch.clear_autocast_cache()  # Inside an autocast block, it holds casts of the previous weights.
         self._frozen_check.start()
+        self._personal.start()
         self.by_method.on_weights_loaded(weights)
         self._received_buffers = {
-            name: torch.as_tensor(weights[name]).clone() for name in self._frozen_buffer_names & names.keys()
+            name: torch.as_tensor(weights[name], device="cpu").clone()
+            for name in self._frozen_buffer_names & names.keys()
         }
         # The members' own vectors may point in opposite directions, so their average could make a saved model explode.
         self._received_buffers |= {name: vector.cpu() for name, vector in vectors.items() if name in names}
+
+    def _without_wrapped_names(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
+        if not (self._accepts_wrapped_names and has_wrapped_names(weights)):
+            return weights
+        return {name.removeprefix(OPACUS_NAME_PREFIX): value for name, value in weights.items()}
+
+    def _warn_if_additions_are_missing(self, weights: Mapping[str, Any]) -> None:
+        missing = self._additions - weights.keys() - self._aliases.keys()
+        if missing and not self._has_warned_of_missing_additions:
+            self._has_warned_of_missing_additions = True
+            _log.warning(
+                "Neither the base checkpoint nor the swarm's model has the frozen tensor %s, so an export will not "
+                "reproduce the trained model. Save this site's whole model after the training, or create a new swarm.",
+                min(missing),
+            )
+
+    def may_have_personal_weights(self) -> bool:
+        """Return whether training can change any tensor that is not shared."""
+        return bool(self._personal.list_candidates() or self.by_method.get_personal_model())
+
+    def gather_personal_weights(self) -> dict[str, torch.Tensor]:
+        """Return the unshared tensors that training has changed, and those of Ditto's personal model."""
+        personal_model = {
+            PERSONAL_MODEL_PREFIX + name: tensor for name, tensor in self.by_method.get_personal_model().items()
+        }
+        return self._personal.gather() | personal_model
+
+    def set_personal_weights(self, weights: Mapping[str, torch.Tensor]) -> None:
+        """Restore the result of `gather_personal_weights`, or raise `SchemaMismatch` if it does not fit."""
+        own = {name: value for name, value in weights.items() if not name.startswith(PERSONAL_MODEL_PREFIX)}
+        self._personal.restore(own)
+        self.by_method.set_personal_model(
+            {name.removeprefix(PERSONAL_MODEL_PREFIX): value for name, value in weights.items() if name not in own}
+        )
+
+    def save_personal_weights(self, path: Path) -> bool:
+        """Write the trained tensors that are not shared, and return whether there are any. A peer calls this."""
+        if weights := self.gather_personal_weights():
+            write_weights(weights, path)
+        return bool(weights)
+
+    def load_personal_weights(self, path: Path) -> None:
+        """Restore the trained tensors that are not shared. A restarted peer calls this."""
+        self.set_personal_weights(read_weights(path, "torch"))
+
+    def after_batch(self) -> None:
+        """Count a batch, in the thread that has trained it."""
+        self._steps.after_batch()
+
+    @property
+    def batches_per_step(self) -> int | None:
+        """The number of batches over which the training accumulates gradients, or `None` until that has been observed."""
+        return self._steps.batches_per_step
 
     def reset_training_state(self) -> None:
         """Reset the module's optimizers and the training method. A peer calls this after a rollback."""
@@ -386,7 +462,10 @@ class TorchModel:
     def _warn_if_settings_are_replaced(self, weights: Mapping[str, Any]) -> None:
         for name in sorted(self._unchecked_settings & weights.keys()):
             own = self._module.state_dict()[self._shared_names[name]]
-            if not (is_sharded_tensor(own) or torch.equal(own, torch.as_tensor(weights[name]).to(own))):
+            if not (
+                is_sharded_tensor(own)
+                or torch.equal(own, torch.as_tensor(weights[name], dtype=own.dtype, device=own.device))
+            ):
                 _log.warning(
                     "The swarm's model contains the buffer %s, so it replaces this site's values, such as class "
                     'weights. To keep them, compute the loss outside the model, or create a swarm with share="!%s".',
@@ -407,7 +486,7 @@ class TorchModel:
         """Return the names of the shared tensors that no optimizer trains: buffers such as running statistics, and
         extras such as SCAFFOLD's control variates.
         """
-        return self._shared_buffer_names() | self.by_method.extra_names
+        return self._shared_buffer_names() | self.by_method.extra_names | self._additions
 
     def _shared_buffer_names(self) -> set[str]:
         buffers = {to_shared_name(name) for name, _ in self._module.named_buffers(remove_duplicate=False)}
@@ -422,6 +501,7 @@ class TorchModel:
         Returns:
             A state dict with `weights`, and with the module's own values for all other entries.
         """
+        weights = self._without_wrapped_names(weights)
         model_weights = {name: value for name, value in weights.items() if name not in self.by_method.extra_names}
         model_weights = {
             alias: weights[name] for alias, name in self._aliases.items() if name in weights
@@ -491,16 +571,6 @@ def get_class_labels(module: torch.nn.Module) -> list[str] | None:
     return None if all(name == f"LABEL_{index}" for index, name in enumerate(names)) else names
 
 
-def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
-    """Return the module inside any `torch.compile`, `DataParallel` and `DistributedDataParallel` wrappers."""
-    while True:
-        parallel = isinstance(module, torch.nn.DataParallel | torch.nn.parallel.DistributedDataParallel)
-        inner = getattr(module, "module" if parallel else TORCH_COMPILE_NAME_PREFIX[:-1], None)
-        if not isinstance(inner, torch.nn.Module):
-            return module
-        module = inner
-
-
 def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]) -> dict[str, str]:
     """Return each shared name of a parameter that already has an earlier shared name, together with that earlier name."""
     first_names: dict[int, str] = {}
@@ -510,25 +580,6 @@ def _find_tied_parameters(module: torch.nn.Module, shared_names: Collection[str]
         if (shared_name := to_shared_name(name)) in shared_names
     }
     return {alias: name for alias, name in names.items() if alias != name}
-
-
-def _fingerprint_tensors(module: torch.nn.Module, names: Collection[str]) -> dict[str, TensorFingerprint]:
-    trainable = {name for name, tensor in tensors_by_shared_name(module).items() if tensor.requires_grad}
-    fingerprints = {}
-    for key, value in module.state_dict().items():
-        if (name := to_shared_name(key)) not in names:
-            continue
-        tensor = value.to_local() if is_sharded_tensor(value) else value
-        is_plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided and not tensor.is_meta
-        if is_plain and tensor.is_floating_point() and tensor.numel():
-            values = tensor.contiguous().view(-1)
-            bits = values.view(CHECKSUM_DTYPE_BY_ITEM_SIZE[values.element_size()])
-            sample = values[:: len(values) // FINGERPRINT_SAMPLE_SIZE | 1].to("cpu", torch.float32, copy=True)
-            checksum = int(bits.sum(dtype=bits.dtype))  # A wider dtype would need a copy of the tensor.
-            fingerprints[name] = TensorFingerprint(
-                checksum, sample.numpy(), torch.finfo(tensor.dtype).eps, name in trainable
-            )
-    return fingerprints
 
 
 def _loss_buffer_names(module: torch.nn.Module) -> set[str]:

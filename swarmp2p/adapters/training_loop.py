@@ -90,6 +90,8 @@ class TrainingThreadProxyLearner:
         self._evaluate = evaluate
         self.trained_tensors = LearnerCapabilities(model).trained_tensors
         self.trains_plain_network = LearnerCapabilities(model).trains_plain_network
+        self.save_personal_weights = self._forward(LearnerCapabilities(model).save_personal_weights)
+        self.load_personal_weights = self._forward(LearnerCapabilities(model).load_personal_weights)
         self._requests: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._pending_interval: Future[PartialTrainingResult | None] | None = None
         self._error: BaseException | None = None
@@ -242,6 +244,20 @@ class TrainingThreadProxyLearner:
         if self._closed:
             self.close()
         return future.result()
+
+    def _forward(self, method: Callable[[Path], ResultT] | None) -> Callable[[Path], ResultT] | None:
+        """Make an optional method of the model run in the training thread."""
+        return None if method is None else lambda path: self._call_in_training_thread(lambda: method(path))
+
+    def after_batch(self) -> None:
+        """Let the model observe a batch of the user's loop. Call this in the training thread."""
+        if (observe := getattr(self._model, "after_batch", None)) is not None:
+            observe()
+
+    @property
+    def batches_per_step(self) -> int | None:
+        """The number of batches over which the user's loop accumulates gradients, if the model has observed that."""
+        return LearnerCapabilities(self._model).batches_per_step
 
     def use_training_plan(self, plan: TrainingPlan) -> None:
         """Pass the plan on to a model that takes one, in the training thread."""
@@ -685,7 +701,9 @@ class TrainingLoop:
         if learner.ended:
             self._count_batch_after_stop()
             return False
-        self._interval_batches, self._has_trained = self._interval_batches + 1, True
+        learner.after_batch()
+        self._interval_batches += 1
+        self._has_trained = True
         if learner.is_training and self._interval_batches < learner.interval:
             return False
         waited_already = not learner.is_training

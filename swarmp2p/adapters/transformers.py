@@ -116,7 +116,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         self._kept_layers = normalization_layers_kept_in_evaluation_mode(at["model"])
         optimizers = [at["optimizer"]] if "optimizer" in at else []
         control.should_training_stop = self._join_swarm(
-            at["model"], optimizers, self._trainer.train_dataset, self._run_evaluation
+            at["model"], optimizers, at.get("train_dataloader"), self._trainer.train_dataset, self._run_evaluation
         )
         return control
 
@@ -126,7 +126,8 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
     ) -> TrainerControl:
         """Count an optimizer step, merge if the sync interval is complete, and stop training when the swarm stops."""
         self._warn_if_modes_were_overridden()
-        if self._after_optimizer_step(self._trainer.train_dataset) and not control.should_training_stop:
+        has_stopped = self._after_optimizer_step(at.get("train_dataloader"), self._trainer.train_dataset)
+        if has_stopped and not control.should_training_stop:
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == IntervalStrategy.STEPS
             control.should_save |= args.save_strategy == SaveStrategy.STEPS

@@ -3,7 +3,7 @@
 import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -78,10 +78,11 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     if out_dir is None:
         _refuse_to_overwrite_swarm_files(f"--out {out}", out, home, manifest.parent)
         model = export_model(home, terms, kind, validate_model_output_path(out))
+        model_warnings = read_model_warnings(expand_user(out))
     else:
         out = expand_user(out_dir)
         _refuse_to_overwrite_swarm_files(f"--out-dir {out}", out / "config.json", home, manifest.parent)
-        model = _export_directory(home, terms, kind, out)
+        model, model_warnings = _export_directory(home, terms, kind, out)
     terms = model.terms
     names = read_roster_names(home, terms) if terms else {}
     with suppress(ConfigError, OSError):  # The model is already written, and the names are only for display.
@@ -90,7 +91,6 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     if terms is not None:
         roles = KnownRoles.read(home, terms.contract)
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
-    model_warnings = [] if out_dir else read_model_warnings(expand_user(out))
     model_warnings = [*model_warnings, *filter(None, [model.warning])]
     body = {
         "file": str(out),
@@ -143,15 +143,33 @@ def _load_terms(manifest: Path, home: Path) -> "Manifest | None":
     return load_manifest(options.require_manifest(manifest))
 
 
-def _export_directory(home: Path, terms: "Manifest | None", kind: "ModelKind", directory: Path) -> "ExportedModel":
+def _export_directory(
+    home: Path, terms: "Manifest | None", kind: "ModelKind", directory: Path
+) -> tuple["ExportedModel", list[str]]:
+    """Write the directory, and return the model and any warnings about it."""
     from swarmp2p.ml.pretrained_directory import MODEL_FILE, write_pretrained_directory
     from swarmp2p.reporting.model_export import export_model
 
     writable = require_safe_output_path(directory / MODEL_FILE if os.path.isdir(directory) else directory).parent
     with tempfile.TemporaryDirectory(prefix=".swarmp2p-export-", dir=writable) as scratch:
         model = export_model(home, terms, kind, Path(scratch) / MODEL_FILE)
-        write_pretrained_directory(Path(scratch) / MODEL_FILE, directory)
-    return model
+        with _without_hub():
+            warning = write_pretrained_directory(Path(scratch) / MODEL_FILE, directory)
+    return model, [warning] if warning else []
+
+
+@contextmanager
+def _without_hub() -> Iterator[None]:
+    """Keep Transformers offline when it is imported, because another site's configuration may name a backbone on the Hub."""
+    earlier = os.environ.get("HF_HUB_OFFLINE")
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    try:
+        yield
+    finally:
+        if earlier is None:
+            del os.environ["HF_HUB_OFFLINE"]
+        else:
+            os.environ["HF_HUB_OFFLINE"] = earlier
 
 
 def _refuse_to_overwrite_swarm_files(option: str, out: Path, home: Path, folder: Path) -> None:

@@ -26,7 +26,7 @@ _OTHER_NAMES = (
     "accepted.json", "device.json", "invitation.json", "manifest.json", "metrics.json", "node.json", "orders.json",
     "privacy_share.json", "reviews.json", "seats.json", "study_run.json", "table_codes.json", "codec_advice.json",
     "bytecode", "content", "evidence", "models", "output", "packages", "papers", "pretrained", "programs", "record",
-    "addresses.json", "scans", "swarms", "scratch", "sites", "studies", "role.json", "line.json",
+    "addresses.json", "scans", "swarms", "scratch", "sites", "studies", "role.json", "line.json", "personal",
 )  # fmt: skip
 """The other entries of a home. A directory with any entry that neither list has counts as the user's."""
 _HEADER = "# Written by swarmp2p, to keep secrets out of Git.\n"

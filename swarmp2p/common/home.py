@@ -1,7 +1,7 @@
 """A peer's home directory, which only one process may use at a time.
 
 It holds `key`, `lock`, `journal.sqlite`, `sent.sqlite`, `content/`, `papers/`, `evidence/`, `sites/`, `record/`,
-`models/`, `receipts.sqlite`, `residual.safetensors`, `status.json`, `status.asked` and `answered.sqlite`.
+`models/`, `personal/`, `receipts.sqlite`, `residual.safetensors`, `status.json`, `status.asked` and `answered.sqlite`.
 docs/reference/files-and-environment.md describes them.
 """
 
@@ -26,6 +26,8 @@ _log = logging.getLogger(__name__)
 CONTENT_STORE_FOLDER = "content"
 SAVED_MODELS_FOLDER = "models"
 """The directory with the latest and the best merged model, which can be read without a peer."""
+PERSONAL_WEIGHTS_FOLDER = "personal"
+"""The directory with the tensors that the member trains, but does not share."""
 EQUIVOCATION_EVIDENCE_FOLDER = "evidence"
 """The directory for proofs of contradictory signatures, with one file per member and round."""
 INVITATIONS_AND_BALLOTS_FOLDER = "papers"

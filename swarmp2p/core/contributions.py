@@ -14,7 +14,7 @@ from swarmp2p.core.pickles import accepts_older_pickles
 from swarmp2p.core.types import Address
 
 TrainingRole: TypeAlias = Literal[
-    "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent"
+    "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent", "few_steps"
 ]
 
 UNWEIGHTED_RULES = frozenset({"coordinate_median", "trimmed_mean", "krum", "multi_krum"})
@@ -32,6 +32,7 @@ _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "observes": "only observes or evaluates",
     "left": "no longer a member",
     "absent": "never joined",
+    "few_steps": "too few optimizer steps since round {}",
 }
 
 
@@ -76,7 +77,7 @@ class Contribution:
     data_share: float | None
     """Its fraction of the members' largest declared weights, or None if it has never submitted an update."""
     role: TrainingRole
-    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left" and "absent"."""
+    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent" and "few_steps"."""
     since_round: int | None
     """The contract's number for the first round in that role, if the member does not train and the round is known."""
     is_mostly_missing: bool
@@ -152,7 +153,7 @@ def list_contributions(
         role, since = _find_role(member, notices.get(owner), tally.head_round, may_withhold=may_withhold)
         missed = member.possible_merges - member.merges
         shares = member.equal_shares if ignores_weights(rule) else member.weighted_shares
-        is_expected = role == "trains" and not is_paced
+        is_expected = role in ("trains", "few_steps") and not is_paced
         contributions.append(
             Contribution(
                 name=name_by_owner[text],
@@ -290,8 +291,13 @@ def describe_shortfall(contribution: Contribution) -> str:
             f"{name} is mostly missing: only {contribution.merges} of {contribution.possible_merges} merges included "
             "it. The model may perform worse on its data."
         )
+    since = contribution.since_training_round or contribution.since_round
+    if contribution.role == "few_steps":
+        return (
+            f"{name} accumulates gradients, and has taken far fewer optimizer steps than another site since round {since}. "
+            "The model may perform worse on its data."
+        )
     if contribution.role == "unchanged":
-        since = contribution.since_training_round or contribution.since_round
         return (
             f"The training at {name} has changed nothing since round {since}. The model may perform worse on its data."
         )

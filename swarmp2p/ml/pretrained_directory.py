@@ -1,16 +1,20 @@
 """The conversion of an exported model to a directory that `from_pretrained` of Transformers or PEFT loads.
 
-It needs neither library, because the founder's adapter has stored the configurations in the initial model's header.
+The founder's adapter has stored the configurations in the initial model's header. Transformers writes a whole model of one
+of its own classes. The tensors are only renamed here where no library can build the model: for an adapter, whose base may be
+any module, for a user's own class, and on a machine without Transformers.
 """
 
 import json
 import re
+import tempfile
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any, get_origin
 
-from swarmp2p.common.files import write_atomically
+from swarmp2p.common.extras import install_command
+from swarmp2p.common.files import move_file
 from swarmp2p.core.errors import ConfigError, MalformedModel
 from swarmp2p.core.tensor_schema import canonical_model_file_schema
 from swarmp2p.core.untrusted_json import nesting_depth
@@ -23,6 +27,12 @@ from swarmp2p.ml.merge.weights_description import (
     PRETRAINED_METADATA_KEY,
     parse_json_object,
 )
+from swarmp2p.ml.pretrained_saving import (
+    MANUAL_EXPORT_HINT,
+    find_model_class,
+    import_transformers,
+    save_with_transformers,
+)
 from swarmp2p.ml.tied_tensors import TIED_TENSORS_METADATA_KEY, copy_renamed_tensors
 
 LAYOUT_VERSION = 1
@@ -33,12 +43,13 @@ MODEL_FILE = "model.safetensors"
 ADAPTER_FILE = "adapter_model.safetensors"
 _CODE_SETTING_NAME = re.compile(
     r"auto_map(ping)?|custom_pipelines|megatron_(core|config)|trust_remote_code"
-    r"|_?(attn|experts)_implementation\w*"
+    r"|_?(attn|experts)_implementation\w*|transformers_weights|configuration_files"
 )
-"""The settings with which another site's configuration could make a loader import or download code."""
-_MANUAL_EXPORT_HINT = (
-    "Export a file instead. Build the model as in training, load the file with load_state_dict(…, strict=False), and "
-    "call the model's save_pretrained()."
+"""The settings with which another site's configuration could make a loader import or download code, or read other files."""
+_UNCONVERTED_WARNING = (
+    "Transformers is not installed, so the tensors keep the names that they had in memory. Other releases of Transformers "
+    f"than the one that trained the model may load random layers instead. Run `{install_command('transformers')}`, and "
+    "export again."
 )
 
 
@@ -49,10 +60,11 @@ class PretrainedLayout:
     Attributes:
         prefix: The start of its tensors' names, such as "model." inside a Lightning module.
         is_peft_model: Whether a `PeftModel` wraps it. Adapters can also be injected without one.
-        unshared: A tensor that the directory would need but the swarm does not share, if there is any.
+        unshared: The first tensors that the directory would need but the swarm does not share, if there are any.
         config: The Transformers configuration, which for adapters is that of their base.
         generation: The settings for generating text.
         adapters: The PEFT configurations by adapter name.
+        transformers: The founder's release of Transformers. Release 0.5.0 did not record it.
     """
 
     prefix: str
@@ -61,14 +73,18 @@ class PretrainedLayout:
     config: dict[str, Any]
     generation: dict[str, Any]
     adapters: dict[str, dict[str, Any]]
+    transformers: str
 
     def to_json(self) -> str:
         """Return the value for `PRETRAINED_METADATA_KEY`. Keys keep their order, which matters in `alpha_pattern`."""
         return json.dumps({"version": LAYOUT_VERSION, **asdict(self)}, separators=(",", ":"))
 
 
-def write_pretrained_directory(model: Path, directory: Path) -> None:
+def write_pretrained_directory(model: Path, directory: Path) -> str:
     """Write the exported file `model` into `directory`. Other files there, such as a tokenizer's, are kept.
+
+    Returns:
+        A warning if the directory could not be checked, or else "".
 
     Raises:
         ConfigError: If a loader would not get the whole trained model from the directory.
@@ -98,11 +114,28 @@ def write_pretrained_directory(model: Path, directory: Path) -> None:
             raise ConfigError(f"{directory} holds another kind of model, in {other}.", "Choose a new directory.")
     entries = ((name, stored[source].dtype, stored[source].shape) for name, source in names.items())
     target = canonical_model_file_schema(entries, {FRAMEWORK_METADATA_KEY: "pt"})
-    directory.mkdir(exist_ok=True)
-    copy_renamed_tensors(model, directory / (ADAPTER_FILE if layout.adapters else MODEL_FILE), target, names)
-    for name, settings in files.items():
-        if settings:
-            write_atomically(directory / name, f"{json.dumps(_without_code(settings), indent=2)}\n".encode())
+    warning = ""
+    with tempfile.TemporaryDirectory(prefix=".swarmp2p-export-", dir=model.parent) as scratch:
+        written = Path(scratch, "renamed")
+        written.mkdir()
+        copy_renamed_tensors(model, written / (ADAPTER_FILE if layout.adapters else MODEL_FILE), target, names)
+        for name, settings in files.items():
+            if settings:
+                (written / name).write_text(f"{json.dumps(_without_code(settings), indent=2)}\n", encoding="utf-8")
+        if not layout.adapters:
+            transformers = import_transformers()
+            if transformers is None:
+                warning = _UNCONVERTED_WARNING
+            elif model_class := find_model_class(transformers, model_config):
+                saved = Path(scratch, "saved")
+                save_with_transformers(
+                    transformers, model_class, written, written / MODEL_FILE, saved, layout.transformers
+                )
+                written = saved
+        directory.mkdir(exist_ok=True)
+        for file in sorted(written.iterdir()):
+            move_file(file, directory / file.name, directory / f".{file.name}.tmp")
+    return warning
 
 
 def _read_layout(metadata: Mapping[str, str]) -> PretrainedLayout:
@@ -110,9 +143,9 @@ def _read_layout(metadata: Mapping[str, str]) -> PretrainedLayout:
         raise ConfigError(
             "The swarm's initial model has no Transformers or PEFT configuration. It gets one only if all trained "
             "layers are inside such a model, and if a release after 0.4.0 wrote it.",
-            _MANUAL_EXPORT_HINT,
+            MANUAL_EXPORT_HINT,
         )
-    stored = parse_json_object(metadata[PRETRAINED_METADATA_KEY])
+    stored = {"transformers": ""} | parse_json_object(metadata[PRETRAINED_METADATA_KEY])
     types: dict[str, Any] = {field.name: get_origin(field.type) or field.type for field in fields(PretrainedLayout)}
     if (
         stored.get("version") != LAYOUT_VERSION
@@ -121,21 +154,21 @@ def _read_layout(metadata: Mapping[str, str]) -> PretrainedLayout:
         or not all(isinstance(config, dict) for config in stored["adapters"].values())
     ):
         raise MalformedModel(
-            f"The model's {PRETRAINED_METADATA_KEY} is damaged, or comes from a later release.", _MANUAL_EXPORT_HINT
+            f"The model's {PRETRAINED_METADATA_KEY} is damaged, or comes from a later release.", MANUAL_EXPORT_HINT
         )
     return PretrainedLayout(**{name: stored[name] for name in types})
 
 
 def _require_exportable(layout: PretrainedLayout) -> None:
     if len(layout.adapters) > 1:
-        raise ConfigError(f"The model has several adapters: {', '.join(layout.adapters):.200}.", _MANUAL_EXPORT_HINT)
+        raise ConfigError(f"The model has several adapters: {', '.join(layout.adapters):.200}.", MANUAL_EXPORT_HINT)
     for config in layout.adapters.values():
         if (kind := config.get("peft_type")) not in EXPORTABLE_PEFT_TYPES:
-            raise ConfigError(f"Cannot write a directory for adapters of the type {kind!r:.60}.", _MANUAL_EXPORT_HINT)
+            raise ConfigError(f"Cannot write a directory for adapters of the type {kind!r:.60}.", MANUAL_EXPORT_HINT)
     if layout.unshared:
         raise ConfigError(
-            f"The directory would lack the tensor {layout.unshared:.200}, which the swarm does not share.",
-            _MANUAL_EXPORT_HINT,
+            f"The directory would lack tensors that the swarm does not share: {layout.unshared:.600}.",
+            MANUAL_EXPORT_HINT,
         )
 
 

@@ -5,7 +5,6 @@ import logging
 import math
 import platform
 import sys
-import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping
@@ -23,8 +22,8 @@ from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.core.types import Digest
 from swarmp2p.ml.privacy.budget import PrivacyBudget, resolve_privacy_budget
-from swarmp2p.peer.runtime.abandoned_calls import run_abandonable
-from swarmp2p.peer.runtime.torch_thread_state import TorchThreadState, opening_thread_state
+from swarmp2p.peer.runtime.caller_state import CallerState, list_raised_numpy_errors, numpy_error_mode
+from swarmp2p.peer.runtime.lasting_threads import LastingThread
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.training.learner_capabilities import StreamingLearner as StreamingLearner
 from swarmp2p.peer.training.training_state import TrainingState
@@ -63,9 +62,9 @@ class PartialTrainingResult:
 class Learner(Protocol):
     """The interface that a user implements to train a model in a swarm.
 
-    The four methods are ordinary blocking methods. They are called one at a time in a worker thread, never in the trio
-    thread. Successive calls may run in different threads. Each call has the CUDA device and the `torch.autocast` state
-    with which the peer was opened.
+    The four methods are ordinary blocking methods. They are called one at a time, always in the same worker thread. That
+    thread has the context variables of the code that opened the peer, and its default device, CUDA device and
+    `torch.autocast` state.
 
     Weights are either a mapping from tensor name to NumPy array or PyTorch tensor, or the `Path` of a safetensors file.
     Their names, shapes and dtypes must match the genesis. They are copied before the caller of `get_weights` continues.
@@ -257,7 +256,7 @@ def is_subprocess_learner(learner: object) -> bool:
 
 
 class LearnerThread:
-    """A wrapper that calls a learner in a worker thread, one call at a time, and tracks its training state.
+    """A wrapper that calls a learner in its own thread, one call at a time, and tracks its training state.
 
     If a task is cancelled during a call, the call is abandoned: the thread completes it, its result is dropped, and the
     next call waits for it. A long interval therefore never delays the program's exit, and the learner is never entered
@@ -268,9 +267,10 @@ class LearnerThread:
         self._learner: Any = learner
         self._clock = clock
         self.capabilities = LearnerCapabilities(learner)
-        self._mutex = threading.Lock()
         self._limiter = trio.CapacityLimiter(2)
-        self._torch_state = opening_thread_state.get() or TorchThreadState.capture()
+        self._caller = CallerState.capture()
+        self._raised_errors: list[str] = []
+        """The kinds of floating-point errors for which the caller has asked NumPy to raise exceptions."""
         self.weights_form: ArrayFramework | Path | None = None
         """The kind of array or the file that `get_weights` last returned. `set_weights` receives the same form."""
         self.state = TrainingState()
@@ -352,7 +352,8 @@ class LearnerThread:
             started_at = self._clock()
             self._current_training = batches, started_at
             try:
-                returned = learner.train(batches)
+                with numpy_error_mode(self._raised_errors, "raise"):
+                    returned = learner.train(batches)
             except ConfigError as error:
                 if not self.capabilities.manages_rounds:
                     raise
@@ -412,8 +413,10 @@ class LearnerThread:
             OSError: If the peer's own part of `method` cannot read or write a file.
         """
 
-        def call_locked() -> LearnerResultT:
-            with self._mutex, self._torch_state.applied():
+        def call_with_callers_state() -> LearnerResultT:
+            # The peer's own arithmetic on weights expects to underflow, so `np.seterr(all="raise")` covers only training.
+            self._raised_errors = list_raised_numpy_errors()
+            with self._caller.torch.applied(), numpy_error_mode(self._raised_errors, "ignore"):
                 self._busy = self.busy_seconds(), self._clock()
                 try:
                     return method(self._learner)
@@ -421,7 +424,9 @@ class LearnerThread:
                     self._busy = self.busy_seconds(), None
 
         try:
-            return await run_abandonable(call_locked, self._limiter)
+            return await self._find_thread().run(
+                partial(self._caller.context.run, call_with_callers_state), self._limiter
+            )
         except SwarmError:
             raise
         except Exception as error:
@@ -429,6 +434,12 @@ class LearnerThread:
                 error.add_note("The peer could not read or write a model file. Check its directory and its disk.")
                 raise
             raise wrap_learner_error(error) from error
+
+    def _find_thread(self) -> LastingThread:
+        try:
+            return LastingThread.of(self._learner)
+        except TypeError:  # A class with slots may allow no weak references.
+            return LastingThread.of(self)
 
     def _is_about_own_weights(self, error: OSError) -> bool:
         """Return whether an error names the file that the learner's `get_weights` has returned."""

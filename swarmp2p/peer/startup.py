@@ -582,7 +582,14 @@ def _plan_training(context: Context) -> TrainingPlan:
     me = view.member(context.store.me)
     place = 0 if me is None else place_among_trainers(view.members, me.index)
     exposure = find_exposure(context.rule.id, context.config.f, context.site.key.secret)
-    return TrainingPlan(place, max(1, view.max_rounds - view.merged_rounds) * context.interval, exposure)
+    # The loaded model may be one merge ahead of the contract.
+    _, merges = context.site.learner.state.loaded_model or (b"", view.merged_rounds)
+    return TrainingPlan(
+        place,
+        batches=max(1, view.max_rounds - view.merged_rounds) * context.interval,
+        exposure=exposure,
+        earlier_batches=(context.experiment.earlier.merges + merges) * context.interval,
+    )
 
 
 async def _check_earlier_spending(layers: OpenedPeerResources, learner: LearnerCapabilities) -> None:

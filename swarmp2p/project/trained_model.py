@@ -29,6 +29,8 @@ from swarmp2p.ml.merge.tensors import read_schema, read_weights, require_weights
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
 from swarmp2p.ml.tabular.scaling import ScaledColumn
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
+from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.project.default_script import is_default_script
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.program_kinds import kind_of
@@ -164,6 +166,7 @@ class TrainedModel:
                 schema, weights = read_schema(self.path), learner.get_weights()
                 with mark_model_error_text_as_untrusted():
                     require_weights_match_schema(schema, weights)
+                PersonalWeightsFile(self._runner.home, self._terms.contract).restore(LearnerCapabilities(learner))
                 learner.set_weights(self.path)
                 predictions = learner.predict(
                     scratch.path / PREDICTION_INPUT_FILE, partial(read_predictions_and_verdicts, rows=rows)

@@ -22,6 +22,8 @@ SWARM_SETTINGS_FILE, MERGED_MODEL_FILE, EXPORTED_MODEL_FILE, PREDICTION_INPUT_FI
     "rows.json",
 )
 """The names of the files in the directory that the script reads."""
+PERSONAL_WEIGHTS_FILE = "personal.safetensors"
+"""The name under which a restarted script finds the tensors that it has trained, but not shared."""
 SCRIPT_OUTPUT_TENSORS_FILE = "given.safetensors"
 """The name of the file to which the script writes its weights, test cases or predictions."""
 MAX_JSON_LINE_BYTES = 1 << 24

@@ -53,6 +53,8 @@ class Hello(NamedTuple):
     shares_statistics: bool | Absent = Absent.KEY
     only_evaluates: bool | Absent = Absent.KEY
     trains_plain_network: bool | Absent = Absent.KEY
+    has_personal_weights: bool | Absent = Absent.KEY
+    """Whether its learner has the methods of `PersonalLearner`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +104,7 @@ class BatchesTrained(NamedTuple):
     trained_tensors: list[str] | None = None
     """The tensors that these batches should have changed, if the learner knows them."""
     only_evaluates: bool = False
+    batches_per_step: int | Absent = Absent.KEY
 
 
 class GetUpdateWeight(NamedTuple):
@@ -141,6 +144,26 @@ class WeightsSent(NamedTuple):
 
 class LoadModel(NamedTuple):
     """A request to load `MERGED_MODEL_FILE`."""
+
+
+class WritePersonalWeights(NamedTuple):
+    """A request to write the personal weights to `SCRIPT_OUTPUT_TENSORS_FILE`. The reply is `PersonalWeightsWritten`."""
+
+
+class PersonalWeightsWritten(NamedTuple):
+    """Whether there are any personal weights, and therefore a file."""
+
+    has_file: bool
+
+
+class LoadPersonalWeights(NamedTuple):
+    """A request to load `PERSONAL_WEIGHTS_FILE`. The reply is `PersonalWeightsLoaded`."""
+
+
+class PersonalWeightsLoaded(NamedTuple):
+    """The reason why the personal weights do not fit the script's model, or "" if they were loaded."""
+
+    mismatch: str
 
 
 class ResetTrainingState(NamedTuple):
@@ -209,6 +232,8 @@ NodeRequest: TypeAlias = (
     | WriteWeights
     | StreamWeights
     | LoadModel
+    | WritePersonalWeights
+    | LoadPersonalWeights
     | ResetTrainingState
     | Evaluate
     | Predict
@@ -217,13 +242,25 @@ NodeRequest: TypeAlias = (
     | NoteUpdate
     | SwarmStopped
 )
-ScriptReply: TypeAlias = Done | BatchesTrained | UpdateWeight | WeightsSent | Evaluation | Predictions | DeviceReport
+ScriptReply: TypeAlias = (
+    Done
+    | BatchesTrained
+    | UpdateWeight
+    | WeightsSent
+    | PersonalWeightsWritten
+    | PersonalWeightsLoaded
+    | Evaluation
+    | Predictions
+    | DeviceReport
+)
 NODE_COMMANDS: Mapping[type, str] = {
     TrainBatches: "train",
     GetUpdateWeight: "weigh",
     WriteWeights: "give",
     StreamWeights: "stream",
     LoadModel: "take",
+    WritePersonalWeights: "write_personal",
+    LoadPersonalWeights: "load_personal",
     ResetTrainingState: "reset",
     Evaluate: "judge",
     Predict: "predict",

@@ -13,14 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
-from swarmp2p.common.files import replace_nonatomic
+from swarmp2p.common.files import fsync_file, link_or_copy, replace_nonatomic
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.errors import LearnerFailed, SwarmError
+from swarmp2p.core.errors import LearnerFailed, SchemaMismatch, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
-from swarmp2p.ml.merge.method_tensors import require_same_method
-from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, read_schema, read_weights
-from swarmp2p.ml.merge.weights_description import compare_model_metadata
+from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, read_schema, read_weights, require_matching_schema
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round
@@ -37,7 +35,13 @@ from swarmp2p.sandbox.host_channel import (
     TrainingScriptIpcChannel,
     replace_with_link_or_copy,
 )
-from swarmp2p.sandbox.ipc import MERGED_MODEL_FILE, PREDICTION_INPUT_FILE, ChannelClosedError, JsonIpcMessage
+from swarmp2p.sandbox.ipc import (
+    MERGED_MODEL_FILE,
+    PERSONAL_WEIGHTS_FILE,
+    PREDICTION_INPUT_FILE,
+    ChannelClosedError,
+    JsonIpcMessage,
+)
 from swarmp2p.sandbox.message_codec import decode_message, encode_message
 from swarmp2p.sandbox.messages import SwarmProgress
 from swarmp2p.sandbox.per_case_results import decode_per_case_results, has_per_case_results
@@ -131,6 +135,10 @@ class TrainingScriptProxyLearner:
         self._merged_file, self._weights_file = (
             self._scratch.path / f"{name}.safetensors" for name in ("model", "given")
         )
+        self._personal_file = self._scratch.path / PERSONAL_WEIGHTS_FILE
+        self._unapplied_personal_file = self._scratch.path / f"next-{PERSONAL_WEIGHTS_FILE}"
+        """The personal weights after the batches that a restarted script would repeat."""
+        self._has_personal_weights = False
         self._channel: TrainingScriptIpcChannel | None = None
         self._start_count = self._batches = self._updates = 0
         """Counters of script starts, of batches trained since the last merged model, and of trained updates."""
@@ -276,7 +284,7 @@ class TrainingScriptProxyLearner:
         is_immutable = self._store is not None and source.is_relative_to(self._store)
         replace_with_link_or_copy(source, incoming, may_link=is_immutable)
         replace_nonatomic(incoming, self._merged_file)
-        self._updates, self._batches = self._updates + bool(self._batches), 0
+        self._finish_interval()
         change, self._pending_change = self._pending_change, None
         if change is None:
             self._call_with_restarts(self._send_merged_model)
@@ -286,12 +294,43 @@ class TrainingScriptProxyLearner:
         self._call_with_restarts(lambda channel: None)
         on_changed()
 
+    def save_personal_weights(self, path: Path) -> bool:
+        """Write the tensors that the script has trained but does not share, and return whether there are any."""
+
+        def fetch(channel: TrainingScriptIpcChannel) -> bool:
+            if not self._has_personal_weights:
+                return False
+            if not self._send_request(
+                channel, messages.WritePersonalWeights(), messages.PersonalWeightsWritten
+            ).has_file:
+                return False
+            channel.copy_output(self._unapplied_personal_file, shutil.disk_usage(self._scratch.path).free)
+            return True
+
+        if not self._call_with_restarts(fetch):
+            return False
+        path.unlink(missing_ok=True)
+        link_or_copy(self._unapplied_personal_file, path)
+        fsync_file(path)
+        return True
+
+    def load_personal_weights(self, path: Path) -> None:
+        """Pass the result of `save_personal_weights` to the script, and to any script that replaces it."""
+        replace_with_link_or_copy(path, self._personal_file, may_link=True)
+        self._call_with_restarts(self._send_personal_weights)
+
     def reset_training_state(self) -> None:
         """Make the script forget what it has derived from earlier models."""
-        self._updates += bool(self._batches)
-        self._batches = 0  # A restarted script must not repeat them.
+        self._finish_interval()
         request = messages.ResetTrainingState()
         self._call_with_restarts(lambda channel: self._send_request(channel, request, messages.Done))
+
+    def _finish_interval(self) -> None:
+        """Make a restarted script continue after the trained batches, instead of repeating them."""
+        self._updates += bool(self._batches)
+        self._batches = 0
+        if self._unapplied_personal_file.exists():
+            replace_nonatomic(self._unapplied_personal_file, self._personal_file)
 
     # Control by the code that runs the script
 
@@ -427,6 +466,8 @@ class TrainingScriptProxyLearner:
         self._apply_hello(hello)
         if self._ledger_owner is not None:
             self._send_request(channel, self._ledger_owner, messages.Done)
+        if self._personal_file.exists():
+            self._send_personal_weights(channel)
         if self._merged_file.exists():
             self._check_header(channel, read_schema(self._merged_file))
             self._send_merged_model(channel)
@@ -450,6 +491,7 @@ class TrainingScriptProxyLearner:
         self.shares_statistics = hello.shares_statistics is True
         self.trains_plain_network = hello.trains_plain_network is True
         self.only_evaluates = hello.only_evaluates is True
+        self._has_personal_weights = hello.has_personal_weights is True
         self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)
         if (budget := hello.budget) is not messages.Absent.KEY:
             try:
@@ -483,6 +525,8 @@ class TrainingScriptProxyLearner:
         answer = self._send_request(channel, messages.TrainBatches(batches, self._plan), messages.BatchesTrained)
         self.trained_tensors = frozenset(answer.trained_tensors or ())
         self.only_evaluates = answer.only_evaluates
+        if answer.batches_per_step is not messages.Absent.KEY:
+            self.batches_per_step = _require_int_in_range(answer.batches_per_step, 1, 2**63)
         return _require_int_in_range(answer.batches, 0, batches)
 
     def _fetch_weights(self, channel: TrainingScriptIpcChannel) -> None:
@@ -497,9 +541,7 @@ class TrainingScriptProxyLearner:
         with self._stream_weights(channel, ()) as read:
             sent = receive_header(read)
         with mark_model_error_text_as_untrusted():
-            compare_model_metadata(sent.metadata, schema.metadata)  # Names explain a mismatch better than shapes do.
-            require_same_method(sent, schema)
-            require_same_tensors(sent, schema)
+            require_matching_schema(sent, schema)
 
     @contextmanager
     def _stream_weights(self, channel: TrainingScriptIpcChannel, names: Sequence[str]) -> Iterator[ByteReader]:
@@ -532,6 +574,18 @@ class TrainingScriptProxyLearner:
     def _send_merged_model(self, channel: TrainingScriptIpcChannel) -> None:
         channel.send_file(self._merged_file, MERGED_MODEL_FILE, is_immutable=True)
         self._send_request(channel, messages.LoadModel(), messages.Done)
+
+    def _send_personal_weights(self, channel: TrainingScriptIpcChannel) -> None:
+        if not self._has_personal_weights:
+            return
+        channel.send_file(self._personal_file, PERSONAL_WEIGHTS_FILE, is_immutable=True)
+        if mismatch := self._send_request(
+            channel, messages.LoadPersonalWeights(), messages.PersonalWeightsLoaded
+        ).mismatch:
+            raise SchemaMismatch(
+                SCRIPT_OUTPUT_PREFIX + sanitize_line(mismatch, 300),
+                "The saved personal layers do not fit the script. To train them anew, move the home's personal/ away.",
+            )
 
     def _build_request(self, request: messages.NodeRequest) -> JsonIpcMessage:
         rounds = [self._unsent_rounds.popleft() for _ in range(len(self._unsent_rounds))]
@@ -574,6 +628,8 @@ class TrainingScriptProxyLearner:
 _SCRIPT_COMMAND_DESCRIPTIONS = {
     "give": "return its model weights",
     "take": "load a model",
+    "write_personal": "return its personal layers",
+    "load_personal": "load its personal layers",
     "reset": "reset its training state",
     "judge": "evaluate the model",
     "belongs_to": "check its privacy ledger",

@@ -25,7 +25,7 @@ from swarmp2p.common.study_parameters import load_script_parameters
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
-from swarmp2p.core.errors import ConfigError, SwarmError
+from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch, SwarmError
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     Weights,
@@ -58,6 +58,7 @@ from swarmp2p.sandbox.ipc import (
     EXPORTED_MODEL_FILE,
     MERGED_MODEL_FILE,
     PEER_CONNECTION_ENV_VAR,
+    PERSONAL_WEIGHTS_FILE,
     PREDICTION_INPUT_FILE,
     SCRIPT_OUTPUT_TENSORS_FILE,
     SWARM_SETTINGS_FILE,
@@ -325,6 +326,8 @@ class ScriptSidePeerProxy:
             hello = hello._replace(trains_plain_network=True)
         if self._capabilities.only_evaluates:
             hello = hello._replace(only_evaluates=True)
+        if self._capabilities.save_personal_weights is not None:
+            hello = hello._replace(has_personal_weights=True)
         self._context.has_joined = True
         try:
             self._context.connection.incoming.send(encode_message(hello))
@@ -373,7 +376,8 @@ class ScriptSidePeerProxy:
                 if isinstance(trained := learner.train(batches), PartialTrainingResult):
                     batches = int(trained.batches)
                 tensors = sorted(self._capabilities.trained_tensors) or None
-                return messages.BatchesTrained(batches, tensors, self._capabilities.only_evaluates)
+                batches_per_step = self._capabilities.batches_per_step or messages.Absent.KEY
+                return messages.BatchesTrained(batches, tensors, self._capabilities.only_evaluates, batches_per_step)
             case messages.GetUpdateWeight():
                 weight = self._weight() if callable(self._weight) else self._weight
                 return messages.UpdateWeight(parse_integer_option("weight", weight))
@@ -388,6 +392,10 @@ class ScriptSidePeerProxy:
                 learner.set_weights(
                     model if isinstance(self._weights_kind, Path) else read_weights(model, self._weights_kind)
                 )
+            case messages.WritePersonalWeights() if save := self._capabilities.save_personal_weights:
+                return messages.PersonalWeightsWritten(save(connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE))
+            case messages.LoadPersonalWeights():
+                return self._load_personal_weights()
             case messages.ResetTrainingState() if reset := self._capabilities.reset_training_state:
                 self._context.state_keeper.reset_with(reset)
             case messages.Evaluate():
@@ -408,6 +416,14 @@ class ScriptSidePeerProxy:
             case messages.NoteUpdate() if note_update := self._capabilities.note_update:
                 note_update(*request.arguments)
         return messages.Done()
+
+    def _load_personal_weights(self) -> messages.PersonalWeightsLoaded:
+        try:
+            if load := self._capabilities.load_personal_weights:
+                load(self._context.connection.input_dir / PERSONAL_WEIGHTS_FILE)
+        except (MalformedModel, SchemaMismatch) as error:
+            return messages.PersonalWeightsLoaded(error.args[0])
+        return messages.PersonalWeightsLoaded("")
 
     def _hand_over(self, weights: Weights, request: messages.NodeRequest) -> None:
         connection, list_untrained = self._context.connection, self._capabilities.untrained

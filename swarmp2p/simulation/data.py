@@ -178,6 +178,8 @@ class SimulatedModelUpdate:
     """False if the learner had already finished training."""
     pulls_apart: bool = False
     """Whether this update has shown that the member needs `method="auto"`."""
+    batches_per_step: int | None = None
+    """The number of batches over which the member accumulates gradients, if that is known."""
 
 
 def _transmitted_size(padded_chunk: bytes | bytearray | memoryview) -> int:

@@ -118,7 +118,7 @@ def _can_run_torch_backward() -> bool:
     torch = sys.modules.get("torch")
     try:
         if torch is not None:
-            torch.ones(1, requires_grad=True).sum().backward()
+            torch.ones(1, requires_grad=True, device="cpu").sum().backward()
     except RuntimeError:
         return False
     return True

@@ -293,7 +293,8 @@ class SimulatedMember:
             learner.train(overlap_batches)
             write_weights(learner.get_weights(), self._overlap_weights, terms.weights_schema)
             self._overlap_batches = overlap_batches
-        return SimulatedModelUpdate(path, weight, trains, trains and self._pulls_apart(learner, head, terms))
+        pulls_apart = trains and self._pulls_apart(learner, head, terms)
+        return SimulatedModelUpdate(path, weight, trains, pulls_apart, LearnerCapabilities(learner).batches_per_step)
 
     def _pulls_apart(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
         if not LearnerCapabilities(learner).trains_plain_network:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from swarmp2p.control.terms.manifest import colluders_by_default
 from swarmp2p.core.errors import InvalidUpdate
+from swarmp2p.core.optimizer_steps import StepRate, find_matching_interval
 from swarmp2p.ml.auto_method.advice import suggest_auto
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod
 from swarmp2p.peer.learner import make_deduplicating_warner
@@ -43,6 +44,7 @@ def run_rounds(
     """
     swarm = pool.swarm
     merger = _RoundMerger(pool, models, batches, inner)
+    has_warned_of_steps = False
     # In a single turn, a member evaluates the model of round `number` and trains for the next round. The first turn
     # therefore has nothing to evaluate, and the last one does not train.
     for number in range(rounds + 1):
@@ -61,6 +63,7 @@ def run_rounds(
         if suggests_auto and (drifting := _find_drifting_member(swarm, updates)):
             suggests_auto = False
             suggest_auto(f"member {drifting.name}")
+        has_warned_of_steps = has_warned_of_steps or _warn_of_few_steps(swarm, updates, batches)
         if number > 0:
             round_ = merger.describe_round(number, evaluations)
             if number == 1:
@@ -275,6 +278,29 @@ def _find_drifting_member(
         if update is not None and update.pulls_apart:
             return member
     return None
+
+
+def _warn_of_few_steps(swarm: SimulatedSwarm, updates: Sequence[SimulatedModelUpdate | None], batches: int) -> bool:
+    """Warn of each member that takes far fewer optimizer steps than another, and return whether there is any."""
+    rates = {
+        member.name: StepRate(batches, update.batches_per_step)
+        for member, update in zip(swarm.members, updates, strict=True)
+        if update is not None and update.batches_per_step
+    }
+    distinct_rates = {*rates.values()}
+    intervals = {
+        name: needed for name, rate in rates.items() if (needed := find_matching_interval(rate, distinct_rates))
+    }
+    for name, needed in intervals.items():
+        _log.warning(
+            "Member %s accumulates gradients over %d batches, so it takes far fewer optimizer steps per round than another "
+            "member, and the model learns little from its data. As a real site, it needs its own sync_interval=%d. In a "
+            "simulation, split each batch inside `step` instead.",
+            name,
+            rates[name].batches_per_step,
+            needed,
+        )
+    return bool(intervals)
 
 
 def _warn_if_no_metrics(

@@ -4,6 +4,7 @@ All code above those layers is the production code, which includes the meaning o
 messages, partition the network or close a peer at any chosen moment, and a round takes milliseconds.
 """
 
+import shutil
 import sys
 import tempfile
 import time
@@ -20,7 +21,7 @@ import trio
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.files import expand_user
-from swarmp2p.common.home import KEY_FILE, Home
+from swarmp2p.common.home import KEY_FILE, PERSONAL_WEIGHTS_FOLDER, Home
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.common.tracebacks import simplify_user_facing_errors, unwrapped
@@ -317,7 +318,7 @@ async def open_memory_swarm(
         stores: dict[str, ContentStore] = {}
         for name, key in keys.items():
             if (folder / name / KEY_FILE).exists():
-                _forget_signatures(folder / name, key)
+                _forget_earlier_swarm(folder / name, key)
             else:
                 save_key(key, folder / name / KEY_FILE)
             if not (real_layers or (name == founder and has_own_store)):
@@ -338,8 +339,8 @@ async def open_memory_swarm(
             )
 
 
-def _forget_signatures(path: Path, key: Key) -> None:
-    """Remove an earlier in-memory swarm's signatures from a home, unless the home has another key than the test's.
+def _forget_earlier_swarm(path: Path, key: Key) -> None:
+    """Remove an earlier in-memory swarm's signatures and personal layers from a home, if it has the test's key.
 
     All these swarms have the same contract address. After the same updates, the members would finalize a round with their
     old attestations, and never compute its model.
@@ -347,6 +348,7 @@ def _forget_signatures(path: Path, key: Key) -> None:
     with Home.open(path) as home:
         if home.key.address == key.address:
             home.journal.forget_before(sys.maxsize)
+            shutil.rmtree(path / PERSONAL_WEIGHTS_FOLDER, ignore_errors=True)
 
 
 def _close_stores(stores: Mapping[str, ContentStore]) -> None:

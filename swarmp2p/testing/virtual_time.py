@@ -20,6 +20,7 @@ import trio.testing
 
 from swarmp2p.cpu_load import ignore_load, is_another_thread_runnable
 from swarmp2p.peer.learner import LearnerThread
+from swarmp2p.peer.runtime.lasting_threads import count_idle_threads
 
 SAMPLE_INTERVAL = 0.02
 """The real seconds between two checks of whether the process computes or sleeps."""
@@ -117,7 +118,7 @@ class VirtualTime(trio.abc.Instrument):
             self._clock.autojump_threshold = threshold
 
     def _has_workers(self) -> bool:
-        if trio.testing.active_thread_count() > self.waiting_threads:
+        if trio.testing.active_thread_count() > self.waiting_threads + count_idle_threads():
             return True
         return any(learner.has_running_calls for learner in self._learners)
 

@@ -17,6 +17,7 @@ from swarmp2p.adapters import torch_pretrained
 from swarmp2p.adapters.onnx import export_onnx
 from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
+from swarmp2p.ml import pretrained_directory
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.merge.weights_description import PRETRAINED_METADATA_KEY
 from swarmp2p.ml.pretrained_directory import write_pretrained_directory
@@ -112,8 +113,7 @@ def test_a_whole_model_keeps_its_tied_weights_dtype_and_generation_settings(expo
 
 
 def test_a_classifier_gets_the_names_of_its_classes(export):
-    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
-    trained = image_model(ViTConfig(image_size=8, patch_size=4, **sizes))
+    trained = small_vit()
     loaded = AutoModelForImageClassification.from_pretrained(export(trained, None, classes=["well", "ill"]))
     assert_same_predictions(loaded, trained, torch.randn(2, 3, 8, 8))
     assert loaded.config.id2label == {0: "well", 1: "ill"}
@@ -196,3 +196,93 @@ def test_the_command_exports_a_swarms_adapter(tmp_path, run):
     earlier_home = extract("apps", tmp_path / "app") / "south/state"
     assert "no Transformers or PEFT configuration" in run("export", "--home", earlier_home, "--out-dir", "other").err
     assert [path.name for path in (tmp_path / "elsewhere").iterdir()] == ["adapter"]
+
+
+def resized_base(checkpoint, seed):
+    torch.manual_seed(seed)
+    model = AutoModelForCausalLM.from_pretrained(checkpoint)
+    model.resize_token_embeddings(24, mean_resizing=False)
+    return model
+
+
+@pytest.fixture
+def checkpoint(tmp_path):
+    base_model().save_pretrained(tmp_path / "base")
+    return tmp_path / "base"
+
+
+def test_an_adapter_carries_the_embeddings_of_added_tokens(export, checkpoint, caplog):
+    trained = get_peft_model(resized_base(checkpoint, 1), lora())
+    directory = export(trained)
+    assert_same_predictions(PeftModel.from_pretrained(resized_base(checkpoint, 2), directory), trained, TOKENS + 16)
+    partner = get_peft_model(resized_base(checkpoint, 3), lora())
+    TorchModel(partner, "trainable").set_weights(load_file(directory.with_name("stored")))
+    assert_same_predictions(partner, trained, TOKENS + 16)
+    assert not caplog.messages
+
+
+def test_an_unchanged_checkpoint_adds_nothing_to_an_adapter(checkpoint, caplog):
+    model = get_peft_model(AutoModelForCausalLM.from_pretrained(checkpoint), lora())
+    assert len(TorchModel(model, "trainable").get_weights()) == 2
+    assert not caplog.messages
+
+
+def test_an_adapter_whose_patterns_leave_out_added_tokens_is_refused_by_name(export, checkpoint):
+    with pytest.raises(ConfigError, match="embed_tokens"):
+        export(get_peft_model(resized_base(checkpoint, 1), lora()), "*lora_*")
+
+
+def test_a_checkpoint_that_cannot_be_checked_causes_a_warning(checkpoint, caplog):
+    model = get_peft_model(resized_base(checkpoint, 1), lora())
+    (checkpoint / "model.safetensors").rename(checkpoint / "moved")
+    TorchModel(model, "trainable")
+    assert "If you have added tokens" in caplog.text
+
+
+def test_a_swarm_without_the_added_embeddings_trains_on_with_a_warning(checkpoint, caplog):
+    member = TorchModel(get_peft_model(resized_base(checkpoint, 1), lora()), "trainable")
+    member.set_weights({name: tensor for name, tensor in member.get_weights().items() if "lora" in name})
+    assert "an export will not reproduce the trained model" in caplog.text
+
+
+def test_a_released_adapter_with_added_tokens_loads(checkpoint, caplog):
+    model = get_peft_model(resized_base(checkpoint, 1), lora())
+    weights = load_weights(ARCHIVES / "descriptions/peft-2.safetensors", framework="torch")
+    TorchModel(model, "trainable").set_weights(weights)
+    assert torch.equal(model.get_input_embeddings().weight, weights["base_model.model.model.embed_tokens.weight"])
+    assert not caplog.messages
+
+
+def small_vit():
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    return image_model(ViTConfig(image_size=8, patch_size=4, **sizes))
+
+
+def test_a_whole_model_has_the_tensors_that_save_pretrained_writes(export, tmp_path):
+    trained = small_vit()
+    exported = load_file(export(trained, None) / "model.safetensors")
+    trained.save_pretrained(tmp_path / "reference")
+    torch.testing.assert_close(exported, load_file(tmp_path / "reference/model.safetensors"))
+
+
+def test_an_adapter_has_the_tensors_that_save_pretrained_writes(export, tmp_path):
+    trained = get_peft_model(small_vit(), LoraConfig(target_modules="all-linear"))
+    exported = load_file(export(trained) / "adapter_model.safetensors")
+    trained.save_pretrained(tmp_path / "reference")
+    torch.testing.assert_close(exported, load_file(tmp_path / "reference/adapter_model.safetensors"))
+
+
+def test_a_model_that_its_class_cannot_hold_is_refused_by_name(export, tmp_path):
+    trained = small_vit()
+    trained.classifier = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Linear(4, 2))
+    with pytest.raises(ConfigError, match=r"would not reproduce the trained model.*classifier\.0\.weight"):
+        export(trained, None)
+    assert not (tmp_path / "directory").exists()
+
+
+def test_without_transformers_a_whole_model_is_exported_with_a_warning(export, tmp_path, monkeypatch):
+    trained = base_model()
+    export(trained, None)
+    monkeypatch.setattr(pretrained_directory, "import_transformers", lambda: None)
+    assert "not installed" in write_pretrained_directory(tmp_path / "exported", tmp_path / "plain")
+    assert_same_predictions(AutoModelForCausalLM.from_pretrained(tmp_path / "plain"), trained)

@@ -1,9 +1,11 @@
-"""A learner's calls have the autocast state and the CUDA device of the thread that opened the peer."""
+"""A learner's calls run in one thread, with the settings of the thread that opened the peer."""
 
 import threading
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 import trio
@@ -71,3 +73,22 @@ def test_a_call_has_the_callers_device_in_a_mock_of_cuda(call, monkeypatch):
     with device(1):
         assert call(None, lambda _: torch.cuda.current_device()) == 1
     assert not selected
+
+
+def test_a_call_has_the_callers_default_device_and_compiler_settings(call):
+    import torch._dynamo
+
+    with torch.device("cpu:0"), torch._dynamo.config.patch(recompile_limit=64):
+        seen = call(None, lambda _: (str(torch.get_default_device()), torch._dynamo.config.recompile_limit))
+    assert seen == ("cpu:0", 64)
+
+
+def test_a_call_has_the_callers_context_variables(call):
+    variable = ContextVar("variable")
+    variable.set("north")
+    assert call(None, lambda _: variable.get()) == "north"
+
+
+def test_the_peers_own_arithmetic_may_underflow_although_the_caller_forbids_that(call):
+    with np.errstate(all="raise"):
+        assert call(None, lambda _: np.float32(1e-30) * np.float32(1e-30)) == 0

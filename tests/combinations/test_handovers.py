@@ -121,3 +121,15 @@ async def test_a_move_gets_a_last_merge_that_nobody_has_seen_on_the_chain(virtua
         await operators.move()
         facts = await operators.finish()
     assert {(each["rounds"], each["north.merges"]) for each in facts.values()} == {(6, 6)}
+
+
+async def test_a_second_order_for_more_rounds_counts_while_the_first_reopens_the_swarm(virtual_time, sites):
+    async with sites(OVERFITTING._replace(turn=5)) as operators:
+        await operators.begin(3)
+        await operators.finish()
+        founder = operators.peers[FOUNDER]
+        founder.continue_swarm(1)
+        founder.continue_swarm(3)
+        operators.settings["rounds"] = 6
+        facts = await operators.finish()
+    assert {each["rounds"] for each in facts.values()} == {6}

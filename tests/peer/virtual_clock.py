@@ -9,6 +9,7 @@ import trio
 
 from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.peer import startup
+from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.round.merge import ValidatingUpdateReader
 from swarmp2p.peer.state.clock import ChainCorrectedClock
 from swarmp2p.testing.virtual_time import VirtualTime
@@ -68,6 +69,14 @@ def use_virtual_time(clock, patch):
         patch.setattr(f"swarmp2p.peer.{timer}", 3600)
 
 
+class CurrentThread:
+    """A replacement for a learner's `LastingThread`."""
+
+    async def run(self, function, limiter):
+        await trio.lowlevel.checkpoint()
+        return function()
+
+
 def avoid_threads(patch):
     """Run blocking calls in the event loop, which is faster and fixes their order. Learners must never wait.
 
@@ -82,4 +91,5 @@ def avoid_threads(patch):
         return copy_context().run(function, *arguments)
 
     patch.setattr(trio.to_thread, "run_sync", run_sync)
+    patch.setattr(LearnerThread, "_find_thread", lambda _: CurrentThread())
     patch.setattr("swarmp2p.peer.status.round_times.SAMPLE_INTERVAL", 3600)

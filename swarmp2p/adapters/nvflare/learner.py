@@ -68,7 +68,7 @@ class NVFlareLearner:
         params: dict[str, Any] = self._layout.to_app(start, initial=info.round == 1)
         if self._plan.uses_torch:
             torch = importlib.import_module("torch")
-            params = {name: torch.as_tensor(array) for name, array in params.items()}
+            params = {name: torch.as_tensor(array, device="cpu") for name, array in params.items()}
         task = FLModel(
             params=params,
             start_round=0,

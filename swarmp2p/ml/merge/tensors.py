@@ -45,9 +45,11 @@ from swarmp2p.ml.merge.weights_description import (
     OPTIONAL_TENSORS_METADATA_KEY,
     TABLE_METADATA_KEY,
     compare_model_metadata,
+    explain_other_transformers_release,
     get_metadata,
 )
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata as WeightsWithMetadata
+from swarmp2p.ml.merge.wrapped_names import with_wrapped_names_if_needed
 
 FRAMEWORK_METADATA_KEY = "format"
 """The metadata key that names the framework. Transformers 4 refuses a file that has other metadata but not this key."""
@@ -152,7 +154,10 @@ def infer_schema_without_local_only_tensors(weights: Weights, swarm: ModelFileSc
     """Return the schema (tensor names, shapes and dtypes) of a member's weights, without the tensors that are marked as
     optional and that the jointly trained model, described by `swarm`, lacks.
     """
-    schema = infer_weights_schema(weights)
+    return _without_unused_optional_tensors(infer_weights_schema(weights), swarm)
+
+
+def _without_unused_optional_tensors(schema: ModelFileSchema, swarm: ModelFileSchema) -> ModelFileSchema:
     unused = (
         set(parse_json_string_list(schema.metadata.get(OPTIONAL_TENSORS_METADATA_KEY, "")) or ())
         - swarm.by_name().keys()
@@ -577,14 +582,20 @@ def require_weights_match_schema(schema: ModelFileSchema, weights: Mapping[str, 
 
     The message names the difference.
     """
-    learner_schema = infer_schema_without_local_only_tensors(weights, schema)
+    require_matching_schema(infer_weights_schema(weights), schema)
+
+
+def require_matching_schema(own: ModelFileSchema, swarm: ModelFileSchema) -> None:
+    """Compare the schema of a learner's weights with the swarm's, as `require_weights_match_schema` does."""
+    own = _without_unused_optional_tensors(with_wrapped_names_if_needed(own, swarm), swarm)
     # Compare names first, because they explain a mismatch better than shapes do.
-    compare_model_metadata(learner_schema.metadata, schema.metadata)
-    require_same_method(learner_schema, schema)
-    if _collect_tensor_names_dtypes_shapes(learner_schema) != _collect_tensor_names_dtypes_shapes(schema):
+    compare_model_metadata(own.metadata, swarm.metadata)
+    require_same_method(own, swarm)
+    if _collect_tensor_names_dtypes_shapes(own) != _collect_tensor_names_dtypes_shapes(swarm):
         raise SchemaMismatch(
-            f"The local model does not match the swarm's model: {describe_schema_difference(schema, learner_schema)}",
-            "Build the same architecture as the swarm's initial model, with identical tensor names, dtypes and shapes.",
+            f"The local model does not match the swarm's model: {describe_schema_difference(swarm, own)}",
+            explain_other_transformers_release(own.metadata, swarm.metadata)
+            + "Build the same architecture as the swarm's initial model, with identical tensor names, dtypes and shapes.",
         )
 
 

@@ -29,6 +29,8 @@ BASE_MODEL_DIGEST_METADATA_KEY = "swarmp2p.base"
 TOKENIZER_METADATA_KEY = "swarmp2p.tokenizer"
 CHAT_TEMPLATE_METADATA_KEY = "swarmp2p.chat_template"
 """Metadata keys in a model's header. Each value is a JSON list: names for columns and classes, otherwise one digest."""
+FROZEN_DIGEST_METADATA_KEY = "swarmp2p.frozen"
+"""The successor of `BASE_MODEL_DIGEST_METADATA_KEY`, whose digest covers only the first values of each tensor."""
 LABELS_METADATA_KEY = "swarmp2p.labels"
 """The metadata key of a JSON list with the class for each label of a dataset (see `dataset_labels`)."""
 ADAPTER_METADATA_KEY = "swarmp2p.adapter"
@@ -40,6 +42,7 @@ MODEL_DESCRIPTION_METADATA_KEYS = (
     CLASS_NAMES_METADATA_KEY,
     VOCABULARY_METADATA_KEY,
     BASE_MODEL_DIGEST_METADATA_KEY,
+    FROZEN_DIGEST_METADATA_KEY,
     TOKENIZER_METADATA_KEY,
     CHAT_TEMPLATE_METADATA_KEY,
     CONSTANT_DIGESTS_METADATA_KEY,
@@ -231,6 +234,9 @@ def compare_model_metadata(own: Mapping[str, str], swarm: Mapping[str, str], *, 
     """
     local_lists = _parse_lists(own)
     swarm_lists = _parse_lists(swarm)
+    if FROZEN_DIGEST_METADATA_KEY in local_lists.keys() & swarm_lists.keys():
+        for lists in (local_lists, swarm_lists):
+            lists[BASE_MODEL_DIGEST_METADATA_KEY] = lists.pop(FROZEN_DIGEST_METADATA_KEY)
     for key, local in local_lists.items():
         expected = swarm_lists.get(key, local)
         if local == expected:
@@ -247,6 +253,20 @@ def compare_model_metadata(own: Mapping[str, str], swarm: Mapping[str, str], *, 
     _compare_dataset_labels(local_lists, swarm_lists)
     if warns_if_unknown:
         _warn_of_unknown_parts(local_lists, swarm_lists)
+
+
+def explain_other_transformers_release(own: Mapping[str, str], swarm: Mapping[str, str]) -> str:
+    """Return the start of a hint for models whose tensors differ, if their releases of Transformers may be the cause."""
+    local, founder = (
+        parse_json_object(each.get(PRETRAINED_METADATA_KEY, "{}")).get("transformers") for each in (own, swarm)
+    )
+    if not local or local == founder or PRETRAINED_METADATA_KEY not in swarm:
+        return ""
+    founders_release = f"{founder!r:.30}" if founder else "an unknown release"
+    return (
+        f"This site has Transformers {local!r:.30}, and the founder had {founders_release}. "
+        "Tensor names change between releases, so use the same one. "
+    )
 
 
 def _parse_lists(metadata: Mapping[str, str]) -> dict[str, list[str]]:

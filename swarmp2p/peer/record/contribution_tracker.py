@@ -95,6 +95,8 @@ class ContributionTracker:
             is_own = me is not None and each.address == f"0x{me.owner.hex()}"
             if each.role == "unchanged" and is_own:
                 ctx.unchanged_training.warn(each.since_round or 1)
+            elif each.role == "few_steps" and is_own and not each.is_mostly_missing:
+                continue  # `StepExchange` has named the remedy.
             elif warning := describe_shortfall(each):
                 shares = each.is_mostly_missing and each.describe_shares()
                 _log.warning("%s%s Check that member's log.", warning, f" It has {shares}." if shares else "")

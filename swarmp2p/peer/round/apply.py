@@ -187,6 +187,7 @@ class ModelLoader:
         never accepted leaves no trace.
         """
         ctx, store = self._ctx, self._ctx.store
+        await self._line.restore_personal_weights()
         await self._line.follow()
         is_validated = action.round > 0 or self._votes_on_initial_model()
         if store.loaded != action.digest:

@@ -19,6 +19,7 @@ from swarmp2p.core.local_state_updates import has_head_moved_back
 from swarmp2p.ml.auto_method.advice import DriftDetector
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
 from swarmp2p.peer.round.best_score import BestScore
 from swarmp2p.peer.round.carry_over import CarryOver
 from swarmp2p.peer.round.residual import CompressionResidualStore
@@ -78,6 +79,17 @@ class ModelLine:
         self._ctx = ctx
         self._position = LinePosition.load(ctx.site.home.path)
         self.state = LineState(ctx)
+        self.personal_weights = PersonalWeightsFile(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
+        """The personal layers, which outlast a rollback."""
+        # A learner that has already trained has them in memory.
+        self._is_restored = not ctx.site.trains or ctx.site.learner.has_earlier_training
+
+    async def restore_personal_weights(self) -> None:
+        """Give a restarted learner its personal layers. Call this before loading a model."""
+        learner = self._ctx.site.learner
+        if not self._is_restored and learner.capabilities.load_personal_weights is not None:
+            await learner.call(lambda _: self.personal_weights.restore(learner.capabilities))
+        self._is_restored = True
 
     async def follow(self) -> None:
         """Advance to the head, and end the line unless the head continues it. Call this before loading a model."""

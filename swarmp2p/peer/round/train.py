@@ -197,6 +197,7 @@ class LocalUpdateTrainer:
             if isinstance(written, UnpublishedUpdateFile):
                 await self._publish(written, update)
             else:
+                await trio.to_thread.run_sync(self._line.personal_weights.commit)
                 await self._masking.hold_draft(written, update)
                 ctx.site.learner.state.on_batches_consumed()
 
@@ -218,9 +219,13 @@ class LocalUpdateTrainer:
             return writer.write(weights, scratch)
 
         try:
-            if (streaming := learner.capabilities.streaming) is not None:
-                return writer.write(streaming, scratch), weight
-            return learner.capabilities.read_weights(write), weight
+            streaming = learner.capabilities.streaming
+            written = (
+                learner.capabilities.read_weights(write) if streaming is None else writer.write(streaming, scratch)
+            )
+            if writer.has_trained:  # This comes last, so that weights that have diverged are never kept.
+                self._line.personal_weights.stage(learner.capabilities)
+            return written, weight
         finally:
             scratch.remove_if_closed()
 
@@ -246,6 +251,7 @@ class LocalUpdateTrainer:
 
         def store_update() -> Hashed:
             stored = ctx.content.put_unflushed(written.path, written.hashed)  # There is no need to wait for the disk.
+            self._line.personal_weights.commit()
             ctx.site.home.journal.set_update(replace(update, digest=stored.digest))
             if written.next_residual is not None:
                 self._line.state.residual.commit(written.next_residual, written.speculative_base)

@@ -9,9 +9,7 @@ import ctypes
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar, cast
-
-import trio
+from typing import Any, Generic, TypeVar
 
 ResultT = TypeVar("ResultT")
 
@@ -23,7 +21,7 @@ class _ProgramExit(SystemExit):
     """The exception that interrupts an abandoned call."""
 
 
-class _Call(Generic[ResultT]):
+class InterruptibleCall(Generic[ResultT]):
     """A function that runs in a worker thread, with the state needed to interrupt it and wait for it at exit."""
 
     def __init__(self, function: Callable[[], ResultT]) -> None:
@@ -45,18 +43,9 @@ class _Call(Generic[ResultT]):
             self.ended.set()
 
 
-_running: dict[int, _Call[Any]] = {}
-_interrupted: list[_Call[Any]] = []
+_running: dict[int, InterruptibleCall[Any]] = {}
+_interrupted: list[InterruptibleCall[Any]] = []
 """These references keep a worker thread from freeing the learner's tensors during the shutdown."""
-
-
-async def run_abandonable(function: Callable[[], ResultT], limiter: trio.CapacityLimiter) -> ResultT:
-    """Run `function` in a worker thread. If cancelled, leave it running until it returns or the program exits."""
-    call = _Call(function)
-    try:
-        return cast(ResultT, await trio.to_thread.run_sync(call.run, abandon_on_cancel=True, limiter=limiter))
-    finally:
-        call.abandoned = True
 
 
 @atexit.register

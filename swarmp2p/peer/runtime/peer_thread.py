@@ -14,7 +14,7 @@ import trio
 from swarmp2p.common.forks import require_same_process
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError, SwarmError
-from swarmp2p.peer.runtime.torch_thread_state import TorchThreadState, opening_thread_state
+from swarmp2p.peer.runtime.caller_state import CallerState, opening_thread_state
 
 PeerT = TypeVar("PeerT")
 ResultT = TypeVar("ResultT")
@@ -78,7 +78,7 @@ class PeerThread(Generic[PeerT]):
         """Start opening the peer, and return at once. Raise `ConfigError` if gevent has patched this process."""
         _require_no_gevent_patches()
         self._owner = os.getpid()
-        self._context.run(opening_thread_state.set, TorchThreadState.capture())
+        self._context.run(opening_thread_state.set, CallerState.capture())
         self._thread = threading.Thread(target=self._context.run, args=(self._main,), name="swarmp2p", daemon=True)
         self._thread.start()
 

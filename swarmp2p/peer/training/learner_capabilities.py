@@ -5,6 +5,7 @@ A learner need not inherit from a protocol. Except for `StreamingLearner`, it ma
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
+from pathlib import Path
 from typing import (
     IO,
     TYPE_CHECKING,
@@ -40,6 +41,8 @@ class TrainingPlan(NamedTuple):
     """The number of batches that the member is expected to train from now until the end of the last round."""
     exposure: Exposure | None = None
     """What other members see of the updates, or None in a trial run."""
+    earlier_batches: int = 0
+    """The number of batches that the training's earlier rounds have asked for, which a restarted learner should skip."""
 
 
 class PlanningLearner(Protocol):
@@ -54,6 +57,16 @@ class StatefulLearner(Protocol):
 
     def reset_training_state(self) -> None:
         """Forget that state, because the next model does not descend from the last one."""
+
+
+class PersonalLearner(Protocol):
+    """A learner that may train tensors which it does not share. The peer keeps them in the member's home."""
+
+    def save_personal_weights(self, path: Path, /) -> bool:
+        """Write those that training has changed as a safetensors file, and return whether there are any."""
+
+    def load_personal_weights(self, path: Path, /) -> None:
+        """Restore them after a restart, or raise `SchemaMismatch` if they do not fit."""
 
 
 class PrivateLearner(Protocol):
@@ -155,6 +168,8 @@ class LearnerCapabilities:
 
     use_training_plan = _OptionalMethod(PlanningLearner.use_training_plan)
     reset_training_state = _OptionalMethod(StatefulLearner.reset_training_state)
+    save_personal_weights = _OptionalMethod(PersonalLearner.save_personal_weights)
+    load_personal_weights = _OptionalMethod(PersonalLearner.load_personal_weights)
     privacy_spent = _OptionalMethod(PrivateLearner.privacy_spent)
     belongs_to = _OptionalMethod(PrivateLearner.belongs_to)
     note_update = _OptionalMethod(PrivateLearner.note_update)
@@ -284,6 +299,12 @@ class LearnerCapabilities:
         """The names of the tensors of which each one should change during training, if the learner knows them."""
         names = getattr(self._learner, "trained_tensors", None)
         return names if isinstance(names, frozenset) else frozenset()
+
+    @property
+    def batches_per_step(self) -> int | None:
+        """The number of batches over which the learner accumulates gradients, if it has observed its optimizer."""
+        batches = getattr(self._learner, "batches_per_step", None)
+        return batches if type(batches) is int and batches > 0 else None
 
     def data_version(self) -> object:
         """Return the learner's `data_version`, or its result if it is a method."""

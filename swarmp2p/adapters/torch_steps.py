@@ -1,0 +1,58 @@
+"""The observation of how many batches lie between two optimizer steps, which reveals gradient accumulation."""
+
+import statistics
+import threading
+from collections import deque
+from functools import cache
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+MIN_OBSERVED_STEPS = 4
+MAX_OBSERVED_STEPS = 8
+
+
+class _ThreadSteps(threading.local):
+    count = 0
+
+
+_steps = _ThreadSteps()
+"""The number of steps that any optimizer has taken in the current thread."""
+
+
+def _count_step(*_: object) -> None:
+    if not torch.compiler.is_compiling():  # A changing number would make the step compile again and again.
+        _steps.count += 1
+
+
+@cache
+def _watch_all_optimizers() -> None:
+    """Register one hook for the whole process, because most programs never pass their optimizer."""
+    register_optimizer_step_pre_hook(_count_step)
+
+
+class OptimizerStepObserver:
+    """An observer of a training loop. It knows nothing of a loop that updates its parameters without an optimizer."""
+
+    def __init__(self) -> None:
+        _watch_all_optimizers()
+        self._seen_steps: int | None = None
+        self._batches: int | None = None
+        """The batches since the last step, or None before the first one, which mixed precision may have delayed."""
+        self._gaps: deque[int] = deque(maxlen=MAX_OBSERVED_STEPS)
+        self.batches_per_step: int | None = None
+        """The usual number of batches per step, once it is known."""
+
+    def after_batch(self) -> None:
+        """Count a batch. Call this in the thread that has trained it."""
+        has_stepped = self._seen_steps not in (None, _steps.count)
+        self._seen_steps = _steps.count
+        if self._batches is not None:
+            self._batches += 1
+            if has_stepped:
+                self._gaps.append(self._batches)
+        if has_stepped:
+            self._batches = 0
+            # The end of a short epoch can make every second gap shorter, so an odd number of gaps could mislead.
+            if len(self._gaps) >= MIN_OBSERVED_STEPS and len(self._gaps) % 2 == 0:
+                self.batches_per_step = statistics.median_high(self._gaps)

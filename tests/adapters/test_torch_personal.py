@@ -1,0 +1,109 @@
+"""A member's home keeps the tensors that it trains but does not share."""
+
+import pytest
+import torch
+import trio
+from safetensors.torch import load_file
+
+from swarmp2p import LearnerFailed, TorchLearner, load_weights
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
+from tests.cli.released_homes import ARCHIVES
+
+BATCHES = list(torch.randn(5, 8, 4, generator=torch.Generator().manual_seed(0)))
+KINDS = {"head": {"share": ["!3.*"]}, "fedbn": {"method": "fedbn"}, "ditto": {"method": "ditto"}}
+
+
+def make_learner(outputs=1, **options):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(
+        torch.nn.Linear(4, 4).requires_grad_(False),
+        torch.nn.Linear(4, 4),
+        torch.nn.BatchNorm1d(4),
+        torch.nn.Linear(4, outputs),
+    )
+    optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], 0.05)
+
+    def step(x):
+        optimizer.zero_grad()
+        (model(x) - x[:, :1]).square().mean().backward()
+        optimizer.step()
+
+    return TorchLearner(model, BATCHES, step, weight=40, optimizer=optimizer, **options)
+
+
+def own_state(learner):
+    if learner.method.name != "ditto":
+        return learner.model.state_dict()
+    with learner.personal():
+        return {name: tensor.clone() for name, tensor in learner.model.state_dict().items()}
+
+
+async def finish(swarm, learner):
+    async with swarm.peer("north", learner) as peer:
+        await peer.run()
+    return learner
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_restarts_give_the_personal_model_of_an_uninterrupted_training(autojump_clock, kind):
+    uninterrupted = make_learner(**KINDS[kind])
+    async with open_memory_swarm(uninterrupted, ["north"], rounds=4, sync_interval=3) as swarm:
+        await finish(swarm, uninterrupted)
+    first = make_learner(**KINDS[kind])
+    async with open_memory_swarm(first, ["north"], rounds=4, sync_interval=3) as swarm:
+        with trio.CancelScope() as power:
+
+            def switch_off(step, round_, rank):
+                if (step, round_) == ("train", 3):
+                    power.cancel()
+
+            async with swarm.peer("north", first, on_step=switch_off) as peer:
+                await peer.run()
+        assert power.cancelled_caught
+        for _ in ("resumes", "starts after the end"):
+            restarted = await finish(swarm, make_learner(**KINDS[kind]))
+            torch.testing.assert_close(own_state(restarted), own_state(uninterrupted))
+
+
+def test_only_trained_tensors_are_saved_and_none_of_them_is_shared(tmp_path):
+    run_memory_swarm({"north": make_learner(share=["1.*", "2.*"])}, folder=tmp_path, rounds=1)
+    (file,) = (tmp_path / "north/personal").iterdir()
+    assert load_file(file).keys() == {"3.weight", "3.bias"}
+    assert not load_file(file).keys() & load_weights(tmp_path / "north").keys()
+    assert not file.parent.stat().st_mode & 0o077
+
+
+@pytest.mark.parametrize("share", [None, "trainable"])
+def test_a_member_that_shares_all_it_trains_saves_nothing(tmp_path, share):
+    run_memory_swarm({"north": make_learner(share=share)}, folder=tmp_path, rounds=1)
+    assert not list(tmp_path.glob("north/personal*"))
+
+
+def test_a_new_swarm_in_the_same_folder_starts_without_the_earlier_layers(tmp_path):
+    learners = [make_learner(**KINDS["head"]) for _ in range(2)]
+    for learner in learners:
+        run_memory_swarm({"north": learner}, folder=tmp_path, rounds=1)
+    torch.testing.assert_close(*map(own_state, learners))
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_a_file_that_cannot_be_restored_is_named_and_kept(autojump_clock, tmp_path, is_damaged):
+    learner = make_learner(**KINDS["head"])
+    async with open_memory_swarm(learner, ["north"], rounds=1, folder=tmp_path) as swarm:
+        await finish(swarm, learner)
+        (file,) = (tmp_path / "north/personal").iterdir()
+        if is_damaged:
+            file.write_bytes(file.read_bytes()[:-1])
+        content = file.read_bytes()
+        with pytest.raises(LearnerFailed, match=f"personal layers from {file}"):
+            await finish(swarm, make_learner(1 if is_damaged else 2, **KINDS["head"]))
+    assert file.read_bytes() == content
+
+
+def test_the_first_version_of_the_format_still_opens():
+    path = ARCHIVES / "personal/1.safetensors"
+    saved = load_file(path)
+    learner = make_learner(share=["!3.*"], method="ditto")
+    learner.load_personal_weights(path)
+    assert torch.equal(learner.model[3].weight, saved["3.weight"])
+    assert torch.equal(own_state(learner)["1.weight"], saved["swarmp2p.ditto/1.weight"])
