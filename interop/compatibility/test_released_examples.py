@@ -1,4 +1,4 @@
-"""The examples and the project templates of 0.2.0 run unchanged on the current package."""
+"""The examples and the project templates of 0.2.0, and later releases' PyTorch examples, run unchanged."""
 
 import shutil
 from contextlib import ExitStack
@@ -12,6 +12,9 @@ from tools.revisions import ROOT, checkout
 pytestmark = pytest.mark.long
 
 RELEASE = "f080f565"
+LATER_RELEASES = {"0.5.0": "6ea9773b"}
+"""Its PyTorch examples are byte for byte those of 0.4.0."""
+with_later_releases = pytest.mark.parametrize("examples_checkout", ["0.2.0", *LATER_RELEASES], indirect=True)
 ROUNDS = 2
 TABLE = "swarmp2p/project/templates/made_up.csv"
 SHORT_COMPARISON = f"""
@@ -30,9 +33,9 @@ def released_code():
 
 
 @pytest.fixture(scope="module")
-def examples_checkout():
-    """The release's checkout, with the current package in place of its own."""
-    with checkout(RELEASE) as tree:
+def examples_checkout(request):
+    """A release's checkout, with the current package in place of its own."""
+    with checkout(LATER_RELEASES.get(getattr(request, "param", None), RELEASE)) as tree:
         shutil.rmtree(tree / "swarmp2p")
         (tree / "swarmp2p").symlink_to(ROOT / "swarmp2p")
         yield tree
@@ -54,8 +57,6 @@ def terminal(stack, examples_checkout):
 @pytest.mark.parametrize(
     "tests",
     [
-        "tests/adapters/test_examples.py",  # breast_cancer, fashion, heart, thyroid and the notebook
-        "interop/manual/test_examples.py -m long -k new_data",
         "interop/manual/test_examples.py -m long -k regions",
         "interop/manual/test_example_node.py",
         "interop/acceptance/embedding/accept_service.py",
@@ -63,6 +64,18 @@ def terminal(stack, examples_checkout):
 )
 def test_examples_pass_the_releases_own_tests(terminal, tests):
     """The helpers of these tests import internal modules by their old paths, which warn."""
+    terminal("python", "-m", "pytest", "-W", "default::DeprecationWarning", *tests.split())
+
+
+@with_later_releases
+@pytest.mark.parametrize(
+    "tests",
+    [
+        "tests/adapters/test_examples.py",  # breast_cancer, fashion, heart, thyroid and the notebook
+        "interop/manual/test_examples.py -m long -k new_data",
+    ],
+)
+def test_pytorch_examples_pass_the_releases_own_tests(terminal, tests):
     terminal("python", "-m", "pytest", "-W", "default::DeprecationWarning", *tests.split())
 
 
@@ -79,6 +92,7 @@ def test_example_runs(terminal, command):
     assert "Traceback" not in terminal("python", "-m", *f"examples.{command}".split())
 
 
+@with_later_releases
 @pytest.mark.parametrize("name", ["chat", "lora", "notes", "pictures"])
 def test_transformers_example_runs(terminal, name):
     assert "Traceback" not in terminal("python", "-c", SHORT_COMPARISON, name)
@@ -162,6 +176,7 @@ def test_segmentation_example_trains_with_the_monai_template(project, terminal, 
     project.south("python", "program/predict.py", scans / "south/new.nii.gz", "lesions.nii.gz")
 
 
+@with_later_releases
 @pytest.mark.needs("sandbox")
 def test_pretrained_example_trains(project, terminal, tmp_path):
     terminal("python", "-m", "examples.pretrained", images := tmp_path / "images")

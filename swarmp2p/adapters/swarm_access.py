@@ -96,6 +96,10 @@ class SwarmAccess:
         if settings := self.create_with_defaults(members=1 + len(self._create.get("invite", ()))):
             del settings["invite"]
             settings.pop("on_ticket", None)
+            if (own := options.get("sync_interval")) is not None and isinstance(settings.get("sync_interval"), int):
+                # `create` has one argument for both intervals, in which a function applies only to the founder.
+                settings["draft"] = DraftWithDefaults.of(settings["draft"], sync_interval=settings["sync_interval"])
+                settings["sync_interval"] = own if callable(own) or isinstance(own, str) else lambda _: own
             return BlockingSwarmPeer.create(**options | settings)
         assert self.manifest is not None
         return BlockingSwarmPeer.open(self.manifest, **options)

@@ -276,3 +276,27 @@ def compare_with_plain_training(
     expected = train_without_swarm(program)
     error = max((tensor - expected[name]).abs().max().item() for name, tensor in trained.state_dict().items())
     return error, [record.getMessage() for record in log.buffer], roles
+
+
+def restart_on_two_ranks(parallelism, swarm, rank, port) -> float:
+    """Train a personal head on two ranks, start again after the end, and return the largest error of this rank."""
+    from torch.distributed.fsdp import fully_shard
+
+    warnings.simplefilter("ignore")
+    torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=rank, world_size=2)
+    states = []
+    for _ in range(2):
+        model = Net()
+        wrapped = fully_shard(model) if parallelism == "fsdp" else torch.nn.parallel.DistributedDataParallel(model)
+        step = make_step(wrapped, make_optimizer(model))
+        options = swarm.options("south") | {"share": ["!head.*"], "after_end": "load", "timeout": 600}
+        with SwarmCallback(swarm.manifest, wrapped, weight=len(SOUTH_ROWS), **options) as callback:
+            while not callback.stopped:
+                step(_whole_batch(SOUTH_ROWS[rank::2]))
+                callback.on_batch_end()
+        states.append(
+            {name: getattr(value, "full_tensor", value.clone)() for name, value in model.state_dict().items()}
+        )
+    torch.distributed.destroy_process_group()
+    assert not torch.equal(states[0]["head.bias"], Net().head.bias)
+    return max((value - states[0][name]).abs().max().item() for name, value in states[1].items())

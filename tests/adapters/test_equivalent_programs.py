@@ -3,8 +3,11 @@
 Each is compared with the same federated averaging in plain PyTorch, so any two of them also agree with each other.
 """
 
+import numpy as np
 import pytest
 
+from swarmp2p.common.ports import free_ports
+from swarmp2p.testing.local_swarm import local_swarm
 from tests.adapters.processes import in_processes
 
 TOLERANCE = 1e-5
@@ -65,3 +68,13 @@ def test_a_site_that_accumulates_alone_is_told_its_interval_and_marked(adapter, 
     assert error > TOLERANCE
     assert sum("restart this site with sync_interval=80" in warning for warning in warnings) == 1
     assert sorted(roles) == ["few_steps", "trains"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("parallelism", ["ddp", "fsdp"])
+def test_every_rank_gets_the_personal_head_back(parallelism, tmp_path, chain_url):
+    first = {"body.weight": np.full((8, 4), 0.1, np.float32), "body.bias": np.zeros(8, np.float32)}
+    (port,) = free_ports(1)
+    with local_swarm(first, ["south"], rounds=2, sync_interval=3, folder=tmp_path, rpc=chain_url) as swarm:
+        ranks = ((parallelism, swarm, rank, port) for rank in (0, 1))
+        assert in_processes("tests.adapters.equivalent_programs", "restart_on_two_ranks", *ranks) == [0, 0]

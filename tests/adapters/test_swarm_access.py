@@ -15,6 +15,7 @@ from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.numpy import SwarmCallback
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.training_loop import TrainingLoop
+from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SchemaMismatch
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from tests.harness.clocks import WATCHDOG_SECONDS
@@ -176,3 +177,11 @@ def test_invalid_arguments_create_nothing(tmp_path, options, named):
 def test_type_checkers_know_every_keyword():
     """Each callback declares `method` itself."""
     assert set(accepted_callback_keyword_names(TrainingLoop)) - {"method"} <= CallbackKeywords.__annotations__.keys()
+
+
+@pytest.mark.parametrize("own", [3, lambda _: 3])
+def test_a_founders_own_interval_differs_from_the_one_that_it_gives_the_swarm(own, tmp_path, chain_url):
+    create = {"invite": [], "rounds": 1, "sync_interval": 1, "rpc": chain_url}
+    with callback(tmp_path, sync_interval=own, create=create) as swarm:
+        assert [swarm.on_batch_end() for _ in range(3)] == [False, False, True]
+    assert load_manifest(tmp_path / "swarm.toml").sync_interval == 1

@@ -81,6 +81,11 @@ def test_sites_that_accumulate_alike_train_for_the_swarms_interval_without_a_war
     assert "optimizer steps" not in caplog.text
 
 
+def test_a_founder_is_advised_to_pass_a_function(caplog):
+    run_memory_swarm(make_learners(4, 1, 1), rounds=3, sync_interval=20)
+    assert "sync_interval=lambda _: 80," in caplog.text
+
+
 def test_a_simulation_names_the_site_too(caplog):
     simulate(lambda member: make_learner(member, (1, 1, 4)[member]), members=3, rounds=3, sync_interval=20)
     assert sum("sync_interval=80" in message for message in caplog.messages) == 1

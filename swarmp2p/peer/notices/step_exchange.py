@@ -88,11 +88,13 @@ class StepExchange:
             self._ctx.notify_change()
         if needed is not None and not self._has_warned:
             self._has_warned = True
+            # A number that a founder passes to `create` is the whole swarm's interval.
+            is_founder = self._ctx.site.key.address in self._ctx.manifest.founders
             _log.warning(
                 "This site accumulates gradients over %d batches, so it takes far fewer optimizer steps per round than "
                 "another site, and the model learns little from its data. To take as many, restart this site with "
-                "sync_interval=%d, or with `swarmp2p run --sync-interval %d`. The other sites need no change.",
+                "sync_interval=%s, or with `swarmp2p run --sync-interval %d`. The other sites need no change.",
                 own.batches_per_step,
-                needed,
+                f"lambda _: {needed}" if is_founder else needed,
                 needed,
             )
