@@ -95,8 +95,8 @@ def _measure(dataset: Any) -> int:
 
 def _is_known(sampler: Any, *classes: type) -> bool:
     """Return whether a sampler has one of the classes, and its user has not changed how it draws."""
-    module: str = getattr(type(sampler).__iter__, "__module__", "") if isinstance(sampler, classes) else ""
-    return module.partition(".")[0] in _KNOWN_SAMPLER_PACKAGES
+    module: str = getattr(getattr(type(sampler), "__iter__", None), "__module__", "")
+    return isinstance(sampler, classes) and module.partition(".")[0] in _KNOWN_SAMPLER_PACKAGES
 
 
 def _find_sampler(loader: DataLoader[Any]) -> Any:

@@ -60,7 +60,8 @@ def find_model_class(transformers: Any, config: Mapping[str, Any]) -> Any:
         case [str(name)] if name.isidentifier():
             found = getattr(transformers, name, None)
             if isinstance(found, type) and issubclass(found, transformers.PreTrainedModel):
-                return found if getattr(found.config_class, "model_type", None) == config.get("model_type") else None
+                model_type = getattr(getattr(found, "config_class", None), "model_type", None)
+                return found if model_type == config.get("model_type") else None
     return None
 
 
