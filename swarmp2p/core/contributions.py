@@ -32,7 +32,7 @@ _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "observes": "only observes or evaluates",
     "left": "no longer a member",
     "absent": "never joined",
-    "few_steps": "too few optimizer steps since round {}",
+    "few_steps": "too few optimizer steps",
 }
 
 
@@ -291,13 +291,13 @@ def describe_shortfall(contribution: Contribution) -> str:
             f"{name} is mostly missing: only {contribution.merges} of {contribution.possible_merges} merges included "
             "it. The model may perform worse on its data."
         )
-    since = contribution.since_training_round or contribution.since_round
     if contribution.role == "few_steps":
         return (
-            f"{name} accumulates gradients, and has taken far fewer optimizer steps than another site since round {since}. "
+            f"{name} accumulates gradients, and takes far fewer optimizer steps than another site. "
             "The model may perform worse on its data."
         )
     if contribution.role == "unchanged":
+        since = contribution.since_training_round or contribution.since_round
         return (
             f"The training at {name} has changed nothing since round {since}. The model may perform worse on its data."
         )

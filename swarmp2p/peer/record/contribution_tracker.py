@@ -89,8 +89,8 @@ class ContributionTracker:
                 continue
             if not each.describe_role() or (each.address, each.role) in self._logged:
                 continue
-            if each.role == "finished" and view.head_round <= self._head_round_at_start:
-                continue  # The swarm may have been reopened, so that the member trains again.
+            if each.role in ("finished", "few_steps") and view.head_round <= self._head_round_at_start:
+                continue  # The swarm may have been reopened, so that the member trains again, or with another interval.
             self._logged.add((each.address, each.role))
             is_own = me is not None and each.address == f"0x{me.owner.hex()}"
             if each.role == "unchanged" and is_own:
