@@ -13,7 +13,7 @@ EXTRAS = {
     "privacy": "swarmp2p/(adapters/torch_dp|ml/privacy/epsilon).py",
     "pretrained": "swarmp2p/sandbox/pretrained_download.py",
     "monai": "swarmp2p/project/templates/(train|predict)_monai.py",
-    "transformers": "swarmp2p/adapters/transformers.py",
+    "transformers": "swarmp2p/(adapters/transformers|ml/pretrained_saving).py",
     "lightning": "swarmp2p/adapters/lightning.py",
     "onnx": "swarmp2p/adapters/onnx.py",
     "keras": "swarmp2p/adapters/keras",

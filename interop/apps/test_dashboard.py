@@ -21,6 +21,7 @@ import pytest
 
 from interop.support.browser import Browser, needs_chromium, open_browser
 from swarmp2p.dataplane.content.unixfs import cid_text
+from swarmp2p.reporting.round_wait import RoundWait
 from swarmp2p.reporting.server import serve_dashboard
 from swarmp2p.reporting.state import DashboardState
 from tests.long_runs import long_cases
@@ -124,13 +125,15 @@ def told() -> ToldSwarm:
     return ToldSwarm(5, 24, expels=15, idles=9, goes_back=13)
 
 
-def test_page_names_the_member_for_which_a_round_waits(browser: Browser, told: ToldSwarm) -> None:
+def test_page_names_the_member_for_which_a_round_waits(browser: Browser, told: ToldSwarm, tmp_path: Path) -> None:
     """A live swarm waits only for a moment for a member that is offline, which a browser can miss."""
-    with serve_dashboard(replace(told.board(), names={told.address(0): "north"})) as url:
+    board = replace(told.board(), names={told.address(0): "north"})
+    board.wait = RoundWait.read(tmp_path, tmp_path / "swarm.toml", told.manifest, board.view, board.names, None)
+    with serve_dashboard(board) as url:
         browser.look(1600)
         browser.open(url)
         browser.until(lambda: "updates received" in browser.text("#round"))
-        assert re.search(r"3 of 4 updates received.*north", browser.text("#round"), re.S)
+        assert re.search(r"3 of 4 updates received.*Waiting for .*north", browser.text("#round"), re.S)
         assert sum("submitted" in row for row in rows(browser, "#members-rows tr") if "north" not in row) == 3
 
 
