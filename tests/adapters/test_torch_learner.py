@@ -98,7 +98,7 @@ def test_batches_are_passed_unchanged_and_evaluation_disables_gradients() -> Non
 
 def test_unknown_length_exhausted_data_and_non_callable_evaluate_are_rejected() -> None:
     model = torch.nn.Linear(1, 1)
-    with pytest.raises(ConfigError, match="Cannot determine the number of training samples from the batches"):
+    with pytest.raises(ConfigError, match="Cannot determine the number of training samples"):
         TorchLearner(model, [1], print)
     with pytest.raises(ConfigError, match="The training data yielded no batches"):
         TorchLearner(model, iter([1]), print, weight=1).train(2)

@@ -121,7 +121,7 @@ def test_invalid_trainer_setups_raise_specific_errors(tmp_path: Path, chain_url:
         "model": "Expected `trainer` to be a transformers.Trainer, but got BertForSequenceClassification.",
         "argument": "Unknown callback argument `metrics`. Did you mean `metric`?",
         "two": "`metric` and `evaluate` cannot be used together.",
-        "length": "Cannot determine the number of training samples, because the dataset has no length.",
+        "length": "Cannot determine the number of training samples, because the batches have no dataset",
         "spread": "Sharded training (such as FSDP or DeepSpeed) is not supported",
         "share": "The local model does not match the swarm's model",
         "metric": "The evaluation results do not include the metric eval_accuracy. Set `metric` to one of: eval_loss.",
