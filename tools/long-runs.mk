@@ -81,6 +81,9 @@ bench-tables: $(VENV) ## Compare the time and memory of reading CSV files with p
 bench-default-model: $(VENV) $(RDATASETS) $(GENE_TABLES) ## Compare the model of `new --data` with standard models on twelve tables (has bounds)
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.default_model $(ARGS)
 
+bench-clinical-tables: $(VENV) $(RDATASETS) ## Measure what small groups cost the default model on eighteen clinical tables
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.clinical_tables $(ARGS)
+
 bench-statistics-drafts: $(VENV) $(RDATASETS) ## Count the drafted regressions that pass without consent, on twelve tables
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.statistics_drafts $(ARGS)
 

@@ -67,11 +67,6 @@ def read_peak_memory(command):
     return total * 1024 // 10**6
 
 
-def consent(folder, refusal):
-    assert "whole rows" in refusal
-    (folder / "data/own.toml").write_text(re.findall(r"send_small_groups = \[.*\]", refusal)[0])
-
-
 def test_three_sites_train_on_12_625_genes(tmp_path):
     source = GENE_TABLES["leukemia"]
     rows = source.read()
@@ -86,19 +81,21 @@ def test_three_sites_train_on_12_625_genes(tmp_path):
         founder, *partners = (Site(stack, tmp_path / name) for name in names)
         founder("new", "genes", "--data", tmp_path / "north.csv", "--label", "subtype")
         opening = ("open", *names[1:], "--name", "north", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
-        consent(founder.cd("genes"), founder(*opening, given="Leukemia subtypes.\n", code=1))
-        opened = founder.start(*opening)
+        founder.cd("genes")
+        opened = founder.start(*opening, given="Leukemia subtypes.\n")
         commands = {
             site: ("accept", ticket, "--data", site.folder.with_suffix(".csv"))
             for site, ticket in zip(partners, tickets_of(opened, *names[1:]), strict=True)
         }
-        for site, asking in [(site, site.start(*commands[site], given="y\n")) for site in partners]:
-            consent(site.cd("genes"), asking.ends(1))
         for accepting in [site.start(*commands[site], given="y\n") for site in partners]:
             accepting.ends()
-        assert opened.said.count("has consented to what") == 2
+        for site in partners:
+            site.cd("genes")
         print(f"Founded after {time.monotonic() - started_at:.0f} s")
         runs = [site.start("run") for site in partners]
+        for site, command in zip((founder, *partners), (opened, *runs), strict=True):
+            command.until("The fit waits for your decision")
+            assert "whole rows" in site("accept", given="consent\n")
         for number in range(1, 13):
             runs[0].until(f"round number {2 * number} merged")
         runs[0].kill()

@@ -1,12 +1,13 @@
 """A trained linear model with boosted trees, which predicts without any training rows."""
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from swarmp2p.adapters.table_encoding import TableEncoder
 from swarmp2p.adapters.tensor_selection import require_matching_shapes
@@ -23,6 +24,8 @@ from swarmp2p.ml.boosting.model import (
     VERSION,
     ScoredRows,
     Stage,
+    is_fixed_fit,
+    is_masked_fit,
     kept_trees,
     read_limits,
     read_scaling,
@@ -30,7 +33,7 @@ from swarmp2p.ml.boosting.model import (
     read_version,
     unscaled_coefficients,
 )
-from swarmp2p.ml.boosting.omissions import describe_failures, describe_omissions
+from swarmp2p.ml.boosting.omissions import Omissions, describe_failures, describe_omissions, find_unlearned_inputs
 from swarmp2p.ml.boosting.schedule import Schedule
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.merge.buffers import parse_json_string_list
@@ -182,6 +185,38 @@ class BoostedModel:
             return np.array(self.classes_)[self.predict_proba(x).argmax(axis=1)]
         mean, deviation = read_scaling(self._model, TARGET_PREFIX)
         return self._score(x)[:, 0] * deviation + mean
+
+    def find_affected_rows(self, x: Any) -> Iterator[tuple[str, NDArray[np.bool_]]]:
+        """Find the rows whose predictions depend on values that were left out of the training.
+
+        Args:
+            x: Rows with the columns of the training rows.
+
+        Yields:
+            A clause about one input, and whether it applies to each row.
+
+        Raises:
+            ConfigError: If the rows are invalid.
+        """
+        inputs = self._encode(x)
+        record = Omissions.read(self._model)
+        is_unlearned = find_unlearned_inputs(self._model)
+        means, deviations = read_scaling(self._model)
+        for index in np.flatnonzero(is_unlearned | record.values | record.gaps).tolist():
+            name = self.inputs_[index]
+            values = inputs[:, index]
+            is_numeric = index < len(means)
+            if is_numeric and record.gaps[index]:
+                yield f"{name} is empty, and some sites' gaps in it were left out of the training", np.isnan(values)
+            # The training saw only a column's usual value, which is its mean, or none at all.
+            usual = means[index] if is_numeric else 0
+            subject = f"this value of {name}" if is_numeric else f"the category {name}"
+            if is_unlearned[index]:
+                yield f"the linear model has not learned {subject}", np.abs(values - usual) > 1e-3 * max(1, abs(usual))
+            elif record.values[index] and (is_numeric or is_fixed_fit(self._model) or is_masked_fit(self._model)):
+                # Of two values, the rarer one is beyond a standard deviation. Other fits do not record the category.
+                limit = deviations[index] if is_numeric else 0.5
+                yield f"some sites withheld {subject} from the training", np.abs(values - usual) > limit
 
     def _score(self, x: Any) -> FloatArray:
         inputs = self._encode(x)

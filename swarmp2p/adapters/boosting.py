@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from swarmp2p.adapters.boosted_model import BoostedModel, describe_table, require_known_version
 from swarmp2p.adapters.boosting_masked import MaskedSite
+from swarmp2p.adapters.boosting_restarts import RestartingMaskedSite
 from swarmp2p.adapters.boosting_rows import SiteData, SiteRows
 from swarmp2p.adapters.boosting_site import Site
 from swarmp2p.adapters.table_encoding import encode_training_table
@@ -20,14 +21,24 @@ from swarmp2p.adapters.tensor_selection import require_callable, require_matchin
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
+from swarmp2p.common.table_program import RELEASE_0_5_COMMENT
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.boosting.losses import Loss
 from swarmp2p.ml.boosting.masked_format import unpack
-from swarmp2p.ml.boosting.model import VERSION, Stage, is_masked_fit, read_count, read_scaling, read_stage, read_version
+from swarmp2p.ml.boosting.model import (
+    VERSION,
+    Stage,
+    is_fixed_fit,
+    is_masked_fit,
+    read_count,
+    read_scaling,
+    read_stage,
+    read_version,
+)
 from swarmp2p.ml.boosting.omissions import Fact
-from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR
+from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR, RollCall
 from swarmp2p.ml.boosting.schedule import PROBE, Schedule
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.disclosure.exposure import Exposure
@@ -42,7 +53,7 @@ from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.sandbox.script_api import get_script_context
-from swarmp2p.sandbox.site_minimum import find_site_minimum
+from swarmp2p.sandbox.site_minimum import SiteMinimum, find_site_minimum
 
 MAX_DEPTH = 10
 _RELEASE_0_3_COMMENT = "# Needs swarmp2p 0.3"
@@ -76,11 +87,12 @@ class BoostingLearner(BoostedModel):
         validation_fraction: The part of the patients that chooses the number of trees, and on which no tree is grown.
         evaluate: A function that returns the manifest's metric on local test data. It has no influence on the model.
         send_small_groups: Whether this member consents to sums from which others may recover its patients' whole rows.
-            In a project, only the site's `own.toml` can consent.
-        all_rows: Whether every site trains on all its rows, which needs release 0.5.0 at all members. With secure
-            aggregation, the minimum of ten patients applies to the totals. Where that does not protect a site, `train`
-            raises `ConfigError` until it consents or stays out. By default, each site leaves out its own small groups.
-        stay_out: Whether this member only evaluates wherever it would have to consent. In a project, `own.toml` decides.
+            In a project, only the site's operator can consent.
+        all_rows: Whether the fit has fixed sites and tables, and applies the minimum of ten patients to the totals of
+            secure aggregation. A site withholds the values that no total hides. If that is impossible, `train` raises
+            `ConfigError` until the site consents or stays out. A project's node asks its operator in both cases. By
+            default, each site leaves out all of its own small groups.
+        stay_out: Whether this member only evaluates wherever it would have to consent. In a project, its operator decides.
 
     Attributes:
         min_count: The number of patients that this member requires behind each sum. It is 1 with consent.
@@ -126,9 +138,8 @@ class BoostingLearner(BoostedModel):
         self.min_count = minimum.required
         self._evaluate = require_callable("evaluate", evaluate)
         self._exposure = _check_project_rule()
-        if (
-            max_trees and self._exposure.kind != "masked"
-        ):  # Otherwise, a member would fail only after the linear rounds.
+        # Otherwise, a member would fail only after the linear rounds.
+        if max_trees and self._exposure.kind != "masked":
             require_package_extra_installed("sklearn", "sklearn")
         self._x = x
         self._encoder, table = encode_training_table(x, y, classes, patients)
@@ -145,14 +156,14 @@ class BoostingLearner(BoostedModel):
             ),
             validation_fraction,
         )
-        self._site = Site(data, minimum, censors=not all_rows)
-        self._masked_site = MaskedSite(self._site, self._schedule)
+        self._create_site(data, minimum, censors=not all_rows)
         self._place: int | None = None
         self._has_forgotten_model = False
         self._has_reported_failures = False
         self._name_checksums = np.array([*map(_checksum, [*self._encoder.names, *table.classes])], np.int32)
         # Members on earlier releases can train only the versions that they know.
-        initial = self._initial_tensors(VERSION if all_rows else 2) | {"names": self._name_checksums}
+        version = 2 if not all_rows else 3 if _script_contains(RELEASE_0_5_COMMENT) else VERSION
+        initial = self._initial_tensors(version) | {"names": self._name_checksums}
         super().__init__(initial, self._encoder.names, table.classes, self._encoder.encode)
         rows = self._site.all_rows if all_rows or minimum.has_consent else self._site.censored_rows
         self.weight = self._weighed_rows = max(1, len(rows.table.inputs))
@@ -169,15 +180,24 @@ class BoostingLearner(BoostedModel):
             for finding in describe_extreme_columns(columns):
                 _log.warning("The %s.", finding)
 
+    def _create_site(self, data: SiteData, minimum: SiteMinimum, *, censors: bool) -> None:
+        self._site = Site(data, self._encoder.names, minimum, censors=censors)
+        self._masked_site = MaskedSite(self._site, self._schedule)
+        self._restarting_site = RestartingMaskedSite(self._site, self._schedule)
+
     @property
     def only_evaluates(self) -> bool:
         """Whether this site trains on none of its patients."""
         return self._only_evaluates
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Unpickle a learner. One of release 0.4.0 or earlier has other attributes, so it is created again."""
+        """Unpickle a learner. One of an earlier release has other attributes, so it is created again."""
         if "_site" in state:
             vars(self).update(state)
+            if "_restarting_site" not in state:
+                site = self._site
+                self._create_site(site.data, site.minimum, censors=site.censors)
+                self._site.secret = site.secret
             return
         classes = state["classes_"]
         schedule = state["_schedule"]
@@ -213,13 +233,31 @@ class BoostingLearner(BoostedModel):
         """
         if plan.exposure is not None:
             self._exposure = plan.exposure
-            self._site.secret = plan.exposure.secret or self._site.secret
+            if plan.exposure.secret:
+                # With the same random numbers, the noise in one fit's totals would cancel that in another's.
+                context = get_script_context()
+                earlier_fits = context and context.peer_settings.get("earlier_fits")
+                self._site.secret = f"{plan.exposure.secret}{earlier_fits or ''}"
             self._place = plan.place
+            self._site.answers = plan.answers
             self._has_forgotten_model = False
-        elif (context := get_script_context()) and context.params.get(VALIDATION_PARAMETER):
-            self._exposure = Exposure(
-                "private"
-            )  # Such a site trains only in this trial run, so it has nothing to decide.
+            is_finished_fit = self.finished and is_fixed_fit(self._model) and not plan.exposure.is_alone
+            if is_finished_fit and not self._has_trained_model():
+                self._site.warn_of_finished_model()
+        elif context := get_script_context():
+            # This is a trial run. A validation site never has to decide, and any other is asked once its fit has begun.
+            is_asked_later = is_fixed_fit(self._model) and not self._exposure.is_masked
+            if is_asked_later or context.params.get(VALIDATION_PARAMETER):
+                self._exposure = Exposure("private")
+
+    def _has_trained_model(self) -> bool:
+        """Return whether a fit of version 4 has the site's present table, as far as the merged model can show that."""
+        site = self._site
+        if is_masked_fit(self._model):
+            roll = RollCall.read(self._model)
+            return (slot := roll.find(site.tag)) is not None and roll.has_fingerprint(slot, site.fingerprint)
+        share = len(site.data.table.inputs) / 10 ** self._model["log_rows"].clip(0, 12)[0]
+        return bool(share < 10 * slots.MIN_SHARE) or slots.is_marked(self._model, site.fingerprint)
 
     def train(self, interval: int) -> None:
         """Compute this member's part of the next step. There is one step per merge, whatever `interval` is.
@@ -235,9 +273,10 @@ class BoostingLearner(BoostedModel):
             _log.warning("Secure aggregation cannot hide trees, so only the linear model is trained.")
         if exposure.is_masked and not site.censors and read_version(self._model) > 2:
             self._require_mean(self._loaded[ROLL_TENSOR], 0)
-            self._update = self._masked_site.train(self._model, exposure, self._place)
-            self._weigh(0 if self._masked_site.is_out else len(site.data.table.inputs))
-            self._only_evaluates = self._masked_site.only_evaluates
+            masked = self._masked_site if is_fixed_fit(self._model) else self._restarting_site
+            self._update = masked.train(self._model, exposure, self._place)
+            self._weigh(0 if masked.is_out else len(site.data.table.inputs))
+            self._only_evaluates = masked.only_evaluates
         elif exposure.kind == "masked_sums" or is_masked_fit(self._model):
             raise ConfigError(
                 "This swarm or its model masks the sums over all rows, which needs secure aggregation and `all_rows=True`.",
@@ -247,9 +286,20 @@ class BoostingLearner(BoostedModel):
             is_censored = exposure.kind == "lent" and site.censors and (site.has_consent or not site.unmasked_risk)
             self._update = self._sum_rows(site.choose_rows() if is_censored else site.all_rows, exposure)
         else:
-            rows = site.choose_rows()
+            rows = self._choose_fixed_rows() if is_fixed_fit(self._model) and not site.censors else site.choose_rows()
             self._weigh(len(rows.table.inputs))
             self._update = self._sum_rows(rows, exposure)
+
+    def _choose_fixed_rows(self) -> SiteRows:
+        """Return the rows for an unmasked fit of version 4, which a site can enter only until the columns are scaled."""
+        site = self._site
+        if read_stage(self._model) is not Stage.INITIAL and not self._has_trained_model():
+            if slots.has_trained(self._model["sums.slots"], site.tag):
+                raise site.refuse_changed_table()
+            if read_stage(self._schedule.next_state(self._model, may_grow_trees=False)) > Stage.SCALING:
+                site.warn_of_idleness()
+                return site.no_rows
+        return site.select_readable_rows(site.choose_readable())
 
     def _weigh(self, rows: int) -> None:
         """Follow the number of rows in use. A `weight` that the caller has set lasts until that number changes."""
@@ -265,25 +315,29 @@ class BoostingLearner(BoostedModel):
         is_masked = exposure.is_masked or bool(error >= 1e-13)  # Without a plan, only the merged model shows that.
         if is_masked and not site.has_consent and read_stage(self._model) is not Stage.INITIAL:
             self._require_hidden_among_others(rows, exposure.colluders + 2)
-        state = self._schedule.next_state(self._model, may_grow_trees=not is_masked and self._schedule.max_trees > 0)
+        may_grow_trees = not is_masked and self._schedule.max_trees > 0
+        state = self._schedule.next_state(self._model, may_grow_trees=may_grow_trees)
         rng = site.make_rng("round", read_count(state, "round"))
-        tag = site.choose_tag(self._model, rows)
+        tag = site.tag if is_fixed_fit(state) else site.choose_tag(self._model, rows)
         weight = max(1, len(rows.table.inputs)) if exposure.is_alone else self.weight
         slot, headers = slots.claim_slot(self._model["sums.slots"], tag, weight, rng)
-        update = state | {"sums.slots": headers} | rows.sum(state, slot, rng)
+        own = rows.sum(state, slot, rng) if exposure.kind == "private" else site.sum(rows, state, slot, rng)
+        update = state | {"sums.slots": headers} | own
         if read_version(state) == 1:
             for prefix, scaler in rows.version_1_scalers.items():
                 scaler.set_weights({name: self._model[prefix + name] for name in scaler.get_weights()})
                 scaler.used()
             update |= _read_version_1_scalers(rows)
         elif rows.group.size:
-            update["sums.sites"] = slots.mark_site(tag)
+            update["sums.sites"] = slots.mark_site(site.fingerprint if is_fixed_fit(state) else tag)
         if read_stage(state) is Stage.FINISHED:
             record = rows.find_omissions(state)
             record.facts[Fact.CONSENT_ASSUMED] = site.has_assumed_consent
             record.facts[Fact.MUST_STAY_PRIVATE] = (
-                rows.minimum == 1 and not site.has_consent and bool(site.readable_risk)
+                exposure.is_alone and rows.minimum == 1 and not site.has_consent and bool(site.readable_risk)
             )
+            if not exposure.is_alone:
+                site.complete_record(record, state, rows, may_grow_trees=may_grow_trees)
             update |= record.write(state, rng, is_masked=is_masked)
         return update
 
@@ -417,12 +471,16 @@ def _require_positive(name: str, value: Any, maximum: float) -> None:
         raise ConfigError(f"Invalid value for `{name}`: {value!r}.", f"Pass a number above 0 and at most {maximum:g}.")
 
 
-def _must_suit_release_0_3() -> bool:
-    """Return whether the project's script promises to run with that release, whose members know only version 1."""
+def _script_contains(text: bytes) -> bool:
     if (context := get_script_context()) is None:
         return False
     script = context.folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE
-    if not script.is_file() or _RELEASE_0_3_COMMENT not in script.read_text(errors="replace"):
+    return script.is_file() and text in script.read_bytes()
+
+
+def _must_suit_release_0_3() -> bool:
+    """Return whether the project's script promises to run with that release, whose members know only version 1."""
+    if not _script_contains(_RELEASE_0_3_COMMENT.encode()):
         return False
     _log.warning(
         "The script has the comment %r, so its model has the format of that release, which one mistyped value can "

@@ -17,17 +17,20 @@ from swarmp2p.ml.boosting.model import (
     ScoredRows,
     Stage,
     grown_trees,
+    is_fixed_fit,
+    is_masked_fit,
     kept_trees,
     read_scaling,
     read_stage,
     read_statistics,
+    read_verdicts,
     read_version,
 )
 from swarmp2p.ml.boosting.omissions import Fact, Omissions
 from swarmp2p.ml.boosting.schedule import count_stage_rounds
 from swarmp2p.ml.boosting.trees import TreeFormat, count_patients
 from swarmp2p.ml.disclosure import sums
-from swarmp2p.ml.disclosure.group_counts import FIRST_CLASS, count_groups
+from swarmp2p.ml.disclosure.group_counts import FIRST_CLASS, OUTCOME, Verdict, count_groups
 from swarmp2p.ml.disclosure.sums import PatientGroup, PatientSum
 from swarmp2p.ml.disclosure.training_rows import CheckedRows, TrainingTable, check_design
 from swarmp2p.ml.tabular.extreme_values import MIN_PATIENTS_FOR_SCALING, find_fences, winsorize
@@ -78,6 +81,7 @@ class SiteRows:
         self._patients = pd.factorize(self._patient_numbers)[0]
         self._checked_design: tuple[FloatArray, NDArray[np.bool_]] | None = None
         self._held_out: dict[int, tuple[NDArray[np.intp], ScoredRows]] = {}
+        self._rare_outcomes: dict[tuple[int, int], bool] = {}
         self._has_compared_columns = False
         numeric = [*data.table.numeric]
         self._scaled = {"": pd.DataFrame(checked.inputs[:, : len(numeric)], columns=numeric, copy=False)}
@@ -114,11 +118,21 @@ class SiteRows:
             return np.zeros(0, np.intp)
         return np.flatnonzero(count_groups(self.table, self.minimum).is_small[FIRST_CLASS:, :-1].any(axis=0))
 
-    def sum(self, state: Tensors, slot: int, rng: np.random.Generator) -> Tensors:
+    def sum(self, state: Tensors, slot: int, rng: np.random.Generator, *, grows_tree: bool = True) -> Tensors:
         """Return the site's sums for the stage of `state`, or raise `UncheckedArrayError` if one has too few patients."""
-        return sums.release_large(self._sum(state, slot, rng), self.minimum) if self.group.size else {}
+        return sums.release_large(self._sum(state, slot, rng, grows_tree), self.minimum) if self.group.size else {}
 
-    def _sum(self, state: Tensors, slot: int, rng: np.random.Generator) -> dict[str, PatientSum]:
+    def has_rare_outcome(self, version: int, minimum: int) -> bool:
+        """Return whether a class, or an outcome other than the usual one, has too few of the patients who grow the trees."""
+        if (version, minimum) not in self._rare_outcomes:
+            is_growing = np.ones(len(self._order), np.bool_)
+            is_growing[self._hold_out(version)[0]] = False
+            outcomes = replace(self.table, inputs=self.table.inputs[:, :0], numeric=[], categorical={})
+            is_small = count_groups(outcomes.select(is_growing), minimum).is_small[:, OUTCOME]
+            self._rare_outcomes[version, minimum] = bool(is_small.any())
+        return self._rare_outcomes[version, minimum]
+
+    def _sum(self, state: Tensors, slot: int, rng: np.random.Generator, grows_tree: bool) -> dict[str, PatientSum]:
         match read_stage(state):
             case Stage.SCALING if read_version(state) > 1:
                 is_first = count_stage_rounds(state) == 1
@@ -129,9 +143,9 @@ class SiteRows:
                 }
             case Stage.LINEAR:
                 self._compare_columns(state)
-                return self._sum_gradients(state)
+                return self._sum_gradients(state) | self._count_events(state)
             case Stage.TREES:
-                return self._grow_tree(state, slot, rng)
+                return self._grow_tree(state, slot, rng, grows_tree)
             case Stage.FINISHED:
                 rows = self._order[:MAX_ROWS_FOR_IMPORTANCE]
                 if (group := self._select(rows)).size >= self._data.min_leaf_patients or self._is_pooled:
@@ -142,7 +156,7 @@ class SiteRows:
         return {}
 
     def find_omissions(self, state: Tensors) -> Omissions:
-        """Return what the site has left out. A column is marked as a whole, so that its rare category stays unknown."""
+        """Return what the site has left out. Before version 4, a column is marked as a whole, with all its categories."""
         record = Omissions.read(state)
         is_used = self.group.rows.copy()
         if is_used.any():
@@ -155,10 +169,28 @@ class SiteRows:
         record.facts[Fact.PATIENTS_LEFT_OUT] = (~is_used & ~classes[:, record.classes].any(axis=1)).any()
         before = self._data.table.select(self.group.rows).inputs
         is_changed = (before != self.table.inputs) & ~(np.isnan(before) & np.isnan(self.table.inputs))
-        for positions in self.table.positions.values():
-            record.values[positions] = is_changed[:, positions].any()
+        for name, positions in self.table.positions.items():
+            values = before[:, positions]
+            is_gap = ~values.any(axis=1) if name in self.table.categorical else np.isnan(values[:, 0])
+            record.values[positions] = is_changed[~is_gap, positions].any()
+            if is_fixed_fit(state) and name in self.table.categorical:
+                record.values[positions] = (is_changed[:, positions] & (values > 0)).any(axis=0)
+            record.gaps[positions] = is_changed[is_gap, positions].any()
         record.values[self._sparse_columns] = True
+        record.learned[:] = self.table.find_informative_inputs()
+        record.learned[self._sparse_columns] = False
         return record
+
+    def _count_events(self, state: Tensors) -> dict[str, PatientSum]:
+        """Return the expected validation patients of each class, per row. A numeric outcome counts as two equal classes.
+
+        The actual numbers would show the outcomes of the validation patients, and the gradients already give these.
+        """
+        if not is_fixed_fit(state) or not len(self._hold_out(read_version(state))[0]):
+            return {}
+        patients = [self.group.where(each).size for each in self.table.class_indicators.T] or [self.group.size // 2] * 2
+        factor = self._data.validation_fraction / len(self._order)
+        return {"sums.events": sums.combine(lambda counts: factor * counts, sums.declare_counts(patients))}
 
     def _select(self, rows: NDArray[np.intp]) -> PatientGroup:
         return self.group.where(np.bincount(rows, minlength=len(self._order)) > 0)
@@ -192,7 +224,13 @@ class SiteRows:
                 # The mean and the spread of a few values differ from the swarm's by chance.
                 has_many = moments.present * self.group.size >= 2 * MIN_PATIENTS_FOR_SCALING
                 compared = ColumnMoments(moments.present * has_many, moments.mean, moments.variance * has_many)
-                warn_if_columns_differ([*map(str, self._scaled[prefix])], compared, read_statistics(state, prefix))
+                statistics = read_statistics(state, prefix)
+                if (
+                    is_masked_fit(state) and not prefix
+                ):  # Withheld values look like gaps, but no site has coded them so.
+                    is_withheld = (read_verdicts(state) == Verdict.LEFT_OUT).any(axis=0)[: len(has_many)]
+                    compared = ColumnMoments(compared.present * ~is_withheld, compared.mean, compared.variance)
+                warn_if_columns_differ([*map(str, self._scaled[prefix])], compared, statistics)
 
     def _scale_targets(self, state: Tensors) -> FloatArray:
         """Standardize a numeric outcome, and clip what is extreme both for this site and for the swarm."""
@@ -219,7 +257,9 @@ class SiteRows:
             self._held_out[version] = (rows, ScoredRows(self._rows.inputs[rows], self._data.tree_format))
         return self._held_out[version]
 
-    def _grow_tree(self, state: Tensors, slot: int, rng: np.random.Generator) -> dict[str, PatientSum]:
+    def _grow_tree(
+        self, state: Tensors, slot: int, rng: np.random.Generator, grows_tree: bool
+    ) -> dict[str, PatientSum]:
         targets = self._scale_targets(state)
         scores = self._rows.scores(state, grown_trees(state))
         validation, validation_rows = self._hold_out(read_version(state))
@@ -228,6 +268,8 @@ class SiteRows:
             compared = (validation_rows.scores(state, kept_trees(state)), scores[validation])
             losses = [self._loss.mean(each, targets[validation]) for each in compared]
             update["sums.validation"] = self._select(validation).summarize(losses)
+        if not grows_tree:
+            return update
         growing = np.delete(np.arange(len(targets)), validation)
         predicted = self._loss.predict(scores.take(growing, axis=0))
         residuals = targets.take(growing, axis=0) - predicted

@@ -4,19 +4,33 @@ import hashlib
 import logging
 import secrets
 import zlib
+from collections.abc import Sequence
 from functools import cached_property
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from swarmp2p.adapters.boosting_rows import SiteData, SiteRows
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
-from swarmp2p.ml.boosting.model import Stage, read_stage
+from swarmp2p.ml.boosting.model import Stage, read_count, read_stage, read_version
+from swarmp2p.ml.boosting.omissions import Fact, Note, Omissions
+from swarmp2p.ml.disclosure import risks
+from swarmp2p.ml.disclosure.group_counts import GroupCounts
+from swarmp2p.ml.disclosure.questions import Answer, Choice, DecisionNeededError, Question
 from swarmp2p.ml.disclosure.risks import describe_censored_risk, describe_readable_risk
 from swarmp2p.ml.disclosure.sums import whole_site
 from swarmp2p.ml.disclosure.training_rows import CheckedRows, check_training_rows
+from swarmp2p.ml.disclosure.withholding import impute_few_gaps
 from swarmp2p.ml.tabular.scaling import FloatArray
 from swarmp2p.sandbox.site_minimum import SiteMinimum
+
+CHANGED_TABLE_PROBLEM = (
+    "This site's table has changed since the fit began. By comparing the sums, other members could recover the patients who "
+    "were added, removed or corrected, so the site sends no more."
+)
 
 _log = logging.getLogger(__name__)
 
@@ -26,17 +40,25 @@ class Site:
 
     Args:
         data: All of its rows.
+        names: The names of the inputs.
         minimum: Its minimum count and its answer.
         censors: Whether it leaves out its small groups without asking, as programs for release 0.4.0 expect.
     """
 
-    def __init__(self, data: SiteData, minimum: SiteMinimum, *, censors: bool) -> None:
+    def __init__(self, data: SiteData, names: Sequence[Any], minimum: SiteMinimum, *, censors: bool) -> None:
         self.data = data
+        self.names = names
         self.minimum = minimum
         self.censors = censors
         self.secret = secrets.token_hex()
         """The source of all random choices. A node replaces it with one that survives a restart."""
+        self.answers: Sequence[Answer] | None = None
+        """The operator's answers, or None if there is no node that could ask for more."""
         self.has_assumed_consent = False
+        """Whether a simulation has assumed consent to everything, in a fit before version 4."""
+        self.has_consented = False
+        """Whether the site has consented to a question of this fit."""
+        self._warnings: set[str] = set()
 
     @property
     def has_consent(self) -> bool:
@@ -59,6 +81,101 @@ class Site:
         )
         return True
 
+    def choose(self, question: Question, *, may_stay_out: bool, is_pooled: bool = False) -> Choice:
+        """Return the operator's choice. Without a node that asks, the site trains without its small groups if it can.
+
+        Args:
+            question: The risk and the choices.
+            may_stay_out: Whether the fit can still do without this site.
+            is_pooled: Whether masks hide the site's other sums, so that `stay_out` in `own.toml` does not apply to them.
+
+        Raises:
+            ConfigError: If the operator has yet to decide.
+        """
+        minimum = self.minimum
+        question = question._replace(
+            choices=tuple(each for each in question.choices if may_stay_out or each != "stay_out")
+        )
+        can_withhold = "without" in question.choices
+        choice = question.find_choice(self.answers or ())
+        if minimum.stays_out and may_stay_out and not (can_withhold and is_pooled):
+            choice = "stay_out"
+        elif choice is None and can_withhold and (self.answers is None or minimum.stays_out):
+            choice = "without"
+            self._warn_once(f"This site trains without these values: {question.describe()} {minimum.consent_hint}")
+        elif choice is None and self.answers is not None:
+            raise DecisionNeededError(question)
+        elif choice is None and not minimum.is_simulated:
+            raise minimum.ask(question.describe(), may_stay_out=may_stay_out)
+        choice = choice or "consent"
+        self.has_consented = choice == "consent"
+        return choice
+
+    def choose_readable(self, *, may_stay_out: bool = True) -> Choice:
+        """Return the choice for sums that others can read, with the errors of `choose`. Without a risk, nobody is asked."""
+        if self.has_consent:
+            return "consent"
+        question = self._readable_question
+        return "without" if question is None else self.choose(question, may_stay_out=may_stay_out)
+
+    @cached_property
+    def _readable_question(self) -> Question | None:
+        return risks.ask_about_readable_sums(self.data.table, self._checked_rows, self.names, self.minimum.count)
+
+    def select_readable_rows(self, choice: Choice) -> SiteRows:
+        """Return the rows for a result of `choose_readable`."""
+        if choice == "consent":
+            return self.all_rows if self.has_consent else self._consented_rows
+        return self.censored_rows if choice == "without" else self.no_rows
+
+    def list_groups(self, counts: GroupCounts, groups: NDArray[np.bool_]) -> tuple[str, ...]:
+        """Describe some of the site's small groups with their counts."""
+        return risks.list_groups(self.data.table, self.names, counts, groups)
+
+    def refuse_changed_table(self) -> ConfigError:
+        """Return the error for a table that has changed since the site sent its first sums."""
+        if self.answers is not None:
+            return DecisionNeededError(Question(CHANGED_TABLE_PROBLEM))
+        return ConfigError(CHANGED_TABLE_PROBLEM, "Restore the earlier table, or start a new fit at all sites.")
+
+    def warn_of_idleness(self) -> None:
+        """Log that the fit continues without this site's patients."""
+        self._warn_once("This site only evaluates in this fit. To include its patients, start a new fit at all sites.")
+
+    def warn_of_finished_model(self) -> None:
+        """Log that further rounds do not train on the site's present table."""
+        self._warn_once(
+            "The model is finished, and was not trained on this site's present table. Further rounds do not change it. "
+            "To use the table, start a new fit at all sites."
+        )
+
+    def _warn_once(self, text: str) -> None:
+        """Log a warning. A simulation prints the model's omissions instead, once for all sites."""
+        if text not in self._warnings and not self.minimum.is_simulated:
+            self._warnings.add(text)
+            _log.warning("%s", text)
+
+    def sum(self, rows: SiteRows, state: Tensors, slot: int, rng: np.random.Generator) -> Tensors:
+        """Return the sums of `rows` that other members may see."""
+        withholds_tree = read_stage(state) is Stage.TREES and self._withholds_trees(rows, state)
+        return rows.sum(state, slot, rng, grows_tree=not withholds_tree)
+
+    def _withholds_trees(self, rows: SiteRows, state: Tensors) -> bool:
+        """Return whether the site has too few cases. Only their leaves would be positive, and those overlap in the cases."""
+        return not self.has_consent and rows.has_rare_outcome(read_version(state), self.minimum.count)
+
+    def complete_record(
+        self, record: Omissions, state: Tensors, rows: SiteRows | None, *, may_grow_trees: bool
+    ) -> None:
+        """Add the site's consent and what has become of its trees to the record of a finished fit."""
+        if self.has_consented and self.minimum.is_simulated:
+            record.facts[Fact.CONSENT_ASSUMED] = True
+        record.notes[Note.CONSENTED] = self.has_consented or self.has_consent
+        if may_grow_trees and rows is not None and rows.group.size:
+            has_tried_trees = read_count(state, "trees.rounds") > 0
+            record.notes[Note.TREES_SKIPPED] = not has_tried_trees
+            record.notes[Note.TREES_WITHHELD] = has_tried_trees and self._withholds_trees(rows, state)
+
     @cached_property
     def readable_risk(self) -> str:
         """What others could recover from the site's own sums over all its rows."""
@@ -74,10 +191,26 @@ class Site:
     def choose_rows(self) -> SiteRows:
         """Return the rows for a fit whose totals are not judged, with the errors of `accepts`."""
         if not self.has_consent and not self.accepts(self.unmasked_risk):
-            table = self.data.table
-            nobody = self.all_rows.group.where(np.zeros(len(table.inputs), np.bool_))
-            return SiteRows(self.data, CheckedRows(nobody, table.inputs[:0]), self.minimum.count)
+            return self.no_rows
         return self.all_rows if self.has_consent else self.censored_rows
+
+    @cached_property
+    def no_rows(self) -> SiteRows:
+        """The rows of a site that only evaluates."""
+        table = self.data.table
+        nobody = self.all_rows.group.where(np.zeros(len(table.inputs), np.bool_))
+        return SiteRows(self.data, CheckedRows(nobody, table.inputs[:0]), self.minimum.count)
+
+    @cached_property
+    def _consented_rows(self) -> SiteRows:
+        """All rows, with a few gaps imputed, because no question lists those."""
+        return SiteRows(
+            self.data, CheckedRows(self.all_rows.group, impute_few_gaps(self.data.table, self.minimum.count))
+        )
+
+    @cached_property
+    def _checked_rows(self) -> CheckedRows:
+        return check_training_rows(self.data.table, self.minimum.count)
 
     @cached_property
     def all_rows(self) -> SiteRows:
@@ -87,9 +220,9 @@ class Site:
 
     @cached_property
     def censored_rows(self) -> SiteRows:
-        """The rows without the site's small groups. Unless it `censors`, it uses them only if there are none."""
-        checked = check_training_rows(self.data.table, self.minimum.count)
-        if checked.omissions and not self.minimum.is_predicting:
+        """The rows without the site's small groups."""
+        checked = self._checked_rows
+        if checked.omissions and self.censors and not self.minimum.is_predicting:
             advice = "With all_rows=True and secure aggregation, three sites can use such rows."
             _log.warning("%s %s %s", " ".join(checked.omissions), advice, self.minimum.consent_hint)
         if checked.warning and not self.minimum.is_predicting:
@@ -104,6 +237,11 @@ class Site:
     def fingerprint(self) -> FloatArray:
         """Random numbers that change with the table, but not with the order of its rows."""
         return self.make_rng("table", self.all_rows.checksum).random(slots.TAG_LENGTH)
+
+    @property
+    def tag(self) -> FloatArray:
+        """Random numbers by which the site finds its slot, whatever its table is."""
+        return self.make_rng("site").random(slots.TAG_LENGTH)
 
     def choose_tag(self, model: Tensors, rows: SiteRows) -> FloatArray:
         """Return the tag for `slots`, by which others notice that the site's rows have changed.

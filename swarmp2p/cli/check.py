@@ -133,7 +133,9 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
         report(CheckResult("backup", outdated.args[0], (outdated.hint,)))
 
     def check_history(view: "View", config: "Config") -> None:
-        if result := _check_wait(manifest, source.manifest, home, view):
+        if result := _check_fit(manifest, source.manifest, home, view) or _check_wait(
+            manifest, source.manifest, home, view
+        ):
             report(result)
         if result := _check_colluders(source.manifest, home, view):
             report(result)
@@ -145,6 +147,8 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
         if not source.is_chain_running():
             if (record := source.find_final_record()) is not None:
                 check_ended_swarm(home, source.manifest, record.history.view, report)
+                if result := _check_fit(manifest, source.manifest, home, record.history.view):
+                    report(result)
                 if result := _check_colluders(source.manifest, home, record.history.view):
                     report(result)
                 return True
@@ -164,6 +168,16 @@ def _check_swarm(manifest: Path, home: Path, report: Callable[["CheckResult"], N
             )
         )
     return False
+
+
+def _check_fit(manifest: Path, terms: "Manifest", home: Path, view: "View") -> "CheckResult | None":
+    """Fail if a table's fit cannot finish, or waits for this site's operator."""
+    from swarmp2p.cli.pending_votes import load_member_names
+    from swarmp2p.project.diagnostics.check_result import CheckResult
+    from swarmp2p.project.fits.progress import FitProgress
+
+    problem = FitProgress.read(manifest.parent, expand_user(home), terms, view, load_member_names(manifest)).problem
+    return CheckResult("fit", problem[0], tuple(problem[1:])) if problem else None
 
 
 def _check_wait(manifest: Path, terms: "Manifest", home: Path, view: "View") -> "CheckResult | None":

@@ -18,6 +18,8 @@ from click.core import ParameterSource
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
+from swarmp2p.cli.fit_decision import answer_open_question
+from swarmp2p.cli.history_source import HistorySource
 from swarmp2p.cli.purpose import purpose_option, settle_purpose
 from swarmp2p.cli.roster import join_consortium, open_consortium
 from swarmp2p.cli.run import execute_run_command, exit_for_restart_on_error, make_script_runner
@@ -42,6 +44,7 @@ from swarmp2p.core.errors import ConfigError, NotAMember
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
+    from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
     from swarmp2p.project.program_vote import ScriptChangeVoteCommand
     from swarmp2p.project.reviews.approval import ApprovalPrompter
 
@@ -70,6 +73,12 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
     "--consortium",
     is_flag=True,
     help="Form a consortium for studies without training a swarm first, and continue like `swarmp2p serve`.",
+)
+@click.option(
+    "--again",
+    is_flag=True,
+    help="Fit a table's model again from the start, with the current data and these partners. Earlier partners need no new "
+    "ticket, and the earlier fit moves to fits/.",
 )
 @options.peer_home_option
 @click.option("--name", help="Your site's name, as shown to the other members.  [default: founder]")
@@ -132,6 +141,7 @@ def open_command(
     share_local_model: bool | None,
     purpose: str | None = None,
     consortium: bool = False,
+    again: bool = False,
     **open_options: Any,
 ) -> None:
     """Invite partners, create the swarm, and start training.
@@ -154,24 +164,32 @@ def open_command(
             "Run `swarmp2p accept` to join that swarm.",
         )
     from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.project.founding.open import SwarmFoundingCommandOptions, found_swarm_and_invite_partners
+    from swarmp2p.peer.hosting.node_settings import NodeSettings
+    from swarmp2p.project.fits.next_fit import begin_next_fit_as_founder, finish_interrupted_move
+    from swarmp2p.project.founding.open import (
+        SwarmFoundingCommandOptions,
+        apply_founding_options,
+        found_swarm_and_invite_partners,
+    )
 
+    founding = SwarmFoundingCommandOptions(
+        **open_options, share_results=share_results, share_local_model=share_local_model
+    )
+    runner = make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher)
+    finish_interrupted_move(folder)
+    if again and (folder / MANIFEST_FILE).exists():
+        # A mistyped name must not end the current fit.
+        partners = apply_founding_options(NodeSettings.load(runner.home), founding, founded=False).partners
+        has_stopped = HistorySource(folder / MANIFEST_FILE, runner.home).find_final_record() is not None
+        echo(begin_next_fit_as_founder(folder, runner.home, partners, has_stopped=has_stopped))
     if not (folder / MANIFEST_FILE).exists():
         settle_purpose(folder.path, purpose)
     elif purpose and purpose.split() != load_manifest(folder / MANIFEST_FILE).purpose.split():
         raise ConfigError("The purpose of an existing swarm cannot change.", "Omit --purpose, or create a new project.")
-    runner = make_script_runner(folder, home, unconfined, patience, ranks=ranks, launcher=launcher)
     with ExitStack() as stack, unwrapped():
         if dashboard:
             _start_dashboard(stack, folder, runner.home, "open")
-        found_swarm_and_invite_partners(
-            runner,
-            SwarmFoundingCommandOptions(
-                **open_options, share_results=share_results, share_local_model=share_local_model
-            ),
-            echo,
-            stack,
-        )
+        found_swarm_and_invite_partners(runner, founding, echo, stack)
         execute_run_command(Path(MANIFEST_FILE), home, runner, log=log)
 
 
@@ -259,6 +277,12 @@ def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[
     "matches the code on its first line.",
 )
 @click.option("--decline", is_flag=True, help="Decline the invitation and notify its sender.")
+@click.option(
+    "--again",
+    is_flag=True,
+    help="Review and join the next fit of a table's model, which the founder has begun with `swarmp2p open --again`. Run it "
+    "in the project folder. The earlier fit moves to fits/.",
+)
 @options.network_options
 @options.result_sharing_options
 @options.peer_home_option
@@ -268,7 +292,7 @@ def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[
 @exit_for_restart_on_error()
 def accept_command(
     ticket: tuple[str, ...], folder: Path | None, rpc: tuple[str, ...], yes: bool, unconfined: bool, patience: float,
-    dashboard: bool, home: Path, decline: bool, data: Path | None = None, **settings: Any,
+    dashboard: bool, home: Path, decline: bool, data: Path | None = None, again: bool = False, **settings: Any,
 ) -> None:  # fmt: skip
     """Review an invitation, approve it, and join the swarm.
 
@@ -285,9 +309,10 @@ def accept_command(
     creates a folder for your site, asks the consortium to admit the site, and prints the fingerprint of the site's key.
 
     If you have already joined, run the command in your project folder without TICKET to review a proposed change to the
-    training script.
+    training script, or to decide on your site's small groups when a table's fit waits for that.
     """
     from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
+    from swarmp2p.project.fits.next_fit import finish_interrupted_move
     from swarmp2p.project.founding import accept
     from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 
@@ -298,6 +323,9 @@ def accept_command(
     text, code = _split_ticket_and_approval_code(ticket, yes)
     refuse_study_run(directory, "accept an invitation or a change of the training script")
     parsed_ticket = InvitationTicket.read(text) if text else None
+    finish_interrupted_move(ProjectDir(directory.resolve()))
+    if again and (accept.has_joined_swarm(directory) or accept.read_stored_invitation_ticket(directory) is None):
+        _begin_next_fit(directory, parsed_ticket, declines=decline)
     if not text and not accept.has_joined_swarm(directory):
         parsed_ticket = accept.read_stored_invitation_ticket(directory)
     if parsed_ticket is None:
@@ -315,7 +343,8 @@ def accept_command(
                 options.require_manifest(directory / MANIFEST_FILE),
                 home if is_home_explicit else directory / PEER_HOME_DIR,
             )
-            make_script_change_vote_command(manifest, home, unconfined, patience, yes=yes, code=code).accept()
+            if not answer_open_question(manifest, home, is_unattended=yes):
+                make_script_change_vote_command(manifest, home, unconfined, patience, yes=yes, code=code).accept()
         return
     if parsed_ticket.for_device:
         raise ConfigError(
@@ -353,6 +382,28 @@ def accept_command(
         )
     _report_membership(terms, rpc)
     echo(_describe_next_step(project, unconfined))
+
+
+def _begin_next_fit(directory: Path, ticket: "InvitationTicket | None", *, declines: bool) -> None:
+    """Put the fit in `directory` aside. `ticket` is needed only if the founder's address has changed."""
+    from swarmp2p.project.fits.next_fit import begin_next_fit_as_partner
+    from swarmp2p.project.founding import accept
+
+    stored = accept.read_stored_invitation_ticket(directory)
+    if stored is None:
+        raise ConfigError(
+            f"--again needs the project folder of a partner, but {directory.absolute()} is none.",
+            "Change to the folder that `swarmp2p accept` created. A new partner omits --again, and the founder runs "
+            "`swarmp2p open --again`.",
+        )
+    if ticket is not None and (ticket.inviter, ticket.folder) != (stored.inviter, stored.folder):
+        raise ConfigError(
+            "This ticket belongs to another project or inviter.", "Accept it in a new folder, without --again."
+        )
+    if declines:
+        raise click.UsageError("--again and --decline cannot be used together. Ask the founder to leave your site out.")
+    with unwrapped():
+        echo(begin_next_fit_as_partner(ProjectDir.require(directory), ticket or stored))
 
 
 def _describe_next_step(project: ProjectDir, unconfined: bool) -> str:
@@ -440,6 +491,7 @@ def issue_join_ticket(manifest: "Manifest", home: Path, name: str, days: float, 
     from swarmp2p.dataplane.network.addresses import host_and_port
     from swarmp2p.peer.hosting.node_settings import NodeSettings
     from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
+    from swarmp2p.project.fits.progress import describe_membership_change
 
     folder = ProjectDir.require(
         click.get_current_context().params["manifest"].parent, "invite the partner by ADDRESS instead of with --ticket"
@@ -498,3 +550,5 @@ def issue_join_ticket(manifest: "Manifest", home: Path, name: str, days: float, 
         "After the partner accepts, other members sign the invitation with `swarmp2p vote sign ID` (see "
         "`swarmp2p vote list`)."
     )
+    if warning := describe_membership_change(folder.path, home, manifest, is_leaving=False):
+        echo(warning, err=True)

@@ -687,6 +687,7 @@ async def leave_command(call: TransactionCommandContext) -> None:
     """
     from swarmp2p.control.chain.idempotency import open_verified_contract_client
     from swarmp2p.control.validator.departure import keep_node_running, require_replaceable
+    from swarmp2p.project.fits.progress import describe_membership_change
 
     home = call.home.expanduser()
     command = call.make_idempotent_command("leave")
@@ -694,6 +695,9 @@ async def leave_command(call: TransactionCommandContext) -> None:
         async with open_verified_contract_client(call.manifest, call.account, command) as (contract, manifest):
             if runs_validator and (view := await contract.state()).phase is not Phase.STOPPED and len(view.members) > 1:
                 await require_replaceable(home)
+            folder = click.get_current_context().params["manifest"].parent
+            if warning := describe_membership_change(folder, home, manifest, is_leaving=True):
+                echo(warning, err=True)
             await contract.leave()
             call.print_outcome("leave", f"0x{call.account.address.hex()} has left {manifest.name!r}.")
         if runs_validator:

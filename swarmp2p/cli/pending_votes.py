@@ -11,7 +11,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.cli.rollback_target import describe_rollback_target
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.core.errors import ConfigError, InvitationRefused
+from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.types import Address, Phase
 
 if TYPE_CHECKING:
@@ -59,9 +59,22 @@ async def announce_pending_votes(peer: "SwarmPeer", manifest: Path, report: Call
         ballot = view.ballot
         pending = {(id_, subject): text for id_, subject, text in _iter_documents_to_sign(peer, manifest)}
         for key in pending.keys() - announced:
-            report(pending[key])
+            if not await _is_used_invitation(peer, key[0]):
+                report(pending[key])
         announced = {*pending}
         await trio.sleep(timeouts.scale_for_load(POLL_INTERVAL))
+
+
+async def _is_used_invitation(peer: "SwarmPeer", id_: str) -> bool:
+    """Return whether a member that has left joined with this invitation. The contract's state no longer lists it."""
+    from swarmp2p.control.terms.document_store import is_ballot_or_invitation_used
+    from swarmp2p.control.terms.invitation import Invitation
+
+    if isinstance(document := peer.proposals().get(id_), Invitation):
+        with suppress(SwarmError):
+            invitee = await peer.context.contract.member(document.invite.invitee)
+            return is_ballot_or_invitation_used(document, peer.context.view, invitee.term)
+    return False
 
 
 def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple[str, str, str]]:

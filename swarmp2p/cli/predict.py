@@ -62,7 +62,8 @@ def predict_command(
 
     The output has one row for each input row, in the same order, with the prediction and the probability of each class.
     The row's identifier follows, and a warning if the row is empty or far from this site's training data. A row with a
-    value that data.toml does not allow gets a warning and no prediction. If training failed, every row says so.
+    value that data.toml does not allow gets a warning and no prediction. The default model also warns of each row with
+    a value that was left out of its training. If training failed, every row says so.
     """
     from swarmp2p.project.trained_model import load_model
 

@@ -5,7 +5,7 @@ import os
 import sys
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -546,10 +546,15 @@ async def _follow_training_rounds(
     keep_best: Path | None,
     node: "MemberNodeServices | FleetNodeServices | None",
 ) -> None:
+    from swarmp2p.reporting.fit_stage import read_file_stage
+
     async with trio.open_nursery() as nursery:
         if keep_best is not None:
             nursery.start_soon(report_best_models, output, peer.watch_best(keep_best))
         async for round_ in peer.rounds():
+            if peer.context.site.learner.capabilities.manages_rounds:
+                with suppress(SwarmError):  # The model may already have been collected.
+                    output.fit_stage = read_file_stage(peer.context.content.path(bytes(round_.merged.raw_digest)))
             output.on_merged(round_)
             if node is not None:
                 node.on_merged(round_, peer.best)

@@ -18,12 +18,15 @@ from swarmp2p.core.contributions import describe_shortfall
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import ModelSummary, TrainingSummary, describe_uncounted_merges
 from swarmp2p.dataplane.content.unixfs import cid
+from swarmp2p.ml.boosting.model import Stage
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_roster_names
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.status.member_versions import describe_version_differences
 from swarmp2p.peer.status.status_file import read_connection_paths, wait_for_fresh_status
 from swarmp2p.peer.status.status_text import describe_pace_setter, describe_round_seconds
+from swarmp2p.project.fits.progress import FitProgress
+from swarmp2p.reporting.fit_stage import STAGE_NAMES
 from swarmp2p.reporting.home_summary import read_training_summary
 from swarmp2p.reporting.round_wait import RoundWait
 
@@ -65,6 +68,7 @@ class StatusReport:
         self.is_peer_running = bool(self._last_peer_status.get("running"))
         self._peer = self._last_peer_status if self.is_peer_running else {}
         self._wait = RoundWait.read(home, manifest_file, terms, view, self._names, self._peer)
+        self._fit = FitProgress.read(manifest_file.parent, expand_user(home), terms, view, self._names)
         self.health = read_chain_health(expand_user(home))
 
     def to_json(self) -> dict[str, Any]:
@@ -76,6 +80,8 @@ class StatusReport:
             "required_sites": wait.required_sites,
             "awaited_members": wait.missing_members,
             "unused_tickets": wait.tickets,
+            "fit_stage": None if self._fit.stage is None else STAGE_NAMES[self._fit.stage],
+            "fit_problem": " ".join(self._fit.problem) or None,
             "job": self._job,
             "privacy": self._last_peer_status.get("privacy"),
             "pace_setter": self._last_peer_status.get("pace_setter"),
@@ -122,13 +128,18 @@ class StatusReport:
     def _describe_round(self, status: Mapping[str, Any]) -> Iterator[str]:
         summary = self._summary
         yield f"{status['name']}: round {summary.current_round}, {status['phase']}; {summary.rounds} rounds merged"
-        if (wait := self._wait.report) is not None:
+        if self._fit.problem:
+            yield from self._fit.problem
+        elif (wait := self._wait.report) is not None:
             yield f"{wait.describe(summary.current_round, time.time())}."
             yield wait.hint
+        if status["fit_stage"]:
+            yield f"stage of the fit: {status['fit_stage']}"
         yield f"latest model {status['head']}{_describe_origin(summary.latest)}"
-        if summary.is_best_judged:
+        is_untrained = self._fit.stage is not None and self._fit.stage < Stage.TREES
+        if summary.is_best_judged and not is_untrained:
             yield f"best model   {status['best']}{_describe_origin(summary.best)}"
-        if summary.rounds:
+        if summary.rounds and self._fit.stage is None:  # A table's fit chooses its best model itself.
             yield summary.explain_missing_judgment()
         if status["round_seconds"]:
             yield describe_round_seconds(status["round_seconds"])

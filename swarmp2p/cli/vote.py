@@ -156,7 +156,8 @@ def stop() -> _VoteProposalFields:
 def reopen(max_rounds: tuple[int, bool]) -> _VoteProposalFields:
     """Propose to resume a stopped swarm from its best model.
 
-    MAX_ROUNDS is the new total number of aggregated rounds, or +N for N more rounds.
+    MAX_ROUNDS is the new total number of aggregated rounds, or +N for N more rounds. A table's fit that is complete does
+    not continue. Start the next one with `swarmp2p open --again`.
 
     If the swarm pays rewards, the new rounds need new funding. Unspent rewards from the earlier rounds go back to their
     funders (`swarmp2p refund`). In swarms that use version 1 of the smart contracts, unspent rewards stay in the reward
@@ -424,6 +425,10 @@ def _propose_vote(manifest: Path, home: Path, out: Path | None, days: float, req
     account = resolve_account(home)
     source = HistorySource(manifest, home)
     terms = source.manifest
+    if request.kind is VoteKind.REOPEN:
+        from swarmp2p.project.fits.progress import refuse_reopening_of_complete_fit
+
+        refuse_reopening_of_complete_fit(manifest.parent, home.expanduser(), terms)
 
     async def build_ballots(contract: ContractReader) -> "tuple[list[Ballot], int]":
         view, config = await contract.state(), await contract.config()

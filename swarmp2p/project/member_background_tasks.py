@@ -43,6 +43,8 @@ from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_server import TicketServer
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
+from swarmp2p.project.fits.decisions import Decisions, NodeOperator
+from swarmp2p.project.fits.progress import FitProgress, describe_next_fit
 from swarmp2p.project.founding.partner_ticket_server import PartnerTicketServer
 from swarmp2p.project.member_name_sync import MemberNameExchangeService
 from swarmp2p.project.program_versions import ScriptChangeSignatureTally, ScriptChangeSyncService, TrainingScriptStore
@@ -52,6 +54,7 @@ from swarmp2p.project.reviews.program_kinds import kind_in, kind_of
 from swarmp2p.project.round_gate import RoundGate
 from swarmp2p.project.script_change_log import TrainingScriptChangeLog
 from swarmp2p.project.table_changes import warn_if_table_changed
+from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.local_metrics import read_local_metrics, save_local_metrics
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
 from swarmp2p.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner
@@ -214,10 +217,22 @@ class MemberNodeServices:
             learner.get_progress = lambda: read_swarm_progress(ctx)
             learner.export = lambda which, path: peer.export_held(path, which)
         if self.study_run is None:
+            self._offer_operator(ctx)
             self.start_services(ctx, nursery)
         elif self.study_run.round_log:
             self._gate = RoundGate(ctx, self.study_run)
             ctx.record.require()
+
+    def _offer_operator(self, ctx: Context) -> None:
+        """Let the script of a table's fit ask this site's operator."""
+        if self._learner is not None and self._learner.manages_rounds:
+            self._learner.operator = operator = NodeOperator(
+                Decisions(self._home, self._manifest.contract),
+                lambda: {*self._manifest.founders, *(member.owner for member in ctx.view.members)},
+                lambda: ctx.view.phase is Phase.STOPPED,
+                self._report,
+            )
+            self._stack.callback(operator.close)
 
     def start_services(self, ctx: Context, nursery: trio.Nursery) -> None:
         """Start serving invited sites that present an invitation ticket, and exchanging proposed training script
@@ -263,16 +278,11 @@ class MemberNodeServices:
         Returns:
             Whether the swarm was reopened, so that there are more rounds to take part in.
         """
-        await peer.export(self._folder / BEST_MODEL_FILE)
-        model_path, metric_summary = os.path.relpath(self._folder / BEST_MODEL_FILE), self._summarize_metrics(peer)
-        selects_own_model = peer.context.site.learner.capabilities.shares_statistics
-        label = "best" if peer.result.is_best_judged or selects_own_model else "latest"
-        self._final_notices = [(f"Saved the {label} model to {self._folder / BEST_MODEL_FILE}.",)]
+        outcome = await self._save_model(peer)
         if self._learner is not None:
             await trio.to_thread.run_sync(self._learner.notify_swarm_stopped, peer.result, abandon_on_cancel=True)
             await trio.to_thread.run_sync(self._learner.stop_script)
-        note = kind_in(self._folder.path).describe_saved_model(metric_summary)
-        self._report(f"Saved the {label} model to {model_path}.{note}")
+        self._report(outcome)
         if self._description.hosts_chain:
             hosted = "the swarm's blockchain"
         elif self._description.holds_consortium_seat:
@@ -284,6 +294,35 @@ class MemberNodeServices:
         while ctx.view.phase is Phase.STOPPED:
             await ctx.wait_for_new_view()
         return True
+
+    async def _save_model(self, peer: SwarmPeer) -> str:
+        """Export the best model unless it is an untrained fit, and return the message for the user."""
+        path = self._folder / BEST_MODEL_FILE
+        exported = self._home / SCRATCH_DIR / BEST_MODEL_FILE
+        # A study needs the file of every run, and lists its failures itself.
+        if self.study_run is None and peer.context.site.learner.capabilities.manages_rounds:
+            await peer.export(exported)
+            fitted = FittedModel.read(exported)
+            exported.unlink()
+            if fitted.is_untrained:
+                view = peer.context.view
+                cause = FitProgress.read(
+                    self._folder.path, self._home, self._manifest, view, self._read_names()
+                ).problem
+                problem = f"No model was saved, because {fitted.failures[0]}."
+                self._final_notices = [(problem, *(cause or [describe_next_fit(self._folder.path)]))]
+                return format_status_message_with_hints(self._final_notices[0])
+        await peer.export(path)
+        selects_own_model = peer.context.site.learner.capabilities.shares_statistics
+        label = "best" if peer.result.is_best_judged or selects_own_model else "latest"
+        self._final_notices = [(f"Saved the {label} model to {path}.",)]
+        note = kind_in(self._folder.path).describe_saved_model(self._summarize_metrics(peer))
+        return f"Saved the {label} model to {os.path.relpath(path)}.{note}"
+
+    def _read_names(self) -> Mapping[Address, str]:
+        with suppress(SwarmError):
+            return read_names(names_file(self._folder / MANIFEST_FILE))
+        return {}
 
     # Training script changes
 
@@ -343,13 +382,15 @@ class MemberNodeServices:
         self._invitees = {item.invite.invitee for item in documents if isinstance(item, Invitation)}
         for change in filter(None, [self._programs.read_state().active_change, *filter(tally.is_agreed, open_)]):
             self._change_log.record(change, tally)
-        downloaded, names = [item for item in open_ if self._programs.path(item.body.files).exists()], {}
-        with suppress(SwarmError):
-            names = read_names(names_file(self._folder / MANIFEST_FILE))
+        downloaded = [item for item in open_ if self._programs.path(item.body.files).exists()]
+        names = self._read_names()
         notices = [
             describe_script_change_status(item, tally, ballot_or_invitation_id(item) in accepted, names)
             for item in downloaded
         ]
+        if self._learner is not None and self._learner.manages_rounds and tally.view.phase is not Phase.STOPPED:
+            progress = FitProgress.read(self._folder.path, self._home, self._manifest, tally.view, names)
+            notices += filter(None, [progress.problem])
         for notice in {*notices} - self._reported_notices if self._on_script_output is not None else ():
             self._report(format_status_message_with_hints(notice))
         self._reported_notices = {*notices}

@@ -211,6 +211,10 @@ class TrainingScriptStore:
                 staging.rename(path)
         return path
 
+    def forget_changes(self) -> None:
+        """Remove the proposed and agreed changes of a swarm that another one replaces."""
+        self._state_file.unlink(missing_ok=True)
+
     def read_state(self) -> StoredScriptChangeState:
         """Read the stored state of the training script changes."""
         stored = read_saved_command_state(self._state_file)

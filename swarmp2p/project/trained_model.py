@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.common.extras import require_package_extra_installed
@@ -84,8 +85,8 @@ class TrainedModel:
             One row for each row of the table, in order. The column `prediction` holds the most probable class or the
             predicted value. A classifier also has a column `probability_CLASS` for each class. The kept columns follow.
             The last column, `warning`, marks rows that are empty or far from this site's training data. A row with a
-            cell that the data dictionary does not allow is marked too, and has no prediction. If training failed,
-            every row is marked.
+            cell that the data dictionary does not allow is marked too, and has no prediction. The default model
+            also marks rows with a value that was left out of its training. If training failed, every row is marked.
 
         Raises:
             ConfigError: The table does not fit the data dictionary, or the script offers no prediction.
@@ -111,13 +112,18 @@ class TrainedModel:
             return new.annotate(built_in.predict(new.rows), verdicts)
         new = read([field for field in dictionary.fields if field.name != dictionary.label])
         boosted = self._read_boosted_model()
-        failures = [] if boosted is None else boosted.failures_
-        for omission in () if boosted is None else boosted.omissions_:
+        if boosted is None:
+            return new.annotate(*self._predict_in_script(new.rows, path))
+        for omission in boosted.omissions_:
             _log.warning("%s", omission)
-        if boosted is not None and self._needs_no_script(boosted, new.rows, dictionary):
-            tables = self._read_analyzed_tables(dictionary, path)
-            return new.annotate(*_predict_with_boosted_model(boosted, new.rows, tables), failures)
-        return new.annotate(*self._predict_in_script(new.rows, path), failures)
+        all_rows = np.ones(len(new.rows), np.bool_)
+        affected = [(f"{column} is empty in every row", all_rows) for column in new.find_empty_columns()]
+        if self._needs_no_script(boosted, new.rows, dictionary):
+            results = _predict_with_boosted_model(boosted, new.rows, self._read_analyzed_tables(dictionary, path))
+            affected += boosted.find_affected_rows(new.rows)
+        else:  # The script may transform the columns, so the affected rows are unknown.
+            results = self._predict_in_script(new.rows, path)
+        return new.annotate(*results, boosted.failures_, affected)
 
     def _read_boosted_model(self) -> "BoostedModel | None":
         from swarmp2p.adapters.boosted_model import read_boosted_model

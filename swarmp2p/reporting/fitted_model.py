@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
 from swarmp2p.ml.boosting.masked_format import unpack
 from swarmp2p.ml.boosting.missing import find_columns_with_gaps
@@ -19,7 +20,14 @@ from swarmp2p.ml.boosting.model import (
     read_version,
     unscaled_coefficients,
 )
-from swarmp2p.ml.boosting.omissions import describe_failures, describe_omissions
+from swarmp2p.ml.boosting.omissions import (
+    Note,
+    Omissions,
+    describe_failures,
+    describe_notes,
+    describe_omissions,
+    find_unlearned_inputs,
+)
 from swarmp2p.ml.merge.tensors import read_schema
 
 _DTYPES = {"F32": "<f4", "F64": "<f8", "I32": "<i4", "I64": "<i8"}
@@ -46,11 +54,25 @@ class FittedModel:
     """The reasons not to rely on the model."""
     omissions: Sequence[str] = ()
     """The sentences on what else the model did not learn."""
+    notes: Sequence[str] = ()
+    """The sentences on why it has fewer trees than it might have."""
+    unlearned_inputs: Sequence[int] = ()
+    """The inputs that the linear model ignores, because they were withheld or empty."""
+    has_consent: bool = False
+    """Whether a site has consented to sums from which its patients may be recovered."""
+    is_untrained: bool = False
+    """Whether the fit ended before its linear model did, or no site trained it."""
 
     @property
     def warnings(self) -> list[str]:
         """A sentence for each failure and omission."""
         return [*(f"Do not rely on the predictions, because {failure}." for failure in self.failures), *self.omissions]
+
+    @classmethod
+    def read(cls, path: Path) -> "FittedModel":
+        """Read the values of the default model for tables from its file. They are empty for any other model."""
+        schema = read_schema(path)
+        return cls.parse(schema, path.read_bytes()) if COEFFICIENTS_TENSOR in schema.by_name() else cls()
 
     @classmethod
     def parse(cls, schema: ModelFileSchema, content: bytes) -> "FittedModel":
@@ -80,12 +102,18 @@ class FittedModel:
             gaps = find_columns_with_gaps(model).tolist()
             failures = describe_failures(model, metadata)
             omissions = describe_omissions(model, metadata)
-            return cls(coefficients, trees, importance, is_unfinished, means, limits, gaps, failures, omissions)
+            is_untrained = read_stage(model) < Stage.TREES or not slots.has_training_site(model["sums.slots"])
+            return cls(
+                *(coefficients, trees, importance, is_unfinished, means, limits, gaps, failures, omissions),
+                notes=describe_notes(model),
+                unlearned_inputs=np.flatnonzero(find_unlearned_inputs(model)).tolist(),
+                has_consent=bool(Omissions.read(model).notes[Note.CONSENTED]),
+                is_untrained=is_untrained and bool(failures),
+            )
         except (LookupError, TypeError, ValueError):
             return cls()
 
 
 def read_model_warnings(path: Path) -> list[str]:
     """Return the `warnings` of a model's file. Only the default model for tables has any."""
-    schema = read_schema(path)
-    return FittedModel.parse(schema, path.read_bytes()).warnings if COEFFICIENTS_TENSOR in schema.by_name() else []
+    return FittedModel.read(path).warnings

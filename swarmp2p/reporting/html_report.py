@@ -25,7 +25,7 @@ from swarmp2p.core.training_summary import describe_round, describe_uncounted_me
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.core.version import VERSION
 from swarmp2p.dataplane.content.unixfs import cid_text
-from swarmp2p.ml.detail_summary import PUBLISHED_METRIC_DECIMALS, describe_bad_calibration
+from swarmp2p.ml.detail_summary import CALIBRATION_SLOPE, PUBLISHED_METRIC_DECIMALS, describe_bad_calibration
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 from swarmp2p.ml.plots import plot_training_curves, render_inline_svg
 from swarmp2p.peer.evaluation.signed_results import EncryptedPredictionsResponse, PredictionRequest, statements_of_kind
@@ -62,6 +62,10 @@ MAX_LISTED_MODELS, MAX_CURVE_POINTS = 12, 500
 """The limits on the models and the curve points that the page shows. The data files have all of them."""
 MIN_ROUNDING_STEPS_ON_AXIS = 20
 """The least height of a learning curve's axis, so that a change of the last published digit looks small."""
+_CONSENT_SENTENCE = (
+    "At least one site consented to sending sums over fewer patients than its minimum, from which the other members may "
+    "recover those patients' rows."
+)
 
 
 def render_report(
@@ -148,8 +152,12 @@ def render_report(
         provenance=[*describe_provenance(state, changes)],
         audit=audit,
         requests=requests,
-        privacy=[*_privacy_section_sentences(state, sites)],
-        limits=[*deviations, *_limitations_section_sentences(state, sites, plotted_members, validation, model)],
+        privacy=[*_privacy_section_sentences(state, sites), *[_CONSENT_SENTENCE] * model.fitted.has_consent],
+        limits=[
+            *deviations,
+            *_limitations_section_sentences(state, sites, plotted_members, validation, model),
+            *_explain_missing_slope(model, details),
+        ],
     )
     return data_files | {REPORT_PAGE_FILE: page}
 
@@ -402,6 +410,15 @@ def _privacy_budget_json(state: DashboardState) -> JsonObject | None:
     return {"member": member, "epsilon": round(spent["epsilon"], 2), "budget": spent["budget"]}
 
 
+def _explain_missing_slope(model: ModelDescription, details: JsonObject) -> Iterator[str]:
+    has_slope = any(CALIBRATION_SLOPE in row["metrics"] for row in details["calibration"])
+    if model.predicts_risks and not has_slope:
+        yield (
+            "The calibration slope is missing. It needs shared test results with enough events to be published, and "
+            "predicted risks that vary."
+        )
+
+
 def _privacy_section_sentences(state: DashboardState, sites: JsonObject) -> Iterator[str]:
     manifest = state.manifest
     yield f"Members exchange model weights, not data records. {summary.describe_update_visibility(manifest)}"
@@ -448,7 +465,8 @@ def _limitations_section_sentences(
         yield warning
     training = state.summarize()
     yield from state.describe_shortfalls(training.best, names_invitees=False)
-    yield from filter(None, [describe_uncounted_merges(state.count_merges()), training.explain_missing_judgment()])
+    judgment = training.explain_missing_judgment() if model.is_selected_on_test_data else ""
+    yield from filter(None, [describe_uncounted_merges(state.count_merges()), judgment])
     if silent := sorted(
         state.display_name(owner) for owner in _max_aggregation_weight_by_member(state) if to_hex(owner) not in tables
     ):
@@ -457,6 +475,7 @@ def _limitations_section_sentences(
             f"cover their data."
         )
     yield from model.warnings()
+    yield from model.fitted.notes
     yield (
         "The sites' test data was also used to select the best model, so its results are optimistic. "
         if model.is_selected_on_test_data and state.best_label == "best"

@@ -39,6 +39,7 @@ MAX_LISTED_NAMES = 12
 """The number of tensors, classes or categories above which only their number is given."""
 MAX_LISTED_COEFFICIENTS = 200
 MAX_READ_MODEL_BYTES = 64 << 20
+_NOT_LEARNED = "not learned"
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,14 +150,14 @@ class ModelDescription:
             return None
         shows_all = self.is_public or self.shows_full_equation
         withheld = set() if shows_all else {*gaps, *(term for term, field in self._inputs() if not field.is_numeric)}
+        unlearned = {terms[1 + index] for index in self.fitted.unlearned_inputs if 1 + index < len(terms)}
+        withheld -= unlearned
+        hidden = dict.fromkeys(withheld, "withheld") | dict.fromkeys(unlearned, _NOT_LEARNED)
         digits = 3 if self.fitted.trees is None else 6  # In a column's own unit, large terms may cancel.
         rows = [
             [
                 (term, ""),
-                *(
-                    ("withheld" if term in withheld else f"{value:z.{digits}g}".replace("-", "−"), "")
-                    for value in values
-                ),
+                *((hidden.get(term, f"{value:z.{digits}g}".replace("-", "−")), "") for value in values),
             ]
             for term, *values in zip(terms, *coefficients, strict=True)
         ]
@@ -180,6 +181,10 @@ class ModelDescription:
                     for index, row in enumerate(rows):
                         row.append(cells.get(index, EMPTY_CELL))
         note += " The values may be penalized, so they do not estimate effects."
+        if unlearned:
+            note += (
+                f" A term that is “{_NOT_LEARNED}” counts as 0, because too few patients had it to use their values."
+            )
         if withheld:
             note += (
                 " Those of categories and missing values are withheld, because a rare one's coefficient would reveal the "
@@ -206,13 +211,22 @@ class ModelDescription:
             "A predictor's importance is the mean absolute change of the model's score when its values are shuffled "
             "among a site's training rows, as a share of the total. It does not measure a causal effect."
         ) + f" Only the first {len(names)} predictors are listed." * (len(names) < len(shares))
-        rows = [[(name, ""), (f"{shares[name]:.0%}", "")] for name in names]
+        learned = {field.name for index, (_, field) in enumerate(inputs) if index not in self.fitted.unlearned_inputs}
+        texts = {
+            name: f"{shares[name]:.0%}" if name in learned or shares[name] >= 0.005 else _NOT_LEARNED for name in names
+        }
+        rows = [[(name, ""), (texts[name], "")] for name in names]
         return DisplayTable("Importance", note, ["predictor", "share"], rows)
 
     @property
     def is_selected_on_test_data(self) -> bool:
         """Whether the sites' test metrics chose the best round. `BoostingLearner` uses validation rows instead."""
         return self.fitted.trees is None
+
+    @property
+    def predicts_risks(self) -> bool:
+        """Whether this is the default model for tables, with an outcome of two classes."""
+        return self.fitted.trees is not None and len(self._names(CLASS_NAMES_METADATA_KEY)) == 2
 
     def _fields(self) -> dict[str, ColumnDefinition]:
         return {} if self.dictionary is None else {field.name: field for field in self.dictionary.fields}

@@ -35,12 +35,14 @@ from swarmp2p.core.handover import EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
 from swarmp2p.core.types import NO_ADDRESS, Address
+from swarmp2p.ml.boosting.model import Stage
 from swarmp2p.money.earnings import PayStatement
 from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, Statement
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_earlier_training, read_roster_names
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.status.status_file import read_status
+from swarmp2p.reporting.fit_stage import read_saved_stage
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
 from swarmp2p.reporting.record_follower import RecordFollower
@@ -85,6 +87,8 @@ class DashboardState:
     record: Record | None = None
     """The local record from which the history was read, or None if it came from the chain."""
     lock: threading.Lock = field(default_factory=threading.Lock)
+    fit_stage: Stage | None = None
+    """The stage of the home's latest model, if the swarm fits the default model for tables."""
     own_metrics: Mapping[str, float] = field(default_factory=dict)
     """The metric that the local peer has measured, by the model's CID."""
     wait: RoundWait = field(default_factory=RoundWait)
@@ -389,6 +393,7 @@ async def poll_local_peer_files(
             updates["roles"] = KnownRoles.read(home, manifest.contract)
             updates["invitees"] = read_invitees(home, manifest)
             updates["earlier"] = read_earlier_training(home, manifest)
+            updates["fit_stage"] = read_saved_stage(home, manifest.contract)
             updates["own_metrics"] = read_local_metrics(home)
             updates["statements"] = stores.setdefault(
                 manifest.contract, EvaluationStatementStore(home, manifest)

@@ -23,6 +23,7 @@ from swarmp2p.core.types import Address, Bitmap, Phase, Status, StopReason, bitm
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.money.contribution_metering import recover_merge_signers
 from swarmp2p.peer.status.status_text import ACTION_DESCRIPTIONS
+from swarmp2p.reporting.fit_stage import STAGE_NAMES
 from swarmp2p.reporting.history import RoundRecord, SwarmHistory
 from swarmp2p.reporting.state import DashboardState
 
@@ -110,7 +111,8 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         "best": _model_json(state, summary.best),
         "best_round": summary.best.round,
         "is_best_judged": summary.is_best_judged,
-        "best_note": summary.explain_missing_judgment(),
+        "best_note": summary.explain_missing_judgment() if state.fit_stage is None else "",
+        "fit_stage": None if state.fit_stage is None else STAGE_NAMES[state.fit_stage],
         "shortfalls": state.describe_shortfalls()[:MAX_VISIBLE_MEMBERS],
         "ended": None if view.phase is not Phase.STOPPED else _swarm_stop_details_json(state, view),
         "seconds": _median_round_phase_durations(state),

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
+from swarmp2p.ml.disclosure.questions import Question
 from swarmp2p.ml.privacy.ledger import LedgerEntry
 from swarmp2p.peer.events import Result
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
@@ -105,6 +106,8 @@ class BatchesTrained(NamedTuple):
     """The tensors that these batches should have changed, if the learner knows them."""
     only_evaluates: bool = False
     batches_per_step: int | Absent = Absent.KEY
+    question: Question | None = None
+    """What the site's operator must decide before any batch is trained. The node then repeats its request."""
 
 
 class GetUpdateWeight(NamedTuple):

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
+from swarmp2p.common.earlier_fits import count_earlier_fits
 from swarmp2p.common.project_dir import DATA_DIR, PEER_HOME_DIR, RESULTS_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.common.terminal import print_lines
 from swarmp2p.ml.tabular.site_schema import APPTAINER
@@ -201,6 +202,7 @@ class SupervisedScript:
             path.mkdir(parents=True, exist_ok=True)
         script_settings: dict[str, Any] = {"sockets": socket_fds, "part": config.part, "confined": config.sandboxed}
         script_settings |= {"params": config.params, "site": config.site, "ranks": config.ranks}
+        script_settings["earlier_fits"] = count_earlier_fits(config.home or folder / PEER_HOME_DIR)
         if config.new_rows is not None:  # The script is not told where other files of this machine are.
             script_settings["new_rows"] = [path.name for path in folder.own_data if path.resolve() == config.new_rows]
         variables = {

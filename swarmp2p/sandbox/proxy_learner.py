@@ -17,6 +17,7 @@ from swarmp2p.common.files import fsync_file, link_or_copy, replace_nonatomic
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import LearnerFailed, SchemaMismatch, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.disclosure.questions import Operator
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
 from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, read_schema, read_weights, require_matching_schema
 from swarmp2p.ml.privacy.budget import PrivacyBudget
@@ -154,6 +155,8 @@ class TrainingScriptProxyLearner:
         """In a simulation, the number of parts into which the script has split its data."""
         self.get_progress: Callable[[], SwarmProgress] = self._dry_run_progress
         self.export: ModelExporter = self._export_last
+        self.operator: Operator | None = None
+        """Whoever answers the script's questions. Without one, the script asks none."""
         try:
             self._call_with_restarts(lambda channel: None)
         except BaseException:
@@ -522,7 +525,13 @@ class TrainingScriptProxyLearner:
         )
 
     def _request_training(self, channel: TrainingScriptIpcChannel, batches: int) -> int:
-        answer = self._send_request(channel, messages.TrainBatches(batches, self._plan), messages.BatchesTrained)
+        while True:
+            plan = self._plan
+            if plan is not None and self.operator is not None:
+                plan = plan._replace(answers=self.operator.list_answers())
+            answer = self._send_request(channel, messages.TrainBatches(batches, plan), messages.BatchesTrained)
+            if answer.question is None or self.operator is None or not self.operator.wait_for_answer(answer.question):
+                break
         self.trained_tensors = frozenset(answer.trained_tensors or ())
         self.only_evaluates = answer.only_evaluates
         if answer.batches_per_step is not messages.Absent.KEY:

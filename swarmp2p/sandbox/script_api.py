@@ -26,6 +26,7 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch, SwarmError
+from swarmp2p.ml.disclosure.questions import DecisionNeededError
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     Weights,
@@ -373,7 +374,11 @@ class ScriptSidePeerProxy:
                 self._context.state_keeper.before_training()
                 if use_plan := self._capabilities.use_training_plan:
                     use_plan(plan or TrainingPlan(0, self._progress.max_rounds * self._progress.interval))
-                if isinstance(trained := learner.train(batches), PartialTrainingResult):
+                try:
+                    trained = learner.train(batches)
+                except DecisionNeededError as error:
+                    return messages.BatchesTrained(0, question=error.question)
+                if isinstance(trained, PartialTrainingResult):
                     batches = int(trained.batches)
                 tensors = sorted(self._capabilities.trained_tensors) or None
                 batches_per_step = self._capabilities.batches_per_step or messages.Absent.KEY

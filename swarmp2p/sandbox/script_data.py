@@ -53,7 +53,8 @@ def read_table(
         labeled: Pass `False` to read rows for prediction. The label column may then be absent or empty and is left out
             of the result, which has one row for each row of the file, in order.
         by_patient: Whether the index holds a number for each row's patient, for `split_patients`. It follows from the
-            dictionary's `patientId`, or else from the row's values. Values that seem mistyped then cause a warning.
+            dictionary's `patientId`, or else from the row's values, and changes with each `swarmp2p open --again`. Values
+            that seem mistyped then cause a warning.
 
     Returns:
         The table as a pandas `DataFrame`.
@@ -63,6 +64,7 @@ def read_table(
     """
     require_package_extra_installed("tables", "pandas")
     from swarmp2p.ml.tabular import reader
+    from swarmp2p.ml.tabular.patient_split import renumber_patients
     from swarmp2p.ml.tabular.patient_table import read_patient_table
 
     read = read_patient_table if by_patient else None
@@ -77,6 +79,10 @@ def read_table(
             context.tables.append(reader.table(path, dictionary_path, own, read=read))
         return context.tables[-1].copy()
     frame = reader.table(path, dictionary_path, own, labeled=labeled, read=read)
+    if by_patient and context is not None and (earlier_fits := context.peer_settings.get("earlier_fits")):
+        frame = frame.set_axis(
+            type(frame.index)(renumber_patients(frame.index.to_numpy(), earlier_fits), name="patient")
+        )
     if not labeled or context is None or not context.peer_settings.get("part"):
         return frame
     label = read_data_dictionary(dictionary_path).label

@@ -46,6 +46,11 @@ def merge_until(stage, sites, model=None):
     return models[1:]
 
 
+def start_version_3(site):
+    """Return the first model of a fit that release 0.5.0 has begun."""
+    return site._initial_tensors(3) | {"names": site.get_weights()["names"]}
+
+
 def fit(sites, model=None):
     merge_until(Stage.FINISHED, sites, model)
     return sites[0]
@@ -134,8 +139,8 @@ def test_a_site_with_the_only_other_cases_decides_before_any_sum():
     assert_is_pooled(model, tables[:3])
     assert [site.only_evaluates for site in sites] == [False, False, False, True]
     assert "only evaluated" in model.failures_[0]
-    with pytest.raises(ConfigError, match="need 3 sites"):
-        merge_until(Stage.SCALING, make_learners(tables[:2]) + make_learners(tables[3:], stay_out=True))
+    # Two sites remain, so masks no longer help. Neither has a small group, so neither is asked.
+    assert_is_pooled(fit(make_learners(tables[:2]) + make_learners(tables[3:], stay_out=True)), tables[:2])
 
 
 def test_the_width_is_judged_without_the_largest_partner():
@@ -157,10 +162,11 @@ def test_columns_that_few_patients_have_are_judged_by_those_patients():
 
 def test_a_site_whose_only_class_is_left_out_hides_nobody(caplog):
     tables = draw_tables((50, 40, 0), (50, 40, 0), (0, 0, 8), (50, 40, 0))
-    with pytest.raises(ConfigError, match="need 3 sites"):
+    with pytest.raises(ConfigError, match="can read this site's sums"):
         merge_until(Stage.SCALING, make_learners(tables[:3], 3))
+    caplog.clear()
     assert "only evaluated" in fit(make_learners(tables, 3)).failures_[0]
-    assert caplog.text.count("only if this site consents") == 1
+    assert caplog.text.count("This site trains without") == 1
 
 
 def test_a_test_that_one_site_does_often_is_learned_without_the_few_results_of_another():
@@ -176,12 +182,12 @@ def test_a_test_that_one_site_does_often_is_learned_without_the_few_results_of_a
     pd.testing.assert_frame_equal(model.coefficients_, fit_with(-2).coefficients_, check_exact=True)
 
 
-def test_trees_use_a_column_that_the_linear_model_leaves_out():
+def test_trees_use_a_column_that_the_linear_model_of_version_3_leaves_out():
     tables = draw_tables((200, 200), (50, 40), (50, 40))
     for (x, y), measured in zip(tables, (400, 3, 0), strict=True):
         x["platelets"] = (200 + 100 * y + x.x3).where(x.index < measured, 0)
     sites = [BoostingLearner(x[["x2", "platelets"]], y, classes=[0, 1], all_rows=True, max_trees=9) for x, y in tables]
-    model = fit(sites)
+    model = fit(sites, start_version_3(sites[0]))
     assert "'platelets'" in model.omissions_[0]
     assert (model.predict(tables[0][0]) == tables[0][1]).mean() > 0.9
 
@@ -198,9 +204,10 @@ def test_one_of_two_sites_decides_on_its_small_groups():
 
 
 @pytest.mark.parametrize("stage", [Stage.SCALING, Stage.LINEAR])
-def test_a_late_site_is_judged_as_if_it_had_no_masks(stage):
+def test_version_3_judges_a_late_site_as_if_it_had_no_masks(stage):
     *tables, large, small = draw_tables((50, 40), (50, 9), (50, 3), (50, 30), (50, 3))
-    model = merge_until(stage, make_learners(tables))[-1]
+    sites = make_learners(tables)
+    model = merge_until(stage, sites, start_version_3(sites[0]))[-1]
     with pytest.raises(ConfigError, match="began without this site"):
         merge_until(stage, make_learners([*tables, small]), model)
     assert_is_pooled(fit(make_learners([*tables, large]), model), [*tables, large])
@@ -209,9 +216,10 @@ def test_a_late_site_is_judged_as_if_it_had_no_masks(stage):
     assert "only evaluated" in without.failures_[0]
 
 
-def test_a_changed_table_needs_consent_but_another_order_does_not():
+def test_version_3_needs_consent_for_a_changed_table_but_not_for_another_order():
     *tables, (x, y) = draw_tables((50, 40), (50, 20), (50, 30))
-    model = merge_until(Stage.LINEAR, make_learners([*tables, (x, y)]))[-1]
+    sites = make_learners([*tables, (x, y)])
+    model = merge_until(Stage.LINEAR, sites, start_version_3(sites[0]))[-1]
     assert len(merge_until(Stage.LINEAR, make_learners([*tables, (x[::-1], y[::-1])]), model)) == 1
     tables.append((x[1:], y[1:]))
     with pytest.raises(ConfigError, match="table has changed"):

@@ -48,7 +48,7 @@ def test_a_simulated_member_knows_its_round_its_index_and_the_rule(tmp_path):
     assert [call[:2] for call in calls] == [["train(1)", 1], ["evaluate", 2], ["train(1)", 2], ["evaluate", 3]]
     assert {tuple(call[2:]) for call in calls} == {(2, 1, 2, True, None, "fedavgm", 0.5, "replace")}
     plan = json.loads((tmp_path / "project/simulated/1/plan").read_text())
-    assert plan == {"place": 1, "batches": 2, "exposure": ["readable", 1, "0 1"], "earlier_batches": 0}
+    assert plan == {"place": 1, "batches": 2, "exposure": ["readable", 1, "0 1"], "earlier_batches": 0, "answers": None}
 
 
 def test_there_is_no_round_outside_a_training_script():

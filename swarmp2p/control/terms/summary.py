@@ -95,7 +95,9 @@ def _describe_agreed_swarm_settings(manifest: Manifest, names: Mapping[Address, 
         f"{_format_duration(manifest.merge_timeout)} to aggregate"
     )
     yield from _indent_notes(
-        f"A round waits only {_format_duration(manifest.contract_grace)} for members that are offline."
+        "Every round waits for all members, however long they are offline."
+        if hides_only_sums(manifest.rule)
+        else f"A round waits only {_format_duration(manifest.contract_grace)} for members that are offline."
         if manifest.wait_limit or manifest.contract_grace < manifest.grace
         else "",
         f"Anyone may stop the swarm after {_format_duration(manifest.abandon_after)} without an aggregation.",

@@ -12,6 +12,8 @@ from swarmp2p.ml.boosting.model import Stage, is_masked_fit, read_stage
 from swarmp2p.ml.boosting.roll_call import ENTRY_LENGTH, ROLL_TENSOR, RollCall
 from swarmp2p.ml.disclosure.group_counts import FIRST_CLASS
 
+MAX_COUNT = 2**19
+"""The bound on a count, which keeps its changes within the range of secure aggregation for integers."""
 MAX_VALUE = 3.9
 """The bound on a sum, which keeps its changes within the default range of secure aggregation."""
 _INTEGER_BASE = 2**19
@@ -24,16 +26,22 @@ _UNITS = {
 }
 _MEANS = {
     Stage.SCALING: ("scaler.present", "scaler.mean", "scaler.square"),
-    Stage.LINEAR: ("sums.losses", "sums.gradients", "sums.curvature"),
+    Stage.LINEAR: ("sums.losses", "sums.gradients", "sums.curvature", "sums.events"),
     Stage.TREES: ("sums.validation",),
     Stage.FINISHED: ("sums.importance",),
 }
 
 
-def initial_tensors(model: Tensors, classes: int) -> Tensors:
-    """Return the tensors that version 3 adds to `model`. Without masks, they stay zero."""
+def initial_tensors(model: Tensors, classes: int, version: int) -> Tensors:
+    """Return the tensors that versions from 3 on add to `model` for masks. Without masks, they stay zero."""
     groups = (FIRST_CLASS + classes, len(model["sums.importance"]) + 1)
+    # The totals of the counts stay in the model, so that a restarted site asks the same question.
+    totals = {
+        "fit.measured": np.zeros(len(model["scaler.present"]), np.int32),
+        "fit.sites_with_rows": np.zeros(1, np.int32),
+    }
     return {
+        **(totals if version > 3 else {}),
         **{f"{name}.high": np.zeros_like(model[name]) for name in (*_INTEGERS, "sums.trees")},
         **{name: np.zeros(1) for name in ("fit.check", "fit.min_sites", "sums.scale", "sums.has_rows")},
         **{name: np.zeros(slots.SLOTS) for name in ("fit.slots", "fit.summed")},

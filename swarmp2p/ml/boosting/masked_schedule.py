@@ -1,7 +1,8 @@
 """The rounds in which the sites of a masked fit judge their totals, before any of them sends a sum.
 
-Two totals over different sites reveal their difference. So a fit has a fixed set of sites (`fit.slots`), and starts again
-when that changes. A site whose sums were in a total (`fit.summed`) must then be in every later one.
+Two totals over different sites reveal their difference. So a fit has a fixed set of sites (`fit.slots`), and a site
+whose sums were in a total (`fit.summed`) must be in every later one. Until the first sum, any change makes the sites count
+again. After it, only a fit of version 3 starts again.
 """
 
 from enum import IntEnum
@@ -10,7 +11,8 @@ import numpy as np
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.boosting.linear import Tensors
-from swarmp2p.ml.boosting.model import Stage, read_count, read_verdicts
+from swarmp2p.ml.boosting.masked_format import MAX_COUNT
+from swarmp2p.ml.boosting.model import Stage, is_fixed_fit, read_count, read_verdicts
 from swarmp2p.ml.boosting.roll_call import RollCall, Status
 from swarmp2p.ml.boosting.schedule import FITTED, SUMS, Schedule, cleared, scalars
 from swarmp2p.ml.disclosure.group_counts import OUTCOME, Verdict, judge_totals
@@ -50,6 +52,8 @@ def next_state(schedule: Schedule, merged: Tensors, colluders: int, *, may_grow_
     )
     has_other_sites = check > Check.SITES and (roll.is_training != (merged["fit.slots"] > 0.5)).any()
     if check is Check.NONE or Status.CHANGED in roll.statuses or has_other_sites:
+        if is_fixed_fit(merged) and (merged["fit.summed"] > 0.5).any():
+            raise _lost_site_error()
         return cleared(state, *FITTED, "stage", "log_rows") | scalars({"fit.check": Check.SITES})
     sites = roll.is_training * 1.0
     if check is Check.DONE:  # The first round of the scaling has no sums, so a site could still leave in it.
@@ -62,10 +66,7 @@ def next_state(schedule: Schedule, merged: Tensors, colluders: int, *, may_grow_
     state |= scalars({"fit.check": check + 1})
     if check is Check.SITES:
         if sites.sum() < read_count(merged, "fit.min_sites"):
-            raise ConfigError(
-                "A site that has trained this model no longer trains, and a total without it would reveal its sums.",
-                "Have that site train again with its key and its table.",
-            )
+            raise _lost_site_error()
         return state | {"fit.slots": sites} | scalars({"stage": Stage.INITIAL if sites.any() else Stage.FINISHED})
     capped, small_sites = merged["sums.groups"] / roll.smallest_share
     judged = judge_totals(np.rint(capped * roll.minimum), small_sites > 0.5, (colluders + 1) * roll.minimum)
@@ -77,4 +78,17 @@ def next_state(schedule: Schedule, merged: Tensors, colluders: int, *, may_grow_
     if check is Check.OUTCOME:
         return state
     checked = {name: state[name] for name in ("fit.check", "fit.groups", "fit.summed")}
+    if is_fixed_fit(merged):
+        totals = {
+            "fit.measured": merged["sums.measured"] / roll.smallest_share * roll.total_patients,
+            "fit.sites_with_rows": merged["sums.has_rows"] / roll.smallest_share,
+        }
+        checked |= {name: np.rint(total).clip(0, MAX_COUNT).astype(np.int32) for name, total in totals.items()}
     return schedule.next_state(merged | checked, may_grow_trees=may_grow_trees)
+
+
+def _lost_site_error() -> ConfigError:
+    return ConfigError(
+        "A site that has trained this model no longer trains, and a total without it would reveal its sums.",
+        "Have that site train again with its key and its table, or start a new fit without it.",
+    )

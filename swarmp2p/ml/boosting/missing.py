@@ -29,7 +29,8 @@ def find_columns_with_gaps(model: Tensors) -> NDArray[np.intp]:
     """Return the numeric columns that have an indicator. A model of version 1 has none."""
     has_gaps = (model["scaler.present"] < 1 - MIN_SHARE) & (PREFIX + COEFFICIENTS_TENSOR in model)
     if "fit.groups" in model:
-        has_gaps &= ~find_unused_gaps(np.rint(model["fit.groups"]))[: len(has_gaps)]
+        sites_impute = bool(model["version"][0] > 3.5)
+        has_gaps &= ~find_unused_gaps(np.rint(model["fit.groups"]), sites_impute=sites_impute)[: len(has_gaps)]
     return np.flatnonzero(has_gaps)
 
 

@@ -2,7 +2,8 @@
 
 Version 1 has no tensor `version`. Version 2 only adds tensors. It scales by winsorized moments, clips the standardized
 numbers, has terms for missing numbers, starts again for a late site, and records whether its fit failed. Version 3 adds
-the tensors of `masked_format`.
+the tensors of `masked_format`. Version 4 has fixed sites and tables, withholds small groups only at the sites that have
+them, and grows trees only with enough validation events.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,7 @@ from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
 from swarmp2p.ml.boosting.trees import Bins, TreeFormat, Trees
 from swarmp2p.ml.tabular.scaling import MAX_STANDARD_SCORE, FloatArray, column_means, compute_standardization_divisors
 
-VERSION = 3
+VERSION = 4
 TARGET_PREFIX = "target."
 _MIN_COEFFICIENT_NORM = 0.003
 """The length of the standardized coefficients below which a linear model predicts practically the same for all rows."""
@@ -42,6 +43,11 @@ def read_count(model: Mapping[str, NDArray[Any]], name: str, maximum: int = 2**3
 def read_version(model: Mapping[str, Any]) -> int:
     """Return the version of a model's format."""
     return read_count(model, "version") if "version" in model else 1
+
+
+def is_fixed_fit(model: Mapping[str, Any]) -> bool:
+    """Return whether a model's sites and tables are fixed from the first sum on, instead of restarting the fit."""
+    return read_version(model) >= 4
 
 
 def read_stage(model: Tensors) -> Stage:

@@ -15,8 +15,15 @@ from numpy.typing import NDArray
 
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.ml.boosting import slots
-from swarmp2p.ml.boosting.linear import Tensors
-from swarmp2p.ml.boosting.model import TARGET_PREFIX, Stage, describe_failed_fit, is_masked_fit, read_stage
+from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR, Tensors
+from swarmp2p.ml.boosting.model import (
+    TARGET_PREFIX,
+    Stage,
+    describe_failed_fit,
+    is_fixed_fit,
+    is_masked_fit,
+    read_stage,
+)
 from swarmp2p.ml.disclosure.training_rows import quote_names
 from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.weights_description import (
@@ -42,14 +49,33 @@ class Fact(IntEnum):
     CONSENT_ASSUMED = 4
 
 
+class Note(IntEnum):
+    """The entries after the gaps, which release 0.5.0 neither writes nor reads. They are no reason for a warning."""
+
+    CONSENTED = 0
+    TREES_SKIPPED = 1
+    TREES_WITHHELD = 2
+
+
+_NOTE_TEXTS = {
+    Note.TREES_SKIPPED: "No trees were grown, because too few validation patients had the outcome to judge them.",
+    Note.TREES_WITHHELD: "At least one site sent no trees, because few of its patients have one of the outcomes.",
+}
+
+
 @dataclass(frozen=True, slots=True)
 class Omissions:
-    """One flag for each `Fact`, each class, each input's values and each input's gaps."""
+    """One flag for each `Fact`, each class, each input's values, each input's gaps and each `Note`.
+
+    `learned` marks the inputs whose values the linear fit has used at some site.
+    """
 
     facts: NDArray[np.bool_]
     classes: NDArray[np.bool_]
     values: NDArray[np.bool_]
     gaps: NDArray[np.bool_]
+    notes: NDArray[np.bool_]
+    learned: NDArray[np.bool_]
 
     @classmethod
     def read(cls, model: Tensors) -> Self:
@@ -57,11 +83,11 @@ class Omissions:
         _, terms, outputs = model[RECORD_TENSOR].shape
         classes = 0 if f"{TARGET_PREFIX}scaler.mean" in model else max(2, outputs)
         flags = (model[RECORD_TENSOR].ravel() > _THRESHOLD) & (read_stage(model) is Stage.FINISHED)
-        return cls(*np.split(flags, np.cumsum([len(Fact), classes, terms - 1, terms - 1]))[:-1])
+        return cls(*np.split(flags, np.cumsum([len(Fact), classes, terms - 1, terms - 1, len(Note), terms - 1]))[:-1])
 
     def write(self, state: Tensors, rng: np.random.Generator, *, is_masked: bool) -> Tensors:
         """Return a site's part. Each flag has a random size, so that the mean does not give the site's weight."""
-        flags = np.concatenate([self.facts, self.classes, self.values, self.gaps])
+        flags = np.concatenate([self.facts, self.classes, self.values, self.gaps, self.notes, self.learned])
         record = np.zeros_like(state[RECORD_TENSOR])
         record.flat[: len(flags)] = flags * rng.uniform(1, 3.9 if is_masked else 1000, len(flags))
         record.flat[Fact.RECORDED] = 1
@@ -90,7 +116,7 @@ def describe_failures(model: Tensors, metadata: Mapping[str, str]) -> list[str]:
     if record.classes.any():
         names = _read_names(metadata, CLASS_NAMES_METADATA_KEY, len(record.classes))
         listed = quote_names(names[index] for index in np.flatnonzero(record.classes))
-        where = "in total" if is_masked_fit(model) else "at some sites"
+        where = "in total" if is_masked_fit(model) and not is_fixed_fit(model) else "at some sites"
         failures.append(
             f"the model underestimates the outcome {listed}, whose patients were too few {where} to be used"
         )
@@ -102,25 +128,52 @@ def describe_omissions(model: Tensors, metadata: Mapping[str, str]) -> list[str]
     if read_stage(model) is not Stage.FINISHED:
         return []
     record = Omissions.read(model)
-    subject = (
-        "At some or all sites, the linear model did not learn from"
-        if is_masked_fit(model)
-        else "At some sites, the model did not fully learn from"
-    )
-    sentences = [
-        f"{subject} {what}, which would describe too few patients: {_name_inputs(flags, metadata)}."
-        for what, flags in (("these columns or categories", record.values), ("the gaps in these columns", record.gaps))
-        if flags.any()
-    ]
+    too_few = "which would describe too few patients"
+    if is_fixed_fit(model):
+        is_lost = record.values & find_unlearned_inputs(model)
+        listed = {
+            f"The linear model did not learn from these columns or categories at any site, {too_few}": is_lost,
+            f"Some sites withheld values of these columns or categories, {too_few}": record.values & ~is_lost,
+            "Some sites filled in a few missing values in these columns": record.gaps,
+        }
+    else:
+        subject = (
+            "At some or all sites, the linear model did not learn from"
+            if is_masked_fit(model)
+            else "At some sites, the model did not fully learn from"
+        )
+        listed = {
+            f"{subject} these columns or categories, {too_few}": record.values,
+            f"{subject} the gaps in these columns, {too_few}": record.gaps,
+        }
+    sentences = [f"{text}: {_name_inputs(flags, metadata)}." for text, flags in listed.items() if flags.any()]
     others = {
         "Some sites left out a few patients whom their values single out.": record.facts[Fact.PATIENTS_LEFT_OUT],
-        "The model is from a simulation that assumed consent. Real sites may stay out.": record.facts[
+        "The model is from a simulation that assumed consent. Real sites would be asked, and may stay out.": record.facts[
             Fact.CONSENT_ASSUMED
         ],
         "Rare classes and values may have been left out without a record, by a site that ran release 0.4.0 or missed the "
         "last round.": "version" in model and not _is_complete(model),
     }
     return sentences + [sentence for sentence, applies in others.items() if applies]
+
+
+def describe_notes(model: Tensors) -> list[str]:
+    """Return a sentence for each reason why the model has fewer trees than it might have."""
+    notes = Omissions.read(model).notes
+    return [text for note, text in _NOTE_TEXTS.items() if notes[note]]
+
+
+def find_unlearned_inputs(model: Tensors) -> NDArray[np.bool_]:
+    """Return the inputs that a finished linear model ignores, because they were withheld or empty at every site."""
+    record = Omissions.read(model)
+    numeric = len(model["scaler.present"])
+    is_suspect = record.values.copy()
+    if is_fixed_fit(model) and read_stage(model) is Stage.FINISHED and _is_complete(model):
+        is_suspect[numeric:] = True
+        is_suspect[:numeric] |= model["scaler.present"] < slots.MIN_SHARE
+        return is_suspect & ~record.learned
+    return np.asarray(is_suspect & (np.abs(model[COEFFICIENTS_TENSOR][1:]) < _THRESHOLD).all(axis=1))
 
 
 def _is_complete(model: Tensors) -> bool:

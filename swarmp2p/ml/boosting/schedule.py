@@ -1,7 +1,7 @@
 """The step from one merged model to the state that the sites work on next.
 
 A model holds a state, which all sites send alike, and the means of their `sums.*` tensors. Every site derives the next
-state from the merged model alone, so it can restart or join in any round.
+state from the merged model alone, so its process can restart in any round.
 """
 
 import logging
@@ -18,6 +18,7 @@ from swarmp2p.ml.boosting.model import (
     TARGET_PREFIX,
     Stage,
     grown_trees,
+    is_fixed_fit,
     is_masked_fit,
     read_count,
     read_scaling,
@@ -29,7 +30,7 @@ from swarmp2p.ml.boosting.trees import TreeFormat, Trees
 MAX_TREE_ROUNDS = 60
 _MAX_ROUNDS_BEFORE_TREES = scaling.MAX_ROUNDS + linear.MAX_STEPS
 LAST_RESTART_ROUND = _MAX_ROUNDS_BEFORE_TREES + MAX_TREE_ROUNDS + 2
-"""The last round in which a late site makes training start again. A first attempt always ends before it."""
+"""The last round in which a late site makes a fit before version 4 start again. A first attempt always ends before it."""
 MAX_ROUNDS = LAST_RESTART_ROUND + _MAX_ROUNDS_BEFORE_TREES + 2
 """The number of merges within which training ends."""
 _START_SCALE = 32
@@ -39,6 +40,8 @@ _UNSCALED_DEVIATION = 128
 PATIENCE = 6
 MIN_RELATIVE_GAIN = 1e-3
 """The part of the validation loss that further trees must remove to be kept."""
+MIN_VALIDATION_EVENTS = 30
+"""The validation patients outside the largest class without which the loss cannot tell useful trees from noise."""
 PROBE = 4 + np.pi / 2000
 """A number that every site sends. Secure aggregation changes it slightly, and 16-bit codecs by more than 0.001."""
 SUMS = ("sums.", f"{missing.PREFIX}sums.")
@@ -77,7 +80,9 @@ class Schedule:
         if version == 1:
             return model
         if version > 2:
-            model |= masked_format.initial_tensors(model, classes)
+            model |= masked_format.initial_tensors(model, classes, version)
+        if version > 3:
+            model["sums.events"] = np.zeros(max(2, classes))
         return model | {
             **scalars({"version": version, "fit.start": 0}),
             **missing.initial_tensors(model, numeric_inputs),
@@ -115,7 +120,7 @@ class Schedule:
             present = merged["sums.sites"] > slots.MIN_SHARE
             state["fit.sites"] = (known | present).astype(np.float64)
             has_returned = is_complete and merged["fit.failures"][1] > 0.5
-            is_late = stage > Stage.SCALING and ((present & ~known).any() or has_returned)
+            is_late = not is_fixed_fit(merged) and stage > Stage.SCALING and ((present & ~known).any() or has_returned)
             if stage is Stage.INITIAL or (is_late and rounds <= LAST_RESTART_ROUND):
                 # The late site's values may lie beyond the limits, and the trees correct the earlier linear model.
                 return cleared(state, *FITTED) | _begin(Stage.SCALING, merged)
@@ -132,7 +137,7 @@ class Schedule:
                 if read_version(merged) > 1:
                     state["fit.failures"] = np.array([not linear.has_converged(state), not is_complete], np.float64)
             state = cleared(state, "search.", f"{missing.PREFIX}search.")
-            if may_grow_trees:
+            if may_grow_trees and _has_enough_events(merged, present_rows):
                 return state | {"trees.grid": _choose_grid(merged)} | scalars({"stage": Stage.TREES})
         elif stage is Stage.TREES and may_grow_trees:
             return state | self._add_trees(merged, is_complete=is_complete)
@@ -170,6 +175,13 @@ def count_stage_rounds(model: Tensors) -> int:
     """Return the number of rounds that the sites have spent on scaling or on the linear fit, including this model's."""
     start = {"start": model["fit.start"] * _START_SCALE} if read_version(model) > 1 else scalars({"start": 1})
     return read_count(model, "round") - read_count(start, "start")
+
+
+def _has_enough_events(merged: Tensors, rows: float) -> bool:
+    if not is_fixed_fit(merged):
+        return True
+    patients = merged["sums.events"] * rows
+    return bool((patients.sum() - patients.max()).round(3) >= MIN_VALIDATION_EVENTS)
 
 
 def _choose_grid(merged: Tensors) -> NDArray[np.int64]:

@@ -43,9 +43,22 @@ def is_known(model: Tensors, tag: FloatArray) -> bool:
         return True
     if "fit.sites" not in model:
         return False
-    is_marked = (model["fit.sites"] > 0.5) | (model["sums.sites"] > MIN_SHARE)
     # A member could fill the filter, so that every tag seems known.
-    return bool(is_marked[mark_site(tag) > 0].all() and is_marked.sum() <= SLOTS * TAG_LENGTH)
+    return is_marked(model, tag) and bool(_read_filter(model).sum() <= SLOTS * TAG_LENGTH)
+
+
+def is_marked(model: Tensors, tag: FloatArray) -> bool:
+    """Return whether a tag is in the model's Bloom filter."""
+    return bool(_read_filter(model)[mark_site(tag) > 0].all())
+
+
+def has_trained(merged: FloatArray, tag: FloatArray) -> bool:
+    """Return whether the site with this tag has a slot with more than the one row that it claims if it only evaluates."""
+    return has_training_site(merged[_find_slots(merged, tag)])
+
+
+def _read_filter(model: Tensors) -> NDArray[np.bool_]:
+    return np.asarray((model["fit.sites"] > 0.5) | (model["sums.sites"] > MIN_SHARE))
 
 
 def read_training_sites(marks: FloatArray) -> tuple[int, float]:

@@ -34,6 +34,7 @@ class Verdict(IntEnum):
     PROTECTED = 1
     EMPTY = 2
     LEFT_OUT = 3
+    """The sites with few such patients withhold their values. In version 3 of the model, all sites do."""
 
 
 class GroupCounts(NamedTuple):
@@ -96,9 +97,14 @@ def find_kept_rows(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[np.b
     return np.asarray(~table.class_indicators[:, is_left_out].any(axis=1))
 
 
-def find_unused_gaps(verdicts: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return for each input whether the model must not learn from its being missing."""
+def find_unused_gaps(verdicts: NDArray[Any], *, sites_impute: bool = False) -> NDArray[np.bool_]:
+    """Return for each input whether the model must not learn from its being missing.
+
+    If `sites_impute` their own few gaps, those patients are hidden among the ones with a value, as long as these are enough.
+    """
     is_left_out = (verdicts[[PRESENT, MISSING]] == Verdict.LEFT_OUT).any(axis=0)
+    if sites_impute:
+        is_left_out &= verdicts[PRESENT] != Verdict.PROTECTED
     return np.asarray(is_left_out & (verdicts[MISSING] != Verdict.PROTECTED))[:OUTCOME]
 
 

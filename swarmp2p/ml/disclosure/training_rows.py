@@ -1,6 +1,6 @@
 """A site's training table, and the search for patients whom its readable sums would describe.
 
-Programs for release 0.4.0 leave those out. With `all_rows=True`, finding any means that the site must decide.
+Programs for release 0.4.0 leave those out. With `all_rows=True`, the site decides whether to do so.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -60,6 +60,13 @@ class TrainingTable:
         if len(self.classes) == 2:
             return np.hstack([self.targets == 0, self.targets == 1])
         return self.targets[:, : len(self.classes)] > 0
+
+    def find_informative_inputs(self) -> NDArray[np.bool_]:
+        """Return the numeric inputs that vary, and the categories that occur."""
+        highest = np.fmax.reduce(self.inputs, initial=-np.inf)
+        lowest = np.fmin.reduce(self.inputs, initial=np.inf)
+        lowest[len(self.numeric) :] = 0
+        return np.asarray(highest > lowest)
 
     def select(self, rows: NDArray[np.bool_]) -> "TrainingTable":
         """Return the table of some rows."""

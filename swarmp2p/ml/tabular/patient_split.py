@@ -115,6 +115,14 @@ def number_patients(patients: Any) -> PatientNumbers:
     return numbers
 
 
+def renumber_patients(numbers: PatientNumbers, earlier_fits: int) -> PatientNumbers:
+    """Return the patients' numbers for a project's later fit, which gives that fit its own split.
+
+    With the same split, the totals of two fits would differ by exactly the patients who were added or have left.
+    """
+    return _mix(numbers ^ np.uint64(_hash_text(f"fit {earlier_fits}"))) if earlier_fits else numbers
+
+
 def _number_identifier(text: str) -> int:
     return int(match[1]) % 2**64 if (match := _INTEGER_PATTERN.fullmatch(text)) else _hash_text(text)
 

@@ -3,7 +3,7 @@
 import logging
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -55,13 +55,20 @@ class PredictionTable:
     is_usable: NDArray[np.bool_]
     unexpected: Sequence[UnexpectedCells]
 
-    def annotate(self, predictions: pd.DataFrame, verdicts: NDArray[Any], failures: Sequence[str] = ()) -> pd.DataFrame:
+    def annotate(
+        self,
+        predictions: pd.DataFrame,
+        verdicts: NDArray[Any],
+        failures: Sequence[str] = (),
+        omissions: Iterable[tuple[str, NDArray[np.bool_]]] = (),
+    ) -> pd.DataFrame:
         """Append the identifiers and a warning for each row, and log one summary.
 
         Args:
             predictions: One row for each of `rows`.
             verdicts: The result of `compare_with_training`.
             failures: The reasons not to rely on the model, which mark every row.
+            omissions: A clause for each value that the model lacks, and which of `rows` it affects.
 
         Raises:
             ConfigError: An identifier has the name of another output column.
@@ -79,11 +86,27 @@ class PredictionTable:
         warnings = np.full(len(self.identifiers), "".join(f", {failure}" for failure in failures), object)
         for text, found in problems.items():
             warnings[found] += f", {text}"
+        is_affected = np.zeros(len(warnings), np.bool_)
+        for text, found in omissions:
+            rows = np.flatnonzero(self.is_usable)[found]
+            warnings[rows] += f", {text}"
+            is_affected[rows] = True
+        if is_affected.any():
+            log.warning(
+                "%s of %s predictions depend on values that the model or this table lacks. The column `%s` names them.",
+                f"{is_affected.sum():,}",
+                f"{len(warnings):,}",
+                WARNING_COLUMN,
+            )
         if summary := " ".join(self._summarize(problems, verdicts)):
             log.warning("%s", summary)
         predictions = predictions.set_axis(np.flatnonzero(self.is_usable)).reindex(range(len(self.identifiers)))
         output = pd.concat([predictions, self.identifiers.reset_index(drop=True)], axis=1)
         return output.assign(**{WARNING_COLUMN: [text.removeprefix(", ") for text in warnings]})
+
+    def find_empty_columns(self) -> list[str]:
+        """Return the predictors that no row has a value for. In a few rows, that happens by chance."""
+        return [*self.rows.columns[self.rows.isna().all()]] if len(self.rows) >= _MIN_ROWS_OF_EMPTY_COLUMN else []
 
     def _is_constant(self, predictions: pd.DataFrame) -> bool:
         """Return whether many different rows get the same numbers. A sound model may ignore the columns that vary."""
@@ -125,9 +148,7 @@ class PredictionTable:
             yield "Such values may be real, and may occur at other sites, whose ranges are not shared."
             yield "For another unit or a missing-value code, set `factor` or `missing_values` in own.toml."
         yield from (str(cells.error) for cells in self.unexpected[:_MAX_PROBLEMS_IN_SUMMARY] if cells.error)
-        if len(self.rows) >= _MIN_ROWS_OF_EMPTY_COLUMN and (
-            empty := ", ".join(self.rows.columns[self.rows.isna().all()])
-        ):
+        if empty := ", ".join(self.find_empty_columns()):
             yield f"No row has a value for {empty:.300}."
         if unchecked := ", ".join(self.rows.columns[(verdicts == UNCHECKED).any(axis=0)]):
             yield (

@@ -21,6 +21,7 @@ from typing import (
 
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.disclosure.exposure import Exposure
+from swarmp2p.ml.disclosure.questions import Answer
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ class TrainingPlan(NamedTuple):
     """What other members see of the updates, or None in a trial run."""
     earlier_batches: int = 0
     """The number of batches that the training's earlier rounds have asked for, which a restarted learner should skip."""
+    answers: tuple[Answer, ...] | None = None
+    """The operator's answers to the learner's questions, or None if the node cannot ask any."""
 
 
 class PlanningLearner(Protocol):

@@ -8,6 +8,7 @@ from typing import Any
 
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
+from swarmp2p.common.table_program import has_fixed_fit
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT
@@ -174,7 +175,8 @@ def require_runnable_script(
     Raises:
         ConfigError: If a model cannot be fetched, and after the first check that fails.
     """
-    if not trial_options.get("params", {}).get(VALIDATION_PARAMETER):
+    is_asked_by_node = has_fixed_fit(program.files) and not study_sites
+    if not (is_asked_by_node or trial_options.get("params", {}).get(VALIDATION_PARAMETER)):
         require_answer(runner.folder, program, terms)
     for notice in kind_of(program).data_notices(runner.folder, program, terms, study_sites):
         report(notice)

@@ -13,6 +13,7 @@ from pathlib import Path
 import trio
 from multiaddr import Multiaddr
 
+from swarmp2p.common.earlier_fits import count_earlier_fits
 from swarmp2p.common.home import Home
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.member_names import names_file, with_names
@@ -189,7 +190,8 @@ def apply_founding_options(
         raise ConfigError(
             f"The swarm in this folder has already been "
             f"created{(stored.partners and f' with {join_with_and(stored.partners)}') or ''}.",
-            "Run `swarmp2p run` to start training, or `swarmp2p invite --ticket NAME` to invite another partner.",
+            "Run `swarmp2p run` to start training, or `swarmp2p invite --ticket NAME` to invite another partner. To "
+            "fit a table's model again with other partners, add --again.",
         )
     if not partners:
         raise ConfigError(
@@ -381,6 +383,11 @@ class _SwarmFoundingSession:
                 for item in waiting
             }
             self._report(describe_tickets(tickets, self._folder))
+        returning = [name for name in self._settings.partners if name not in {item.name for item in waiting}]
+        if returning and count_earlier_fits(self._home.path):
+            self._report(
+                f"Ask {join_with_and(returning)} to run `swarmp2p accept --again` in the project folder, with no ticket."
+            )
 
     async def _wait_for_progress(self, notice: StatusMessageWithHints) -> None:
         """Show the status message `notice`, and wait until a partner site takes its next step toward joining or

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from swarmp2p.common.table_program import trains_on_all_rows, uses_default_model
+from swarmp2p.common.table_program import has_fixed_fit, trains_on_all_rows, uses_default_model
 from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
 from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -81,17 +81,29 @@ def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest)
             "describe few patients, and at the end tells the members which classes and columns were affected."
         )
     elif find_exposure(terms.rule, terms.f).is_masked:
+        handling = (
+            "If a total would describe few of this site's patients, you decide whether to train without their values, to "
+            "consent or to stay out."
+            if has_fixed_fit(program.files)
+            else "A class or column whose total would describe few patients is left out at all sites."
+        )
         protection = (
             "Members see only the totals of these sums, so training waits whenever a site is missing. They also see this "
-            "site's number of patients, and the total number in each small group. A class or column whose total would "
-            "describe few patients is left out at all sites. If the table is too wide for all sites' patients, the totals "
+            f"site's number of patients, and the total number in each small group. {handling} "
+            "If the table is too wide for all sites' patients, the totals "
             "can contain whole rows, so this site must first consent or stay out. The checks of the totals assume that "
             "all sites report truthfully, and do not cover combinations of columns."
         )
     else:
+        choices = "do without those values, " * has_fixed_fit(program.files) + "consent or stay out"
         protection = (
             "Members can read these sums. If they would describe few patients, or the table is wide, they can contain "
-            "whole rows, so this site must first consent or stay out."
+            f"whole rows, so this site must first {choices}."
+        )
+    if has_fixed_fit(program.files):
+        protection += (
+            " Members of two fits can subtract their totals. `swarmp2p open --again` therefore splits the patients anew, "
+            "which blurs the sums of patients who were added or have left, but gives no bound."
         )
     linear = (
         "The script uses `BoostingLearner`. Its weights consist of the shared model and of the following. In every round: "
@@ -115,7 +127,9 @@ def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest)
         f"**{summary}** Each leaf reveals that at least `min_samples_leaf` patients (10 by default, and never "
         "fewer than this site's `min_count` without its consent) meet its conditions, "
         "and how far their mean outcome is from the prediction. That can show that all of them had the same outcome, "
-        "and overlapping leaves can narrow a group further. Thresholds lie on a grid that follows from the pooled "
+        "and overlapping leaves can narrow a group further. This site therefore sends no trees if fewer than `min_count` of "
+        "the patients who grow them have one of the outcomes, unless `send_small_groups` in `own.toml` lifts that minimum. "
+        "Thresholds lie on a grid that follows from the pooled "
         "means and standard deviations, and are not copied from any row. The trees remain in the trained model.",
     )
 

@@ -58,7 +58,7 @@ class Script:
         self, folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, study_sites: Sequence[str]
     ) -> list[str]:
         """Return what the operator must decide about the site's data, or raise `ConfigError` if the site refuses."""
-        return describe_small_training_groups(folder, program, terms)
+        return describe_small_training_groups(folder, program, terms, is_study=bool(study_sites))
 
     def replacement_warning(self, new: TrainingScriptBundle) -> str:
         """Return a warning about the guarantees that end if `new` replaces the program, or an empty string."""

@@ -1,22 +1,31 @@
 """What the default model would reveal or leave out of a site's table, and the site's answer before it signs."""
 
 import hashlib
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from swarmp2p.common.earlier_fits import count_earlier_fits
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.home import key_of
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, PEER_HOME_DIR, ProjectDir
-from swarmp2p.common.table_program import trains_on_all_rows, uses_default_model
+from swarmp2p.common.table_program import has_fixed_fit, trains_on_all_rows, uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.disclosure.group_counts import count_groups
-from swarmp2p.ml.disclosure.risks import describe_censored_risk, describe_small_groups, foresee_risk
-from swarmp2p.ml.disclosure.training_rows import check_training_rows
+from swarmp2p.ml.disclosure.questions import Question
+from swarmp2p.ml.disclosure.risks import (
+    ask_about_readable_sums,
+    describe_censored_risk,
+    describe_small_groups,
+    foresee_risk,
+    list_groups,
+)
+from swarmp2p.ml.disclosure.training_rows import TrainingTable, check_training_rows
 from swarmp2p.ml.tabular.data_dictionary import SiteSettings, parse_data_dictionary_text, read_site_settings
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
@@ -38,6 +47,15 @@ _POOLED = (
     "This site's small groups are used if all sites together have enough such patients, and are otherwise left out. You need "
     "not do anything. Only if you consent are they always used, at this risk:"
 )
+_ASKED_LATER = (
+    "Before this site sends any sum, its node asks you whether to consent, to stay out, or if possible to train without "
+    "these values."
+)
+_ASKED_IF_UNHIDDEN = (
+    "These groups are used if all sites together have enough such patients. Otherwise, the node asks you before it sends any "
+    "sum."
+)
+_LEFT_OUT_OF_STUDY = "Unless a masked total hides these groups, this site trains without their values."
 _STAYS_OUT = (
     "Wherever this site would have to consent, it stays out and only evaluates. To change that, remove the code from "
     "stay_out in own.toml."
@@ -51,6 +69,8 @@ class _Question(NamedTuple):
     censors: bool
     exposure: Exposure
     sites: int
+    is_fixed: bool
+    earlier_fits: int
 
 
 class _Findings(NamedTuple):
@@ -59,10 +79,15 @@ class _Findings(NamedTuple):
     risk: str
     omissions: tuple[str, ...] = ()
     warning: str = ""
+    groups: str = ""
+    """The counts of the small groups that a fixed fit can do without."""
 
 
 def require_answer(folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> None:
-    """Raise `ConfigError` if masks cannot protect the site's patients, and it neither consents nor stays out."""
+    """Raise `ConfigError` if masks cannot protect the site's patients, and it neither consents nor stays out.
+
+    This is for studies and for the scripts of earlier releases, whose nodes cannot ask.
+    """
     if (judged := _judge_table(folder, program, terms)) is not None:
         findings, minimum = judged
         if findings.risk and not (minimum.has_consent or minimum.stays_out):
@@ -74,23 +99,34 @@ def read_answer(folder: ProjectDir, program: TrainingScriptBundle, terms: Manife
     if not trains_on_all_rows(program.files):
         return ""
     minimum = read_site_minimum(folder, program, terms)
-    return "consents" if minimum.has_consent else "stays_out" if minimum.stays_out else "trains"
+    if minimum.has_consent or minimum.stays_out:
+        return "consents" if minimum.has_consent else "stays_out"
+    return "" if has_fixed_fit(program.files) else "trains"
 
 
-def describe_small_training_groups(folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> list[str]:
+def describe_small_training_groups(
+    folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, *, is_study: bool = False
+) -> list[str]:
     """Return notices about the site's table, or none if all is well. The trial run explains an invalid table."""
     if (judged := _judge_table(folder, program, terms)) is None:
         return []
     findings, minimum = judged
     if minimum.has_consent:
         return [*filter(None, [findings.risk or findings.warning, _CONSENTED])]
+    if has_fixed_fit(program.files) and not (is_study or minimum.stays_out):
+        is_certain = findings.risk or not terms.masked
+        found = findings.risk or findings.groups
+        return [found, _ASKED_LATER if is_certain else _ASKED_IF_UNHIDDEN] if found else []
+    if findings.groups:
+        is_out = minimum.stays_out and not terms.masked
+        return [findings.groups, *([_STAYS_OUT] if is_out else [_LEFT_OUT_OF_STUDY, minimum.consent_hint])]
     if findings.risk:
         return [findings.risk, *([_STAYS_OUT] if minimum.stays_out else [minimum.consent_hint, minimum.stay_out_hint])]
     return [*findings.omissions, *[minimum.consent_hint] * bool(findings.omissions), *filter(None, [findings.warning])]
 
 
 def small_training_groups_section(
-    folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest
+    folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, *, is_study: bool = False
 ) -> dict[str, list[str]]:
     """Return the review's section by its heading, or nothing for a script without the default model."""
     if not uses_default_model(program.files):
@@ -101,7 +137,7 @@ def small_training_groups_section(
         )
         return {SMALL_GROUPS_HEADING: [text]}
     minimum = judged[1]
-    notices = describe_small_training_groups(folder, program, terms)
+    notices = describe_small_training_groups(folder, program, terms, is_study=is_study)
     lines = join_paragraphs(
         f"A group is small if it has fewer than {minimum.count:,} patients (`min_count` in `own.toml`). This section assumes "
         "the split and the columns of the drafted script. The learner checks its actual rows at each start, and stops to "
@@ -117,10 +153,13 @@ def _judge_table(
 ) -> tuple[_Findings, SiteMinimum] | None:
     if not uses_default_model(program.files) or DATA_DICTIONARY_FILE not in program.files:
         return None
-    exposure = Exposure() if _joins_late(folder, terms) else find_exposure(terms.rule, terms.f)
+    is_fixed = has_fixed_fit(program.files)
+    exposure = Exposure() if _joins_late(folder, terms) and not is_fixed else find_exposure(terms.rule, terms.f)
     try:
         minimum = read_site_minimum(folder, program, terms)
-        question = _Question(minimum.count, not trains_on_all_rows(program.files), exposure, terms.initial_members)
+        censors = not trains_on_all_rows(program.files)
+        earlier_fits = count_earlier_fits(folder / PEER_HOME_DIR)
+        question = _Question(minimum.count, censors, exposure, terms.initial_members, is_fixed, earlier_fits)
         return _check_table(folder, program.files[DATA_DICTIONARY_FILE].decode("utf-8-sig"), question), minimum
     except (ConfigError, OSError, ValueError):
         return None
@@ -155,7 +194,7 @@ def _check_files(
     path: Path, settings: Path | None, dictionary_text: str, question: _Question, _digests: tuple[bytes, ...]
 ) -> _Findings:
     from swarmp2p.adapters.table_encoding import encode_training_table
-    from swarmp2p.ml.tabular.patient_split import split_patients
+    from swarmp2p.ml.tabular.patient_split import renumber_patients, split_patients
     from swarmp2p.ml.tabular.patient_table import read_patient_table
     from swarmp2p.ml.tabular.reader import silence_table_read_warnings
 
@@ -166,8 +205,10 @@ def _check_files(
         rows = read_patient_table(
             path, dictionary, read_site_settings(settings, dictionary) if settings else SiteSettings()
         )
-    x = rows.iloc[split_patients(rows.index).train]
-    _, table = encode_training_table(x.drop(columns=dictionary.label), x[dictionary.label], None, x.index)
+    x = rows.iloc[split_patients(renumber_patients(rows.index.to_numpy(), question.earlier_fits)).train]
+    encoder, table = encode_training_table(x.drop(columns=dictionary.label), x[dictionary.label], None, x.index)
+    if question.is_fixed:
+        return _foresee_question(table, encoder.names, question)
     if not question.censors:
         if (
             risk := foresee_risk(table, question.minimum, question.exposure, question.sites)
@@ -177,3 +218,23 @@ def _check_files(
         return _Findings("", (f"{_POOLED} {small}",) if small else ())
     checked = check_training_rows(table, question.minimum)
     return _Findings(describe_censored_risk(table, checked.group.size), tuple(checked.omissions), checked.warning)
+
+
+def _foresee_question(table: TrainingTable, names: Sequence[Any], settings: _Question) -> _Findings:
+    """Return what a fixed fit will ask, or with masks, what it may ask once the totals are known."""
+    minimum = settings.minimum
+    if not settings.exposure.is_masked:
+        question = ask_about_readable_sums(table, check_training_rows(table, minimum), names, minimum)
+        if question is None:
+            return _Findings("")
+        return (
+            _Findings("", groups=question.describe())
+            if "without" in question.choices
+            else _Findings(question.describe())
+        )
+    if risk := foresee_risk(table, minimum, settings.exposure, settings.sites):
+        return _Findings(risk)
+    counts = count_groups(table, minimum)
+    return _Findings(
+        "", groups=" ".join(Question("", list_groups(table, names, counts, counts.is_small)).list_groups())
+    )

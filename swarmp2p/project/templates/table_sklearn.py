@@ -40,7 +40,7 @@ def evaluate() -> Mapping[str, float] | None:
 
 # YOUR MODEL: a logistic or linear regression on all members' rows, with up to `max_trees` boosted trees on top.
 # From three sites on, secure aggregation hides each site's sums for the regression. Partners see the trees.
-model = BoostingLearner(  # Needs swarmp2p 0.5
+model = BoostingLearner(  # Needs swarmp2p 0.6
     x,
     y,
     patients=x.index,

@@ -65,9 +65,10 @@ export function drawFigures(summary, curves) {
   const seconds = summary.seconds, both = (seconds.collecting ?? 0) + (seconds.merging ?? 0);
   const last = curves?.swarm.at(-1), own = summary.members.find((each) => each.link === "self")?.metric?.value;
   const change = compared(metric, curves, own), here = summary.own?.metrics[metric.name];
-  fill(byId("figures"), [summary.ended, summary.total_rounds, summary.max_total_rounds, active, summary.members.length, seconds, last, own, here, metric, curves?.rounds.at(-1)], () => [
+  fill(byId("figures"), [summary.ended, summary.fit_stage, summary.total_rounds, summary.max_total_rounds, active, summary.members.length, seconds, last, own, here, metric, curves?.rounds.at(-1)], () => [
     metric.only_votes && here !== undefined ? tile(`${capital(metric.name)} on your data`, inWords(metric, here), metric.alone === null ? "for the latest global model" : `your local model: ${inWords(metric, metric.alone)}`)
       : tile(`${capital(metric.name)} of the swarm`, inWords(metric, last), change),
+    summary.fit_stage ? tile("Rounds completed", whole(summary.total_rounds), `stage: ${summary.fit_stage}`) :
     summary.max_total_rounds === 2 ** 32 - 1 ? tile("Rounds completed", whole(summary.total_rounds), summary.ended ? "finished" : "until the members stop") :
     tile("Rounds completed", [whole(summary.total_rounds), el("small", {}, ` of ${whole(summary.max_total_rounds)}`)], summary.ended ? "finished" : `${several(Math.max(0, summary.max_total_rounds - summary.total_rounds), "round")} to go${both >= 1 ? `, about ${duration(both * (summary.max_total_rounds - summary.total_rounds))}` : ""}`, el("dd", {}, el("progress", { max: summary.max_total_rounds, value: summary.total_rounds, "aria-label": "Rounds completed" }))),
     tile("Active members", [whole(active), el("small", {}, ` of ${whole(summary.members.length)}`)], summary.ended ? "at the end" : "rounds wait for active members"),

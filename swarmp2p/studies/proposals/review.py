@@ -110,7 +110,7 @@ def build_study_review(
         "Runs": _runs_section(study, terms),
         "What an approval means": _consequences_section(study),
         "Data that leaves this site in each run": sent,
-        **({} if only_validates else small_training_groups_section(runner.folder, program, terms)),
+        **({} if only_validates else small_training_groups_section(runner.folder, program, terms, is_study=True)),
         "Enforced and unenforced guarantees": guarantees,
         "Network access": _network_section(plan, program),
         **({"The blockchain": chain.describe()} if chain else {}),

@@ -1,0 +1,15 @@
+"""The number of fits that a project's site has taken part in before the current one."""
+
+from pathlib import Path
+
+from swarmp2p.common.project_dir import read_saved_command_state
+
+EARLIER_FITS_FILE = "fits.json"
+"""A file in the home with their `count`, and `is_moving` until the last one's files are all in `FITS_DIR`."""
+FITS_DIR = "fits"
+"""The directory in a project that has a numbered subdirectory for each earlier fit."""
+
+
+def count_earlier_fits(home: Path) -> int:
+    """Return the number, which selects the split of the site's patients."""
+    return int(read_saved_command_state(home / EARLIER_FITS_FILE).get("count", 0))

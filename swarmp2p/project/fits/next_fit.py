@@ -1,0 +1,201 @@
+"""The step from one fit of a table to the next: `swarmp2p open --again` and `swarmp2p accept --again`.
+
+Each fit is a swarm of its own. A site moves the earlier one's files to `fits/N/`, and keeps its key and its tickets. The
+commands then found the next swarm as they did the first, so every site reviews and signs the new list of partners.
+"""
+
+import os
+import shutil
+from collections.abc import Collection
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from swarmp2p.common.earlier_fits import EARLIER_FITS_FILE, FITS_DIR, count_earlier_fits
+from swarmp2p.common.home import KEY_FILE, Home
+from swarmp2p.common.member_names import names_file, with_names
+from swarmp2p.common.project_dir import (
+    ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    BASELINE_MODEL_FILE,
+    BEST_MODEL_FILE,
+    BUILTIN_BLOCKCHAIN_DIR,
+    COMPLIANCE_REVIEW_FILE,
+    INITIAL_MODEL_FILE,
+    MANIFEST_FILE,
+    PEER_HOME_DIR,
+    STUDIES_DIR,
+    TRAINING_SCRIPT_DIR,
+    TRAINING_SCRIPT_FILE,
+    TRAINING_SCRIPT_VERSIONS_DIR,
+    ProjectDir,
+    read_saved_command_state,
+    save_command_state,
+    write_file_readable_by_others,
+)
+from swarmp2p.common.table_program import RELEASE_0_5_COMMENT, uses_default_model
+from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.core.errors import ConfigError, PeerUnreachable
+from swarmp2p.ml.boosting.model import Stage
+from swarmp2p.peer.hosting.experiments import forget_transactions
+from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
+from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
+from swarmp2p.peer.hosting.issued_tickets import TICKETS_DIR
+from swarmp2p.peer.hosting.local_chain import begin_validator_chain
+from swarmp2p.peer.hosting.node_settings import NODE_SETTINGS_FILE, NodeSettings
+from swarmp2p.peer.hosting.offered_terms import OFFERED_TERMS_NAME
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
+from swarmp2p.project.fits.decisions import Decisions
+from swarmp2p.project.program_versions import TrainingScriptStore
+from swarmp2p.reporting.fit_stage import read_saved_stage
+
+_FILES_OF_ONE_FIT = (
+    MANIFEST_FILE,  # It leaves first, so that no node starts with the files of two fits.
+    names_file(Path(MANIFEST_FILE)).name,
+    INITIAL_MODEL_FILE,
+    BEST_MODEL_FILE,
+    BASELINE_MODEL_FILE,
+    COMPLIANCE_REVIEW_FILE,
+    "report",
+)
+_LASTING_HOME_FILES = (
+    *(KEY_FILE, "lock", ".gitignore", "journal.sqlite", "sent.sqlite", BUILTIN_BLOCKCHAIN_DIR),
+    *(NODE_SETTINGS_FILE, TICKETS_DIR, ACCEPTED_MEMBERSHIP_OFFER_FILE, "relays.json", "addresses.json"),
+    *(EARLIER_FITS_FILE, TRAINING_SCRIPT_VERSIONS_DIR, "packages", "bytecode", "events.jsonl", "table_codes.json"),
+)
+"""The beginnings of the names that belong to the site. SQLite adds suffixes to its files."""
+_SAME_SPLIT_WARNING = (
+    "Warning: The script does not use `read_table(by_patient=True)` with `split_patients`, so it may train on the same "
+    "patients as before. By comparing the two fits, members could then recover the patients who were added or have left."
+)
+
+
+def begin_next_fit_as_founder(folder: ProjectDir, home: Path, partners: Collection[str], *, has_stopped: bool) -> str:
+    """Put the current fit aside, and make the partners' tickets valid again. Return a message for the user.
+
+    An interrupted command is resumed by repeating it. So a later fit stays if it can still finish with these `partners`.
+
+    Raises:
+        ConfigError: If the project cannot be fitted again.
+        HomeLocked: If its node is still running.
+    """
+    _require_table_project(folder, home)
+    contract = load_manifest(folder / MANIFEST_FILE).contract
+    question = Decisions(home, contract).read_question()
+    has_changed_table = question is not None and not question.choices
+    has_ended = has_stopped or has_changed_table or read_saved_stage(home, contract) is Stage.FINISHED
+    if count_earlier_fits(home) and not has_ended and {*partners} == {*NodeSettings.load(home).partners}:
+        return (
+            "The current fit has not ended, so it continues. To give it up, the members first run `swarmp2p vote stop`."
+        )
+    with Home.open(home, create=False) as opened:
+        return _put_fit_aside(folder, opened)
+
+
+def begin_next_fit_as_partner(folder: ProjectDir, ticket: InvitationTicket) -> str:
+    """Put the current fit aside if the founder offers another one, with the errors of `begin_next_fit_as_founder`."""
+    _require_table_project(folder, folder / PEER_HOME_DIR)
+    with Home.open(folder / PEER_HOME_DIR, create=False) as home:
+        trio.run(_require_new_offer, folder, home, ticket)
+        return _put_fit_aside(folder, home)
+
+
+def finish_interrupted_move(folder: ProjectDir) -> None:
+    """Complete a step to the next fit that a crash has interrupted."""
+    if read_saved_command_state(folder / PEER_HOME_DIR / EARLIER_FITS_FILE).get("is_moving"):
+        with Home.open(folder / PEER_HOME_DIR, create=False) as home:
+            _move_fit(folder, home)
+
+
+def _require_table_project(folder: ProjectDir, home: Path) -> None:
+    if not uses_default_model(TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files):
+        raise ConfigError(
+            "--again applies only to the default model for tables.",
+            "To train another model further, use `swarmp2p vote reopen`.",
+        )
+    if home != (folder / PEER_HOME_DIR).resolve():
+        raise ConfigError(f"--again needs the project's own home directory, {PEER_HOME_DIR}/.", "Omit --home.")
+    if (home / STUDIES_DIR).is_dir():
+        raise ConfigError(
+            "This site belongs to a consortium, which depends on the project's first swarm.",
+            "To fit again, propose a study with `swarmp2p study`.",
+        )
+
+
+async def _require_new_offer(folder: ProjectDir, home: Home, ticket: InvitationTicket) -> None:
+    problem = "The founder does not offer this site a new fit, so nothing was changed."
+    hint = "Run this command while the founder's `swarmp2p open --again` is running, with your site among its partners."
+    try:
+        async with AsyncExitStack() as stack:
+            offer = await TicketClient(ticket, home.key, stack).step()
+    except (ConfigError, PeerUnreachable) as error:
+        raise ConfigError(f"{problem} {error.args[0]}", hint) from None
+    offered = parse_manifest(offer.terms, OFFERED_TERMS_NAME)
+    current = load_manifest(folder / MANIFEST_FILE)
+    if offered.founded and (offered.chain_id, offered.contract) == (current.chain_id, current.contract):
+        raise ConfigError(problem, hint)
+
+
+def _put_fit_aside(folder: ProjectDir, home: Home) -> str:
+    count = count_earlier_fits(home.path) + 1
+    save_command_state(home.path / EARLIER_FITS_FILE, {"count": count, "is_moving": True})
+    _move_fit(folder, home)
+    script = (folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE).read_bytes()
+    has_new_split = b"by_patient=True" in script and b"split_patients(" in script
+    message = f"The earlier fit is now in {FITS_DIR}/{count}."
+    return f"{message} The new one splits the patients anew." if has_new_split else f"{message}\n{_SAME_SPLIT_WARNING}"
+
+
+def _move_fit(folder: ProjectDir, home: Home) -> None:
+    """Move the files, and reset those that stay. Every step can be repeated."""
+    count = count_earlier_fits(home.path)
+    archive = folder / FITS_DIR / str(count)
+    archived_home = archive / PEER_HOME_DIR
+    archived_home.mkdir(parents=True, exist_ok=True, mode=0o700)
+    (archived_home / ".gitignore").write_text("*\n")
+    for name in _FILES_OF_ONE_FIT:
+        if os.path.lexists(folder / name):
+            shutil.move(folder / name, archive / name)
+    for path in sorted(home.path.iterdir()):
+        if not path.name.startswith(_LASTING_HOME_FILES):
+            shutil.move(path, archived_home / path.name)
+    _copy_once(folder / TRAINING_SCRIPT_DIR, archive / TRAINING_SCRIPT_DIR)
+    _copy_once(home.path / TRAINING_SCRIPT_VERSIONS_DIR, archived_home / TRAINING_SCRIPT_VERSIONS_DIR)
+    TrainingScriptStore(home.path).forget_changes()
+    accepted = read_saved_command_state(home.path / ACCEPTED_MEMBERSHIP_OFFER_FILE)
+    if (settings := NodeSettings.load(home.path)).genesis:
+        # A chain of validators halts without the sites that have left, so the founder begins another one.
+        forget_transactions(home)
+        settings = settings.with_genesis("")
+        (settings if accepted else begin_validator_chain(home, settings)).save(home.path)
+    if accepted:
+        save_command_state(home.path / ACCEPTED_MEMBERSHIP_OFFER_FILE, {"ticket": accepted["ticket"]})
+    else:
+        _reopen_tickets(folder, home)
+        _require_current_release(folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE)
+    save_command_state(home.path / EARLIER_FITS_FILE, {"count": count})
+
+
+def _copy_once(source: Path, destination: Path) -> None:
+    if source.is_dir() and not destination.exists():
+        partial = destination.with_suffix(".part")
+        shutil.rmtree(partial, ignore_errors=True)
+        shutil.copytree(source, partial, copy_function=shutil.copyfile).rename(destination)
+
+
+def _reopen_tickets(folder: ProjectDir, home: Home) -> None:
+    """Renew each ticket that is bound to a partner's key, and so is of no use to anybody else."""
+    tickets = TicketStore(home.path)
+    for name, issued in tickets.all().items():
+        if issued.holder:
+            limits = issued.days, issued.max_weight
+            tickets.put(replace(IssuedInvitationTicket(name, *limits), secret=issued.secret, holder=issued.holder))
+            with_names(names_file(folder / MANIFEST_FILE), {f"0x{issued.holder}": name})
+
+
+def _require_current_release(script: Path) -> None:
+    """Drop a script's promise to run with release 0.5.0, which cannot fit again. That also ends its unlimited consent."""
+    if RELEASE_0_5_COMMENT in (code := script.read_bytes()):
+        write_file_readable_by_others(script, code.replace(RELEASE_0_5_COMMENT, b"# Needs swarmp2p 0.6"))
