@@ -40,7 +40,8 @@ class Swarm:
         site = self.sites[place]
         site.set_weights(self.model)
         for _ in range(3):
-            site.use_training_plan(TrainingPlan(place, 1, Exposure(self.kind, secret=str(place)), self.answers[place]))
+            exposure = Exposure(self.kind, secret=str(place))
+            site.use_training_plan(TrainingPlan(place, 1, exposure, answers=self.answers[place]))
             try:
                 site.train(1)
                 return site.get_weights()
