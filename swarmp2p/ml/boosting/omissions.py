@@ -58,7 +58,7 @@ class Note(IntEnum):
 
 
 _NOTE_TEXTS = {
-    Note.TREES_SKIPPED: "No trees were grown, because too few validation patients had the outcome to judge them.",
+    Note.TREES_SKIPPED: "No trees were grown, because the validation data had too few cases to judge them.",
     Note.TREES_WITHHELD: "At least one site sent no trees, because few of its patients have one of the outcomes.",
 }
 

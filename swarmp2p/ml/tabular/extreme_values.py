@@ -65,17 +65,30 @@ def find_extreme_values(column: FloatArray) -> NDArray[np.bool_]:
     if len(values) < _MIN_VALUES_FOR_NAMING:
         return np.zeros(len(column), bool)
     low, high = find_fences(values)
-    if low == high or (low <= values.min() and values.max() <= high):
+    is_extreme = _find_remote_clusters(column, values)
+    if low < high and (values.min() < low or high < values.max()):
+        inner = values[(values >= low) & (values <= high)]
+        is_extreme |= _is_beyond_gap(column, values, inner, widths=3) | ((column < min(low, 0)) & (inner.min() >= 0))
+    return is_extreme
+
+
+def _find_remote_clusters(column: FloatArray, values: FloatArray) -> NDArray[np.bool_]:
+    """Return the wrong values that are numerous enough to move the fences. A real subgroup is rarely as far away."""
+    low, high = np.quantile(values, [0.05, 0.95], method="nearest")
+    central = values[(values >= low) & (values <= high)]
+    if len(np.unique(central)) < _MIN_VALUES_FOR_NAMING:  # The range of a code, or of mostly zeros, is no yardstick.
         return np.zeros(len(column), bool)
-    inner = values[(values >= low) & (values <= high)]
-    is_extreme = (column > _last_before_gap(values, inner)) | (column < -_last_before_gap(-values, -inner))
-    return np.asarray(is_extreme | ((column < min(low, 0)) & (inner.min() >= 0)))
+    return _is_beyond_gap(column, values, central, widths=10)
 
 
-def _last_before_gap(values: FloatArray, inner: FloatArray) -> float:
-    """Return the largest value that is reached from `inner` without a gap of three times the range so far."""
+def _is_beyond_gap(column: FloatArray, values: FloatArray, inner: FloatArray, widths: float) -> NDArray[np.bool_]:
+    return (column > _last_before_gap(values, inner, widths)) | (column < -_last_before_gap(-values, -inner, widths))
+
+
+def _last_before_gap(values: FloatArray, inner: FloatArray, widths: float) -> float:
+    """Return the largest value that is reached from `inner` without a gap of `widths` times the range so far."""
     tail = np.unique(values[values >= inner.max()])
-    gaps = np.flatnonzero(np.diff(tail) > 3 * (tail[:-1] - inner.min()))
+    gaps = np.flatnonzero(np.diff(tail) > widths * (tail[:-1] - inner.min()))
     return float(tail[gaps[0] if len(gaps) else -1])
 
 

@@ -52,3 +52,10 @@ def test_a_robust_scaler_keeps_the_column_and_bounds_the_cell():
     scaled = swarm_scaler(x, robust=True, fill_missing=True).transform(x)[:, 0]
     assert [*scaled[:2]] == [8, 0]
     assert scaled[2:].std() == pytest.approx(1, abs=0.06)
+
+
+@pytest.mark.parametrize(("rows", "wrong"), [(150, 3), (150, 7), (1000, 40)])
+def test_mistyped_values_do_not_hide_each_other(rows, wrong):
+    column = np.random.default_rng(0).normal(20, 4, rows)
+    column[:wrong] *= 100
+    assert np.flatnonzero(find_extreme_values(column)).tolist() == list(range(wrong))
