@@ -168,3 +168,33 @@ def test_a_terminal_asks_and_a_complete_fit_is_repeated_instead_of_reopened(tmp_
     warnings = pd.read_csv(south.folder / "predictions.csv").warning
     assert warnings.str.contains("lab2 is empty in every row").all()
     assert (warnings.str.contains("dialysis") == new.dialysis).all()
+
+
+@pytest.mark.long
+@pytest.mark.needs("validator", "sandbox")
+def test_sites_with_validators_fit_again_on_a_new_chain(tmp_path):
+    with ExitStack() as stack:
+        north = Site(stack, tmp_path / "north")
+        partners = {name: Site(stack, tmp_path / name) for name in ("south", "east", "west")}
+        for seed, site in enumerate((north, *partners.values())):
+            export(site, 300, seed)
+        commands = [found(north, partners, "--validators"), *(site.start("run") for site in partners.values())]
+        for command in commands:
+            command.until(BEST)
+        assert "swarmp2p open --again" in north("vote", "reopen", 400, code=1)
+        assert "still running" in north("open", "--again", code=1)
+        for command in commands:
+            command.interrupt()
+
+        south = partners["south"]
+        export(south, 5000, 4, strongest="lab1")
+        opened = north.start("open", "--again")
+        opened.until("accept --again")
+        for accepting in [site.start("accept", "--again", "--yes") for site in partners.values()]:
+            accepting.ends()
+        for command in [opened, *(site.start("run") for site in partners.values())]:
+            command.until(BEST)
+        assert "validators are east, founder, south and west" in south("status")
+
+    before, after = (BoostedModel.load(south.folder / fit / "best_model.safetensors") for fit in ("fits/1", "."))
+    assert abs(before.coefficients_.iloc[:, 0].lab1) < 0.3 < 0.9 < after.coefficients_.iloc[:, 0].lab1

@@ -104,6 +104,11 @@ def find_study_site(folder: Path) -> Path | None:
     return site if folder.parent.name == STUDIES_DIR and (site / MANIFEST_FILE).is_file() and is_study else None
 
 
+def has_studies(site: Path) -> bool:
+    """Return whether the site in this project folder has a study. Validators use the site's service even without any."""
+    return any(path.is_dir() for path in (site / STUDIES_DIR).glob("*"))
+
+
 def refuse_study_run(folder: Path, action: str) -> None:
     """Raise `ConfigError` if `folder` is a run of a study. `action` completes the sentence "Cannot …"."""
     if (run := StudyRunSettings.load(folder)) is not None:

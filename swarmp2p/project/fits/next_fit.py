@@ -15,6 +15,7 @@ import trio
 
 from swarmp2p.common.earlier_fits import EARLIER_FITS_FILE, FITS_DIR, count_earlier_fits
 from swarmp2p.common.home import KEY_FILE, Home
+from swarmp2p.common.liveness import running_since
 from swarmp2p.common.member_names import names_file, with_names
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
@@ -34,6 +35,7 @@ from swarmp2p.common.project_dir import (
     save_command_state,
     write_file_readable_by_others,
 )
+from swarmp2p.common.study_run import has_studies
 from swarmp2p.common.table_program import RELEASE_0_5_COMMENT, uses_default_model
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -117,11 +119,13 @@ def _require_table_project(folder: ProjectDir, home: Path) -> None:
         )
     if home != (folder / PEER_HOME_DIR).resolve():
         raise ConfigError(f"--again needs the project's own home directory, {PEER_HOME_DIR}/.", "Omit --home.")
-    if (home / STUDIES_DIR).is_dir():
+    if has_studies(folder.path):
         raise ConfigError(
-            "This site belongs to a consortium, which depends on the project's first swarm.",
-            "To fit again, propose a study with `swarmp2p study`.",
+            "This site has studies, which depend on the project's first swarm.",
+            "To fit again, propose another one with `swarmp2p study`.",
         )
+    if running_since(home / STUDIES_DIR) is not None:
+        raise ConfigError("This site's node is still running.", "Stop it with Ctrl-C, then run this command again.")
 
 
 async def _require_new_offer(folder: ProjectDir, home: Home, ticket: InvitationTicket) -> None:

@@ -7,13 +7,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmp2p.common.project_dir import (
-    PEER_HOME_DIR,
-    STUDIES_DIR,
     TRAINING_SCRIPT_DIR,
     ProjectDir,
     StatusMessageWithHints,
 )
-from swarmp2p.common.study_run import StudyRunSettings
+from swarmp2p.common.study_run import StudyRunSettings, has_studies
 from swarmp2p.common.table_program import has_fixed_fit
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -33,7 +31,7 @@ DECISION_NOTICE = (
 
 def describe_next_fit(folder: Path, partners: str = "") -> str:
     """Return the hint that names the step to the next fit. `partners` are the arguments of the founder's command."""
-    if (folder / PEER_HOME_DIR / STUDIES_DIR).is_dir() or StudyRunSettings.load(folder) is not None:
+    if has_studies(folder) or StudyRunSettings.load(folder) is not None:
         return "To fit again, propose a new study."
     return (
         f"To fit again, stop the nodes. The founder then runs `swarmp2p open --again{partners and f' {partners}'}`, and "
