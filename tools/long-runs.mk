@@ -31,7 +31,7 @@ bench-age: $(VENV) ## Compare the start of peers after 1,000 and 10,000 rounds, 
 
 NETWORK_BASELINES = $(if $(findstring --against,$(ARGS)),$(ARGS),flower hivemind)
 
-bench-networks: $(VENV) $(if $(findstring flower,$(NETWORK_BASELINES)),$(MIGRATION)) $(if $(findstring hivemind,$(NETWORK_BASELINES)),$(HIVEMIND)) ## Compare round times behind NATs and on unequal links with Flower and hivemind, e.g. ARGS="open nat --against none" (has bounds)
+bench-networks: $(VENV) $(if $(findstring --validators,$(ARGS)),$(VALIDATOR)) $(if $(findstring flower,$(NETWORK_BASELINES)),$(MIGRATION)) $(if $(findstring hivemind,$(NETWORK_BASELINES)),$(HIVEMIND)) ## Compare round times behind NATs and on unequal links with Flower and hivemind, e.g. ARGS="open nat --against none" (has bounds)
 	$(BIN)/python -m benchmarks.speed.networks $(ARGS)
 
 bench-fleets: $(VENV) $(if $(findstring flower,$(ARGS)),$(MIGRATION)) ## Measure fleets of up to 32 hosts, e.g. ARGS="costs" or ARGS="speed --hosts 12 --against flower" (has bounds)

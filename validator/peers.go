@@ -2,6 +2,8 @@ package main
 
 import (
 	"context"
+	"iter"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"slices"
@@ -74,17 +76,51 @@ func (a *app) Query(_ context.Context, req *abci.RequestQuery) (*abci.ResponseQu
 	return &abci.ResponseQuery{}, nil
 }
 
-// keepConnected dials the listed peers and drops all others. CometBFT's own dialing slows down and finally gives up.
+// minReach keeps up to five sites fully connected.
+const minReach = 2
+
+// neighbors returns the peers that a site dials. CometBFT gossips, so the others hear from it through those.
+//
+// The sites form a ring in the order of their accounts. If each dials the nearest k in both directions, the ring stays
+// connected without any 2k-1 of them. That has to cover the third that may answer greetings and yet pass nothing on.
+// Silent sites do not count toward k, so the ring also closes around any number of known absences.
+func neighbors(me common.Address, siteCount int, listed map[p2p.ID]*peer) map[p2p.ID]*peer {
+	tolerated := (siteCount - 1) / 3
+	reach := max(minReach, tolerated/2+1)
+	ring := slices.SortedFunc(maps.Keys(listed), func(x, y p2p.ID) int { return listed[x].Site.Cmp(listed[y].Site) })
+	next, _ := slices.BinarySearchFunc(ring, me, func(id p2p.ID, site common.Address) int { return listed[id].Site.Cmp(site) })
+	ring = slices.Concat(ring[next:], ring[:next])
+	chosen := map[p2p.ID]*peer{}
+	for _, direction := range []iter.Seq2[int, p2p.ID]{slices.All(ring), slices.Backward(ring)} {
+		missing := reach
+		for _, id := range direction {
+			if chosen[id] = listed[id]; !listed[id].Silent {
+				missing--
+			}
+			if missing == 0 {
+				break
+			}
+		}
+	}
+	return chosen
+}
+
+func (n *node) neighbors() map[p2p.ID]*peer {
+	return neighbors(n.account, len(n.app.tip.Load().sites), n.app.peers.get())
+}
+
+// keepConnected dials the neighbors, because CometBFT's own dialing slows down and finally gives up. Any listed peer may
+// dial this node: it can have another view of the ring, and a node of release 0.5.0 dials all sites.
 func (n *node) keepConnected() {
 	var dialing sync.Map
 	for network := n.comet.Switch(); ; time.Sleep(time.Second/2 + rand.N(time.Second)) {
-		listed := n.app.peers.get()
+		listed, wanted := n.app.peers.get(), n.neighbors()
 		for _, connected := range network.Peers().Copy() {
-			if listed[connected.ID()] == nil {
+			if listed[connected.ID()] == nil || connected.IsOutbound() && wanted[connected.ID()] == nil {
 				network.StopPeerGracefully(connected)
 			}
 		}
-		for id, peer := range listed {
+		for id, peer := range wanted {
 			if _, isBusy := dialing.LoadOrStore(id, true); !isBusy {
 				go func() {
 					defer dialing.Delete(id)

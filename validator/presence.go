@@ -18,13 +18,19 @@ const maxLag = 2
 // voteTimeout is the number of seconds within which a working validator votes on a waiting transaction.
 const voteTimeout = 8
 
-// isPresent reports whether a site's node can be expected to propose and vote at a height.
+// isPresent reports whether a site's node can be expected to propose and vote at a height. Beyond the neighbors, there is
+// only the site's word for that.
 func (n *node) isPresent(account common.Address, height int64) bool {
 	for id, listed := range n.app.peers.get() {
-		if connected := n.comet.Switch().Peers().Get(id); listed.Site == account && !listed.Silent && connected != nil {
-			state, ok := connected.Get(types.PeerStateKey).(*consensus.PeerState)
-			return ok && state.GetHeight() >= max(1, height-maxLag)
+		if listed.Site != account || listed.Silent {
+			continue
 		}
+		connected := n.comet.Switch().Peers().Get(id)
+		if connected == nil {
+			return n.neighbors()[id] == nil
+		}
+		state, ok := connected.Get(types.PeerStateKey).(*consensus.PeerState)
+		return ok && state.GetHeight() >= max(1, height-maxLag)
 	}
 	return account == n.account
 }

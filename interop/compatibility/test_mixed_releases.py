@@ -394,7 +394,7 @@ def test_projects_of_two_releases_train_on_validators(tmp_path, earlier_python, 
 @pytest.mark.long
 @pytest.mark.needs("validator")
 @pytest.mark.parametrize("earlier", [("north", "east"), ("south", "west")], ids="+".join)
-@pytest.mark.parametrize("earlier_python", ["a5528a94", "028d8fb2"], indirect=True)
+@pytest.mark.parametrize("earlier_python", ["a5528a94", "028d8fb2", "6ea9773b"], indirect=True)
 def test_apps_of_two_releases_train_on_validators_and_outlive_their_founder(tmp_path, earlier_python, earlier):
     """After north has gone, a block needs all three other validators, and so both releases."""
     with ExitStack() as stack:

@@ -117,6 +117,7 @@ class Context:
         self.live.codec = lambda: self.models.delta_codec
         self.plan = RoundPlan(self)
         self.downloads = Downloads(self, self.plan, self.fetcher, self.models, self.rule, self.tls)
+        self.fetcher.name_of = self.name_of
 
     def name_of(self, key: Address, names: Mapping[Address, str] | None = None) -> str:
         """Return the display name of the member with a node key, or else that key's address.

@@ -38,6 +38,7 @@ from swarmp2p.peer.hosting.home_description import is_usual_manifest
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings, open_or_create_home
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
+from swarmp2p.peer.hosting.ticket_planning import DEFAULT_SEATS
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.peer.status.status_text import list_first_names
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
@@ -106,7 +107,7 @@ def plan_fleet(
     stored = NodeSettings.load(home)
     has_validators = options.validators or (bool(stored.genesis) and not is_first and not (is_new and options.rpc))
     if has_validators and not (request.seats or TicketStore(home).all()):
-        request = replace(request, seats=request.names[: MIN_VALIDATORS - 1])
+        request = replace(request, seats=request.names[: DEFAULT_SEATS - 1])
     tickets = FleetTickets(folder, home, report)
     planned = tickets.plan(request, has_validators=has_validators)
     arguments = CreateKeywords(

@@ -1,6 +1,6 @@
 """Time the rounds of a swarm from `create` and `join` behind NATs and on unequal links, beside Flower and hivemind.
 
-    python -m benchmarks.speed.networks [NETWORK...] [--against none] [--delay 20] [--revision a5528a94]
+    python -m benchmarks.speed.networks [NETWORK...] [--against none] [--validators] [--delay 20] [--revision a5528a94]
 
 Ratios compare a round with that of an ideal server on the founder's host, which receives all float32 updates and then
 sends the model at the links' full rates. Traffic is in float32 models per round. Memory is the largest peak of any member's
@@ -129,6 +129,8 @@ def compare(networks: list[str], baselines: list[str], trial: Trial) -> list[str
 def describe(trial: Trial, baselines: list[str]) -> str:
     encoding = "secure aggregation" if trial.secure_aggregation else trial.codec or "float32"
     text = f"{trial.members} members, {trial.mib:g} MiB, {encoding}, rounds {WARM_UP_ROUNDS + 1} to {trial.rounds}."
+    if trial.validators:
+        text += f" swarmp2p runs on validators, with {trial.seats or 'the default'} seats."
     if trial.secure_aggregation and baselines:
         text += " The other systems do not mask their updates."
     if trial.codec is not None and "flower" in baselines:
@@ -155,6 +157,10 @@ def parse_arguments() -> argparse.Namespace:
     encoding = parser.add_mutually_exclusive_group()
     encoding.add_argument("--codec", choices=["f16", "bf16", "int8", "int4"], help="default: lossless")
     encoding.add_argument("--secure-aggregation", action="store_true", help="mask swarmp2p's updates")
+    parser.add_argument(
+        "--validators", action="store_true", help="use the production chain instead of the embedded one"
+    )
+    parser.add_argument("--seats", type=int, help="the number of validators (default: as the tickets decide)")
     parser.add_argument("--delay", type=float, default=0, metavar="MS", help="the one-way delay between members")
     parser.add_argument("--revision", help="run this Git revision of swarmp2p instead of the checkout")
     options = parser.parse_args()
@@ -164,6 +170,8 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"--members must be between 2 and {MAX_HOSTS}.")
     if options.hub != "member" and "hivemind" in options.against:
         parser.error("hivemind has no hub that does not train. Pass `--against flower` or `--against none`.")
+    if options.seats is not None and not (options.validators and 1 <= options.seats <= options.members):
+        parser.error("--seats needs --validators, and must be between 1 and the number of members.")
     if not options.mib > 0:
         parser.error("--mib must be above 0.")
     if options.rounds <= WARM_UP_ROUNDS:
@@ -198,6 +206,8 @@ def main() -> None:
         rounds=options.rounds,
         codec=options.codec,
         secure_aggregation=options.secure_aggregation,
+        validators=options.validators,
+        seats=options.seats,
         delay=options.delay / 1000,
     )
     with ExitStack() as stack:

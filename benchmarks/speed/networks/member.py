@@ -106,8 +106,11 @@ def main() -> None:
         opening = BlockingSwarmPeer.join(options["ticket"], home=options["home"], learner=learner)
     with opening as peer:
         if is_founder:
-            others = range(trains, options["create"]["members"])
-            report("tickets", tickets=[peer.ticket(f"member-{index}") for index in others])
+            tickets = []
+            for holder in range(1, options["create"]["members"] - trains + 1):
+                seat = {} if options["seats"] is None else {"seat": holder < options["seats"]}
+                tickets.append(peer.ticket(f"member-{holder}", **seat))
+            report("tickets", tickets=tickets)
         for round_ in peer.rounds():
             sent = read_number("/proc/net/dev", "eth0:", column=8)
             report(

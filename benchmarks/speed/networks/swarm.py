@@ -46,7 +46,7 @@ def measure_swarm(hosts: Hosts, trial: Trial) -> Measurement:
         else:
             arguments["listen"] = [address]
         founder = len(relay_pids)
-        start(founder, create=arguments, trains=trial.hub != "idle-founder")
+        start(founder, create=arguments, trains=trial.hub != "idle-founder", seats=trial.seats)
         members.wait_for("the founder's start", [f"member-{founder}"], event="tickets")
         for index, ticket in enumerate(members.messages()[f"member-{founder}"][0]["tickets"], start=founder + 1):
             start(index, ticket=ticket)
@@ -62,6 +62,8 @@ def measure_swarm(hosts: Hosts, trial: Trial) -> Measurement:
 
 def _create_arguments(trial: Trial) -> dict[str, Any]:
     arguments: dict[str, Any] = {"members": trial.trainers, "rounds": trial.rounds}
+    if trial.validators:
+        arguments["validators"] = True
     if trial.secure_aggregation:
         return arguments | {"rule": "weighted_mean;wire=masked"}
     if trial.codec is None:

@@ -21,6 +21,10 @@ class Trial:
     rounds: int = 6
     codec: str | None = None
     secure_aggregation: bool = False
+    validators: bool = False
+    """Whether the members run the chain together, instead of the founder alone."""
+    seats: int | None = None
+    """The number of validators, or None to leave that to the tickets' default."""
     delay: float = 0
     """The one-way delay between members, in seconds."""
     code: Path | None = None

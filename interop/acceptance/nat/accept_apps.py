@@ -23,10 +23,10 @@ def assert_one_result(sites):
     assert len({re.search(rf"result {ROUNDS} (\S+)", output)[1] for output in outputs}) == 1
 
 
-def start_swarm(sites, **options):
+def start_swarm(sites, seat=None, **options):
     """Let the first site found a swarm for all of them, and wait for its first model."""
     founder, *partners = sites
-    start_app(founder, members=len(sites), rounds=ROUNDS, tickets={site.name: None for site in partners}, **options)
+    start_app(founder, members=len(sites), rounds=ROUNDS, tickets={site.name: seat for site in partners}, **options)
     for site in partners:
         start_app(site, founder.service.until(rf"ticket {site.name} (\S+)\n")[1])
     for site in sites:
@@ -85,6 +85,24 @@ def test_four_validators_with_two_relays_finish_after_a_loss(tmp_path, lost, nat
         sites[-1].service.until("model [2-9]")
         print(f"The next merge came after {time.monotonic() - lost_at:.0f} s.")
         assert_one_result(sites)
+
+
+@pytest.mark.needs("validator")
+@pytest.mark.parametrize("seat", [None, True], ids=["default seats", "ten seats"])
+def test_ten_members_behind_a_relay_finish_after_the_loss_of_their_founder(tmp_path, seat):
+    with ExitStack() as stack:
+        internet = Internet(stack, tmp_path)
+        _, string = internet.start_relay()
+        sites = [internet.add_host_behind_nat(f"site-{number}") for number in range(10)]
+        start_swarm(sites, seat, validators=True, grace=5, relay=string)
+        founder, *others = sites
+        founder.service.until(f"continues without any {3 if seat else 1}")
+        founder.lose()
+        lost_at = time.monotonic()
+        release(*others)
+        others[-1].service.until("model [2-9]")
+        print(f"The next merge came after {time.monotonic() - lost_at:.0f} s.")
+        assert_one_result(others)
 
 
 @pytest.mark.parametrize("earlier", [("north", "east"), ("south",)], ids=["earlier founder", "current founder"])

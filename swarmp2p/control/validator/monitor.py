@@ -11,6 +11,26 @@ from swarmp2p.control.validator.messages import Account
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.routes import TunnelRoutes
 
+RECURRENCE_TIME = 60.0
+"""Seconds for which a problem must have been gone before its return counts as a new one."""
+
+
+class ProblemLog:
+    """Warns once about each problem, although its details change or it pauses while sites come and go."""
+
+    def __init__(self, warn: Callable[[str], object]) -> None:
+        self._warn = warn
+        self._last_seen: dict[str, float] = {}
+
+    def update(self, problems: Mapping[str, str]) -> None:
+        """Take note of the current problems' messages, by subject."""
+        now = trio.current_time()
+        for subject, message in problems.items():
+            if subject not in self._last_seen:
+                self._warn(message)
+            self._last_seen[subject] = now
+        self._last_seen = {subject: at for subject, at in self._last_seen.items() if now - at < RECURRENCE_TIME}
+
 
 async def monitor_node(
     node: ValidatorNode,

@@ -277,7 +277,7 @@ class EvaluationResultsExchange:
                 await trio.to_thread.run_sync(self.statement_store.add, data, statement)
             except (SwarmError, OSError) as error:
                 _log.warning(
-                    "Could not store a signed evaluation file from member 0x%s: %s", statement.member.hex(), error
+                    "Could not store a signed evaluation file from %s: %s", ctx.name_of(statement.member), error
                 )
                 return b""
             await self.refresh()

@@ -23,6 +23,7 @@ from swarmp2p.control.validator.departure import (
 )
 from swarmp2p.control.validator.diagnosis import assess_chain
 from swarmp2p.control.validator.messages import Account
+from swarmp2p.control.validator.monitor import ProblemLog
 from swarmp2p.control.validator.node import POLL_INTERVAL, ValidatorNode
 from swarmp2p.control.validator.routes import TunnelRoutes
 from swarmp2p.control.validator.seat import SeatConnection, hold_seat
@@ -182,18 +183,12 @@ async def run_member_validator(
 ) -> AsyncIterator[MemberValidator]:
     """Run a member's validator with its JSON-RPC on `port`, and enter the block once it has caught up and registered."""
     names: dict[Account, str] = {}
-    shown: set[str] = set()
+    warnings = ProblemLog(partial(_log.warning, "%s"))
 
     def current_names() -> dict[Account, str]:
         with suppress(ConfigError):
             names.update({f"0x{address.hex()}": name for address, name in read_names(names_file(manifest)).items()})
         return names
-
-    def warn(_: object, problems: dict[str, str]) -> None:
-        nonlocal shown
-        for problem in sorted({*problems.values()} - shown):
-            _log.warning("%s", problem)
-        shown = {*problems.values()}
 
     host = tls.host
     host.neighborhood.partners = lambda: seats.occupied
@@ -203,7 +198,7 @@ async def run_member_validator(
             host.know([multiaddr])
     async with trio.open_nursery() as nursery:
         routes = MemberRoutes(tls, seats, nursery)
-        connection = SeatConnection(routes, current_names, report, warn)
+        connection = SeatConnection(routes, current_names, report, lambda _, problems: warnings.update(problems))
         async with hold_seat(home.path, home.key, seats.genesis, port, connection) as node:
             while node.status is None or not node.can_read or node.status.is_ahead_of_clock:
                 await trio.sleep(POLL_INTERVAL / 4)

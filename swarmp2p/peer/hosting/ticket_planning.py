@@ -9,6 +9,7 @@ from typing import Unpack
 from multiaddr import Multiaddr
 
 from swarmp2p.common.identity import Key
+from swarmp2p.control.validator.program import MIN_VALIDATORS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.peer.hosting.invitation_ticket import TICKET_VALIDITY_DAYS, current_unix_day
@@ -19,6 +20,8 @@ from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT,
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, require_valid_member_name
 
 MAX_TICKET_DAYS = 3650
+DEFAULT_SEATS = MIN_VALIDATORS
+"""The seats that a swarm gets unless its founder chooses them. Every further validator makes each block slower."""
 
 
 def plan_ticket(
@@ -53,7 +56,7 @@ def plan_ticket(
                 f"Pass a positive {'integer' if kind is Integral else 'number'} of at most {limit:,}.",
             )
     if (seat := options.get("seat")) is None:
-        seat = old.seat if old else has_validators
+        seat = old.seat if old else has_validators and _count_seats(existing.values()) < DEFAULT_SEATS
     if seat:
         _require_free_seat([item for item in existing.values() if item is not old], has_validators, options.get("days"))
     days = options.get("days") or (old.days if old and not old.seat else defaults.days)
@@ -65,6 +68,11 @@ def plan_ticket(
         seat=bool(seat),
         has_own_days=not seat and (options.get("days") is not None or bool(old and not old.seat and old.has_own_days)),
     )
+
+
+def _count_seats(tickets: Iterable[IssuedInvitationTicket]) -> int:
+    """Count the founder's seat, and those that the holders of `tickets` have taken or can still take."""
+    return 1 + sum(item.seat and not item.is_revoked and (item.used or not item.has_expired) for item in tickets)
 
 
 def _require_free_seat(others: Iterable[IssuedInvitationTicket], has_validators: bool, days: float | None) -> None:

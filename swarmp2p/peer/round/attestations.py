@@ -303,4 +303,4 @@ class RoundMessenger:
         except (trio.BrokenResourceError, trio.ClosedResourceError, MessageRefused, PeerUnreachable) as error:
             _log.info("Could not fetch this round's messages from member 0x%s: %s", address.hex(), error)
         except Exception as error:  # Whatever bytes a peer sends, they must break only this exchange.
-            _log.warning("Could not fetch this round's messages from member 0x%s: %r", address.hex(), error)
+            _log.warning("Could not fetch this round's messages from %s: %r", self._ctx.name_of(address), error)

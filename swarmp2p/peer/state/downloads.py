@@ -9,6 +9,7 @@ from swarmp2p import timeouts
 from swarmp2p.common.identity import keccak256
 from swarmp2p.core.merge_plan import seconds_left_for_hub
 from swarmp2p.core.model_slices import chunk_range_of_slice, shuffle_members
+from swarmp2p.core.pacing import longest_wait_for_planned_transfers
 from swarmp2p.core.swarm_size import is_large, is_sparse
 from swarmp2p.core.types import CHUNK_SIZE, Bitmap, Digest
 from swarmp2p.dataplane.content.exchange import Fetcher
@@ -55,6 +56,7 @@ class Downloads:
         fetcher.find_hub = plan.other_hub
         fetcher.seconds_left_for_hub = self._seconds_left_for_hub
         fetcher.avoids_probing = self.avoids_probing
+        fetcher.patience_on_slow_links = lambda: longest_wait_for_planned_transfers(peer.config) * self.slow_links
 
     @property
     def _is_sparse(self) -> bool:

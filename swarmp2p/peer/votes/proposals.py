@@ -314,7 +314,7 @@ class ProposalService:
             async with self._lock:
                 await self._store_received(self._owner(author), proposal)
         except _RECOVERABLE_ERRORS as error:
-            _log.warning("Could not store a proposal from member 0x%s: %s", author.hex(), error)
+            _log.warning("Could not store a proposal from %s: %s", self._ctx.name_of(author), error)
 
     async def _store_received(self, author: Address, proposal: BallotOrInvitation) -> None:
         id_ = ballot_or_invitation_id(proposal)

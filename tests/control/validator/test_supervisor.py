@@ -14,6 +14,7 @@ from swarmp2p.control.validator.diagnosis import assess_chain, find_problems
 from swarmp2p.control.validator.health import ChainHealth, read_chain_health
 from swarmp2p.control.validator.membership import choose_vote
 from swarmp2p.control.validator.messages import Greeting
+from swarmp2p.control.validator.monitor import RECURRENCE_TIME, ProblemLog
 from swarmp2p.control.validator.node import GREETING_INTERVAL, Peer, ValidatorNode
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, QuotaExceeded
 from tests.control.validator.statuses import status_of
@@ -158,3 +159,22 @@ async def test_exit_is_explained_unless_it_asks_for_a_restart(tmp_path, monkeypa
     monkeypatch.setattr(process, "MIN_FREE_BYTES", 2**62)
     with pytest.raises(QuotaExceeded, match="is full"):
         await run("exit 0")
+
+
+async def test_a_problem_is_logged_once_although_it_changes_and_pauses(autojump_clock):
+    warnings = []
+    log = ProblemLog(warnings.append)
+    for problems in (
+        {"routes": "first pair"},
+        {"routes": "second pair"},
+        {},
+        {"routes": "third pair", "clock": "late"},
+    ):
+        log.update(problems)
+        await trio.sleep(RECURRENCE_TIME / 3)
+    assert warnings == ["first pair", "late"]
+
+    await trio.sleep(RECURRENCE_TIME)
+    log.update({})
+    log.update({"routes": "again"})
+    assert warnings == ["first pair", "late", "again"]

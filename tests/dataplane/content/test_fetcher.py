@@ -2,6 +2,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -110,6 +111,33 @@ async def test_overloaded_source_causes_no_probe_and_the_hub_is_its_only_substit
     await fetcher.fetch_file(file.digest, file.size, prefer=[ORIGIN])
     assert set(carrier.opened) == ({ORIGIN} if origin_has_it else {ORIGIN, THIRD})
     assert sum(fetcher.received.values()) == len(DATA)
+
+
+@pytest.mark.parametrize(("patience", "is_only_source"), [(0, False), (10, False), (150, True)])
+async def test_source_on_slow_links_stays_the_only_one_while_it_delivers_in_time(
+    make, nursery, autojump_clock, patience, is_only_source
+):
+    full = make("full")
+    file = full.put(DATA)
+    server = ContentServer(full, offload=run_in_trio_thread)
+
+    async def slowly(stream, peer):
+        async def send_all(data):
+            await trio.sleep(2 * len(data) / CHUNK_SIZE)
+            await stream.send_all(data)
+
+        await server.serve(
+            SimpleNamespace(send_all=send_all, receive_some=stream.receive_some, aclose=stream.aclose), peer
+        )
+
+    carrier = Memory(nursery, {ORIGIN: slowly, OTHER: server.serve})
+    fetcher = Fetcher(make("mine"), carrier, offload=run_in_trio_thread, limits=FetchLimits(chunks_per_request=1))
+    fetcher.patience_on_slow_links = lambda: patience
+    await fetcher.fetch_file(file.digest, file.size, prefer=[ORIGIN])
+    assert (OTHER not in carrier.opened) == is_only_source
+    assert trio.current_time() < patience + 2
+    if is_only_source:
+        assert sum(fetcher.received.values()) == len(DATA)
 
 
 @pytest.mark.parametrize("hub_has_it_after", [100, 1000])

@@ -1,5 +1,6 @@
 """The signed list of seats. interop/acceptance/embedding/accept_create.py runs the validators."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -85,13 +86,36 @@ def view_of(members):
     return SimpleNamespace(members=members, member={member.address: member for member in members}.get)
 
 
-def test_tickets_carry_a_seat_by_default_until_none_is_left():
+def test_tickets_carry_a_requested_seat_until_none_is_left():
     tickets = {}
     for number in range(MAX_SEATS - 1):
-        tickets[str(number)] = plan_ticket(tickets, str(number), True)
+        tickets[str(number)] = plan_ticket(tickets, str(number), True, seat=True)
     assert all(ticket.seat for ticket in tickets.values())
     with pytest.raises(ConfigError, match="seats"):
-        plan_ticket(tickets, "late", True)
+        plan_ticket(tickets, "late", True, seat=True)
     with pytest.raises(ConfigError, match="`days`"):
         plan_ticket({}, "brief", True, days=1)
     assert plan_ticket(tickets, "late", True, seat=False).days == 365
+
+
+def issue_tickets(**seats):
+    tickets = {}
+    for name, seat in seats.items():
+        tickets[name] = plan_ticket(tickets, name, True, seat=seat)
+    return tickets
+
+
+def test_tickets_carry_a_seat_until_there_are_four_and_whenever_one_is_requested():
+    tickets = issue_tickets(a=None, b=False, c=True, d=None, e=None, f=True, g=None)
+    assert [name for name, issued in tickets.items() if issued.seat] == ["a", "c", "d", "f"]
+    assert (plan_ticket(tickets, "a", True).seat, plan_ticket(tickets, "e", True).seat) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("change", "is_vacant"),
+    [({"is_revoked": True, "used": True}, True), ({"last_day": 0}, True), ({"last_day": 0, "used": True}, False)],
+)
+def test_the_next_ticket_gets_a_seat_that_has_become_vacant(change, is_vacant):
+    tickets = issue_tickets(a=None, b=None, c=None)
+    tickets["b"] = replace(tickets["b"], **change)
+    assert plan_ticket(tickets, "d", True).seat == is_vacant

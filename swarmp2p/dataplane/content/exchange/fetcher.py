@@ -107,7 +107,7 @@ MAX_UNANSWERED_FORWARDING_REQUESTS = 3
 STALL_TIMEOUTS_PER_CHUNK = 4
 """The stall timeouts without a whole chunk after which a planned source that trickles gets company."""
 MAX_SINGLE_SOURCE_SECONDS = 60.0
-"""Seconds after which it gets company in any case, so that it cannot keep a member from the next round."""
+"""Seconds after which it gets company on fast links in any case, so that it cannot keep a member from the next round."""
 
 
 class Fetcher:
@@ -162,6 +162,10 @@ class Fetcher:
         """A function that returns for how much longer the hub is the only source of an object."""
         self.avoids_probing: Callable[[], bool] = lambda: False
         """A function that returns whether a slow source is awaited, because asking further members only adds load."""
+        self.patience_on_slow_links: Callable[[], float] = lambda: 0.0
+        """A function that returns for how long a preferred source that delivers stays the only one, or 0 on fast links."""
+        self.name_of: Callable[[Address], str] = format_member_address
+        """A function that returns a member's name for messages."""
         self._forwarders: defaultdict[Address, ForwarderQueue] = defaultdict(ForwarderQueue)
         self._hub_poller = HubPoller(self._usable_hub)
 
@@ -472,9 +476,7 @@ class Fetcher:
             self._stalled.discard(peer)
             return result
         except (BadMessage, ContentCorrupt) as error:
-            _log.warning(
-                "Member %s sent invalid data, so other members will be tried: %s", format_member_address(peer), error
-            )
+            _log.warning("Member %s sent invalid data, so other members will be tried: %s", self.name_of(peer), error)
             self._banned_until[peer] = trio.current_time() + self._limits.ban_duration
             return f"{_SOURCE_CORRUPT_LABEL} ({error})"
         except (trio.TooSlowError, TimeoutError):
@@ -589,7 +591,7 @@ class Fetcher:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(worker, nursery.cancel_scope)
-            await self._wait_for_fan_out(scheduler, source_done)
+            await self._wait_for_fan_out(scheduler, prefer, source_done)
             for _ in range(0 if scheduler.finished else self._limits.max_sources - 1):
                 nursery.start_soon(worker, nursery.cancel_scope)
         if store_errors:
@@ -599,17 +601,30 @@ class Fetcher:
                 f"{scheduler.remaining} chunks of the file {scheduler.target.object.hex()}", outcomes
             )
 
-    async def _wait_for_fan_out(self, scheduler: ChunkDownloadScheduler, source_done: trio.Event) -> None:
+    def _patience(self, scheduler: ChunkDownloadScheduler, prefer: Sequence[Address]) -> float:
+        """Return for how long the first source stays the only one if chunks keep arriving, however slowly."""
+        # Where all links are slow, a second source is no faster. It would only send the pending chunks a second time.
+        has_usual_source = bool(prefer) and not self._speeds.is_slow(prefer[0], scheduler.remaining * CHUNK_SIZE)
+        return max(
+            self.patience_on_slow_links() if has_usual_source else 0.0,
+            timeouts.adapt(MAX_SINGLE_SOURCE_SECONDS) if self.avoids_probing() else 0.0,
+        )
+
+    async def _wait_for_fan_out(
+        self, scheduler: ChunkDownloadScheduler, prefer: Sequence[Address], source_done: trio.Event
+    ) -> None:
         """Wait until more download sources are needed: the first has no more chunks, or would take too long for the
         rest.
         """
-        if self.avoids_probing():  # The first worker turns to the next source by itself if one fails.
+        if patience := self._patience(scheduler, prefer):  # The first worker turns to the next source if one fails.
             remaining = scheduler.remaining + 1
-            deadline = trio.current_time() + timeouts.adapt(MAX_SINGLE_SOURCE_SECONDS)
-            while not source_done.is_set() and scheduler.remaining < remaining and trio.current_time() < deadline:
-                remaining = scheduler.remaining
-                with trio.move_on_after(STALL_TIMEOUTS_PER_CHUNK * timeouts.scale_for_load(self._limits.stall_timeout)):
-                    await source_done.wait()
+            with trio.move_on_after(patience):
+                while not source_done.is_set() and scheduler.remaining < remaining:
+                    remaining = scheduler.remaining
+                    with trio.move_on_after(
+                        STALL_TIMEOUTS_PER_CHUNK * timeouts.scale_for_load(self._limits.stall_timeout)
+                    ):
+                        await source_done.wait()
             return
         while not source_done.is_set():
             before = scheduler.remaining
@@ -685,10 +700,9 @@ class Fetcher:
             if available is not None and scheduler.delta_base is None:
                 self._speeds.record(peer, downloader.bytes_received, scheduler.clock() - started)
 
-    @staticmethod
-    def _unavailable_error(description: str, outcomes: dict[Address, str]) -> ContentUnavailable:
+    def _unavailable_error(self, description: str, outcomes: dict[Address, str]) -> ContentUnavailable:
         details = (
-            "; ".join(f"{format_member_address(peer)}: {outcome}" for peer, outcome in outcomes.items())
+            "; ".join(f"{self.name_of(peer)}: {outcome}" for peer, outcome in outcomes.items())
             or "none, because no member is connected"
         )
         error_type = (
