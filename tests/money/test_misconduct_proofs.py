@@ -124,7 +124,7 @@ async def test_bad_sync_response_affects_only_that_sync(tmp_path: Path, monkeypa
     context: Any = SimpleNamespace(contract=SimpleNamespace(look=lambda: None),
         manifest=SimpleNamespace(chain_id=1, contract=bytes(20)), host=SimpleNamespace(open_stream=open_stream),
         view=view, domain=domain, store=SimpleNamespace(round=current, me=bytes(20)),
-        notify_change=lambda: woken.append(None),
+        notify_change=lambda: woken.append(None), name_of=bytes.hex,
         site=SimpleNamespace(home=SimpleNamespace(path=tmp_path, journal=CrashRecoveryJournal(":memory:"))),
         emit=lambda *_, **__: None,
     )  # fmt: skip

@@ -83,8 +83,8 @@ def test_repeating_the_command_resumes_a_later_fit(founder):
     assert "fits/2" in begin_next_fit_as_founder(founder, founder / "me", ["east", "south"], has_stopped=True)
 
 
-def test_a_consortiums_site_keeps_its_swarm(founder):
-    (founder / "me/studies").mkdir()
-    with pytest.raises(ConfigError, match="consortium"):
+def test_a_site_with_studies_keeps_its_swarm(founder):
+    (founder / "studies/first").mkdir(parents=True)
+    with pytest.raises(ConfigError, match="has studies"):
         begin_next_fit_as_founder(founder, founder / "me", ["south"], has_stopped=True)
     assert (founder / "swarm.toml").exists()
