@@ -30,8 +30,8 @@ def check_learner(
 ) -> None:
     """Check that a learner works in a swarm, also after a restart. This call blocks, and needs no chain or port.
 
-    Real peers merge one round in memory, restart with new learners, and merge another. As in any swarm, they call the
-    learners from several threads. The check then verifies that `set_weights` replaces every tensor that `get_weights`
+    Real peers merge one round in memory, restart with new learners, and merge another. As in any swarm, they call each
+    learner from a worker thread. The check then verifies that `set_weights` replaces every tensor that `get_weights`
     returns, unless the learner has `shares_statistics` or `manages_rounds`.
 
     Args:

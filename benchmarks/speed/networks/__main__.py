@@ -11,6 +11,7 @@ swarmp2p misses an aim. All hosts are network namespaces without an outside rout
 import argparse
 import os
 import signal
+import statistics
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -53,12 +54,13 @@ class Figures:
     sent_by_founder: float
     sent_by_others: float
     """The most that any one of the other members sent."""
+    mean_sent_by_others: float
 
     @classmethod
     def of(cls, measurement: Measurement, network: str, trial: Trial) -> "Figures":
         founder, *others = (sent / trial.model_bytes for sent in measurement.bytes_sent)
         ideal = NETWORKS[network].ideal_seconds(trial.members, trial.model_bytes)
-        return cls(measurement.seconds / ideal, founder, max(others))
+        return cls(measurement.seconds / ideal, founder, max(others), statistics.fmean(others))
 
 
 def measure_and_show(network: str, system: str, trial: Trial) -> Measurement | None:
@@ -83,7 +85,8 @@ def measure_and_show(network: str, system: str, trial: Trial) -> Measurement | N
         row += f" (unreliable: other programs used {load:.1f} cores)"
     print(row.rstrip(), flush=True)
     for role, costs in measurement.costs.items():
-        print(f"{role:>22}: {costs}", flush=True)
+        sent = figures.sent_by_founder if role == "hub" else figures.mean_sent_by_others
+        print(f"{role:>22}: {costs}, {sent:.2f} models sent", flush=True)
     return measurement
 
 

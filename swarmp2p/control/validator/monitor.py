@@ -13,6 +13,8 @@ from swarmp2p.control.validator.routes import TunnelRoutes
 
 RECURRENCE_TIME = 60.0
 """Seconds for which a problem must have been gone before its return counts as a new one."""
+_USUAL_AT_START = frozenset({"quorum", "strangers", "absence", "routes"})
+"""The subjects that are reported only if they last. A new site still lacks direct connections and the others' names."""
 
 
 class ProblemLog:
@@ -59,9 +61,7 @@ async def monitor_node(
             problems = find_problems(node, names) | find_route_problems(node, routes, names)
             subjects = [*problems, *(["absence"] if node.status and node.status.validators != node.voting else [])]
             since = {subject: since.get(subject, now) for subject in subjects}
-            brief = {
-                item for item in since.keys() & {"quorum", "strangers", "absence"} if now < since[item] + NOTICE_DELAY
-            }
+            brief = {item for item in since.keys() & _USUAL_AT_START if now < since[item] + NOTICE_DELAY}
             shown = [text for subject, text in problems.items() if subject == "quorum" or subject not in brief]
             health = assess_chain(node, names, shown)
             if health != saved and health.save(node.directory):

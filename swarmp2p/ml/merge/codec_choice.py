@@ -13,7 +13,7 @@ _VALID_CODECS = f"The codecs are {', '.join(CODEC_NAMES)}. The default, plain, i
 def require_known_codec(codec: object) -> None:
     """Raise `ConfigError` unless the argument `codec` is one of `CODEC_NAMES`."""
     if not isinstance(codec, str) or codec not in CODEC_NAMES:
-        masking = ' For secure aggregation, pass rule="weighted_mean;wire=masked".' if str(codec) == "masked" else ""
+        masking = ' For secure aggregation, pass rule="weighted_mean;codec=masked".' if str(codec) == "masked" else ""
         raise ConfigError(f"Invalid value for `codec`: {codec!r:.60} is not a codec.", _VALID_CODECS + masking)
 
 

@@ -63,7 +63,7 @@ def describe_codec_saving(rounds: Collection[RoundTimes], model_bytes: int, shar
         f"the last {len(rounds)} rounds. The lossy codec {ADVISED_CODEC} would send about "
         f"{model_bytes * share / 1e6:,.1f} MB instead of {model_bytes / 1e6:,.1f} MB per model, and save up to "
         f'{format_duration(saved)} per round. A swarm\'s codec cannot change, so pass codec="{ADVISED_CODEC}" to create() '
-        f'for the next swarm, or append ";wire={ADVISED_CODEC}" to the rule in its draft. '
+        f'for the next swarm, or set codec = "{ADVISED_CODEC}" under [merge] in its draft. '
         "See docs/concepts/aggregation.md#quantization-and-compression"
     )
 

@@ -54,7 +54,7 @@ class Script:
             raise ConfigError(
                 "A study cannot use secure aggregation in several groups. An interrupted round would be repeated in "
                 "other groups, and comparing their sums could reveal one site's update.",
-                'The proposer must mask all sites together, with `rule = "weighted_mean;wire=masked"` in draft.toml.',
+                'The proposer must mask all sites together, with `rule = "weighted_mean;codec=masked"` in draft.toml.',
             )
 
     def adapt_review(
