@@ -101,6 +101,8 @@ class RoundMergeState:
     """The model from which this round's updates were trained."""
     submitted: Bitmap = 0
     """The members that submitted an update to this round. Only these can be excluded."""
+    claim_arrivals: list[float] = field(default_factory=list)
+    """The times at which this peer saw the round's claims, in ascending order."""
     claimed_at: dict[Bitmap, float] = field(default_factory=dict)
     """For each exclusion mask, the time at which every slice first had q matching claims."""
     covered_at: dict[Bitmap, float] = field(default_factory=dict)

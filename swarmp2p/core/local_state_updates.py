@@ -52,6 +52,8 @@ def update_state_from_contract(view: View, store: LocalState, config: Config, no
     }
     current.uncounted = current.signed.keys() - counted
     excluded = excluded_updates_bitmap(view, current, config)
+    claim_count = sum(len(current.signers.get(("claim", excluded, slice_), ())) for slice_ in range(view.k))
+    current.claim_arrivals += [now] * (claim_count - len(current.claim_arrivals))
     claims = (model_slice_digest_with_quorum(current, excluded, slice_, config.q) for slice_ in range(view.k))
     if view.k and excluded not in current.claimed_at and all(claims):
         current.claimed_at[excluded] = now

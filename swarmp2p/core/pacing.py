@@ -281,16 +281,23 @@ def longest_wait_for_planned_transfers(config: Config) -> float:
 def failover_timer_start(current: RoundMergeState, config: Config, leader_timeout: float) -> float:
     """Return the time from which `leader_timeout` counts for a slice that lacks a quorum of claims.
 
-    This is the seal, unless this member's own downloads show that the transfers take longer than `leader_timeout` to arrive.
-    Merging more slices would then add downloads to links that are already full. The delay is limited, so that a member
-    that sends its update slowly cannot prevent a failover.
+    This is the seal, unless this member's downloads or the others' claims show that the transfers take longer than
+    `leader_timeout`. Merging more slices would then add downloads to links that are already full. The delay is limited, so
+    that a member that sends its update or its claims slowly cannot prevent a failover.
     """
     sealed_at = current.seal_seen_at
-    if current.download_progress_at is None:
-        return sealed_at
     longest_wait = longest_wait_for_planned_transfers(config)
-    wait = min(FAILOVER_MARGIN * (current.download_progress_at - sealed_at), longest_wait)
-    return sealed_at + max(0.0, wait - leader_timeout)
+
+    def start_after(progress_at: float) -> float:
+        wait = min(FAILOVER_MARGIN * (progress_at - sealed_at), longest_wait)
+        return sealed_at + max(0.0, wait - leader_timeout)
+
+    start = sealed_at if current.download_progress_at is None else start_after(current.download_progress_at)
+    for claimed_at in current.claim_arrivals:
+        if claimed_at >= start + leader_timeout:  # The failover has begun, and this may be one of its own claims.
+            break
+        start = max(start, start_after(claimed_at))
+    return start
 
 
 MAX_MERGE_BACKOFF_ROUNDS = 16

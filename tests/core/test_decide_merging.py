@@ -407,6 +407,22 @@ def test_failover_waits_while_the_updates_for_own_slices_arrive(own, last_arriva
     assert [merge.slice for merge in of(Merge, wanted(view, store, T0 + failover))] == [0, 1]
 
 
+@pytest.mark.parametrize(
+    ("arrivals", "failover"),
+    [([1], 10), ([8], 12), ([8, 11], 16.5), ([8, 13], 12)],
+    ids=["fast links", "slow links", "still progressing", "too late"],
+)
+def test_failover_waits_while_the_claims_of_others_arrive(arrivals, failover):
+    view = merging()
+    store = a_store(at_position(view, 0))
+    current = in_round(view, store)
+    for position, at in enumerate(arrivals, 1):
+        current.add(claim(at_position(view, position), 0, bytes([position]) * 32))
+        update_state_from_contract(view, store, CONFIG, T0 + at)
+    assert [merge.slice for merge in of(Merge, wanted(view, store, T0 + failover - 0.5))] == [0]
+    assert [merge.slice for merge in of(Merge, wanted(view, store, T0 + failover))] == [0, 1]
+
+
 @pytest.mark.parametrize("lost", range(4))
 def test_each_slice_gets_a_quorum_at_once_without_an_offline_leader(lost):
     view = merging()

@@ -96,7 +96,8 @@ class ModelUpdateFetcher:
             return part.target(0, leaf_list, member.digest)
 
         target = await ctx.run_in_thread(begin)
-        if forwarder is not None:
+        # After a failure, a silent forwarder would keep this peer from asking the author again before it objects.
+        if forwarder is not None and member.index not in current.failing_since:
             self._last_forwarded_round = current.round
             await fetch_from_forwarder(ctx, target, chunks, forwarder, current.seal_seen_at)
         missing = [run for run in contiguous_ranges(chunks) if target.missing(*run)]

@@ -232,6 +232,11 @@ async def merge_model_slice(peer: SimPeer, action: act.Merge) -> None:
     members = [member for member in current.members if not action.excluded >> member.index & 1]
     try:
         await SimulatedSleep(peer.rng.uniform(0.05, 0.3))
+        for member in members:
+            # Capacities can lead to a forwarder, for which a real peer does not wait before it retries.
+            if peer.store.capacities and member.index in current.failing_since:
+                piece = update_slice_piece_id(member.digest, action.slice, current.k)
+                await _fetch_update_piece(peer, current, member, piece)
         await capacities.fetch_from_forwarder(peer, current, action, members)
         await peer.fetch_distant_pieces(
             *(update_slice_piece_id(member.digest, action.slice, current.k) for member in members)
