@@ -134,6 +134,7 @@ def audit_command(
 
 @click.command("abi")
 @options.pass_loaded_manifest
+@options.swarm_selecting_home_option
 def abi_command(manifest: "Manifest") -> None:
     """Print the addresses and ABIs of a swarm's contracts as JSON.
 

@@ -290,6 +290,9 @@ read_only_command_home_option = _make_home_option(
     pass_home=False,
 )
 """The `--home` option for read-only commands, whose key only identifies the caller to a member's RPC proxy."""
+swarm_selecting_home_option = _make_home_option(
+    "Home directory or project folder whose swarm to use if MANIFEST is omitted.", pass_home=False
+)
 json_output_option = click.option("--json", "as_json", is_flag=True, help="Print machine-readable JSON.")
 allowed_hosts_option = click.option(
     "--allow-host",

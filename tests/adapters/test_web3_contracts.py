@@ -1,6 +1,7 @@
 """Access to a swarm's contracts through web3.py from a user's program."""
 
 import json
+import shutil
 import socket
 import subprocess
 import sys
@@ -9,20 +10,27 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import trio
 from click.testing import CliRunner
 from web3.exceptions import ContractCustomError
 
+from swarmp2p import BlockingSwarmPeer
+from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.web3_contracts import SwarmContracts, open_contracts
 from swarmp2p.cli import inspection
+from swarmp2p.common.home import SEATS_FILE, key_of
+from swarmp2p.common.identity import Key, save_key
 from swarmp2p.control.chain.history import read_swarm_contract_events
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.manifest_file import render
+from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.core.errors import AgreementMissing, ChainUnreachable, ConfigError, WrongChain
 from swarmp2p.core.types import VoteKind
+from swarmp2p.dataplane.content.unixfs import cid
+from swarmp2p.dataplane.network.peer_ids import peer_id_of
 from swarmp2p.money.settlement import pending_settlements
-from tests.control.chain.paid_swarm import PaidSwarm, paid_swarm
+from tests.control.chain.paid_swarm import PaidSwarm, homes, paid_swarm
 from tests.reader.blocks import ROOT, blocks_of
 
 
@@ -48,7 +56,7 @@ async def test_the_example_runs_as_written(tmp_path: Path) -> None:
         for member in range(3):
             await swarm.enrol(member)
         await swarm.play([0, 1, 2], [0, 1])
-        manifest_file(swarm, tmp_path)
+        manifest_file(swarm, tmp_path / "1")
         (tmp_path / "alice").symlink_to(tmp_path / "1")
         alice = swarm.keys[1].address
         (tmp_path / "example.py").write_text(example())
@@ -72,8 +80,10 @@ async def test_the_example_runs_as_written(tmp_path: Path) -> None:
         assert [line.split("has index")[1] for line in said[:3]] == [
             f" {index} and submitted last in round 1" for index in range(3)
         ]
-        merged = [(await swarm.contract(0).result(number)).merged.hex() for number in (1, 2)]
-        assert said[3:] == [f"round {number} merged {digest}" for number, digest in enumerate(merged, 1)]
+        merged = [cid((await swarm.contract(0).result(number)).merged, swarm.manifest.size) for number in (1, 2)]
+        assert [line.partition(" led by 0x")[0] for line in said[3:]] == [
+            f"round {number} merged {model}" for number, model in enumerate(merged, 1)
+        ]
 
 
 async def test_treasury_and_token_are_callable_and_reverts_are_decoded(tmp_path: Path) -> None:
@@ -128,6 +138,123 @@ async def test_open_contracts_rejects_unreachable_chains_and_mismatched_manifest
         draft.write_text("")
         with pytest.raises(ConfigError, match="draft"):
             await trio.to_thread.run_sync(open_contracts, draft)
+
+
+async def test_leaders_of_past_rounds_are_those_that_the_contract_named_during_the_merge(tmp_path: Path) -> None:
+    answers: dict[int, list[str]] = {}
+
+    async def seal(*members: int) -> None:
+        await swarm.submit(*members)
+        number = (await swarm.contract(0).state()).round
+        answers[number] = await trio.to_thread.run_sync(contracts.swarm.functions.leaders(number).call)
+        assert await trio.to_thread.run_sync(contracts.leaders, number) == answers[number]
+
+    async with paid_swarm(tmp_path, 5, k_max=4, f=1, min_updates=2) as swarm:
+        swarm.keys = await homes(swarm.rpc, tmp_path, 7)
+        contracts = await trio.to_thread.run_sync(open_contracts, manifest_file(swarm, tmp_path))
+        for member in range(5):
+            await swarm.enrol(member)
+        await seal(0, 1, 2, 3, 4)
+        await swarm.merge([0, 1])
+
+        # In round 2, two members leave after their updates. Four of the five lead, so at least one of those two does.
+        for member in (3, 4):
+            await swarm.submit(member)
+            await swarm.contract(member).leave()
+        await seal(0, 1, 2)
+        await swarm.merge([0, 1])
+
+        # Newcomers take their indices. Round 3 is then rolled back before it is sealed.
+        for member, index in ((5, 3), (6, 4)):
+            await swarm.enrol(member)
+            assert (await swarm.contract(0).member(swarm.keys[member].address)).index == index
+        await swarm.submit(0)
+        await swarm.vote(VoteKind.ROLLBACK, [0, 1, 2, 5], arg=1)
+
+        # Round 4 is elected from the restored model, without an expelled member, and is rolled back in mid-merge.
+        await swarm.submit(6)
+        await swarm.vote(VoteKind.EXPEL, [0, 1, 2, 5], target=6)
+        await seal(0, 1, 2, 5)
+        await swarm.vote(VoteKind.ROLLBACK, [0, 1, 2, 5], arg=0)
+
+        await seal(0, 1, 2, 5)
+        await swarm.merge([0, 1])
+        await swarm.vote(VoteKind.STOP, [0, 1, 2, 5])
+
+        assert {number: len(leaders) for number, leaders in answers.items()} == {1: 4, 2: 4, 4: 4, 5: 4}
+        for number in range(8):
+            assert await trio.to_thread.run_sync(contracts.leaders, number) == answers.get(number, [])
+        with pytest.raises(ContractCustomError, match="WrongPhase"):
+            await trio.to_thread.run_sync(contracts.swarm.functions.leaders(1).call)
+        with pytest.raises(ConfigError, match="`round`"):
+            contracts.leaders(-1)
+
+
+async def test_cid_depends_on_the_kind_of_file_and_refuses_other_values(tmp_path: Path) -> None:
+    async with paid_swarm(tmp_path, 1, f=0, min_updates=1, rule="weighted_mean/1;codec=int8") as swarm:
+        contracts = await trio.to_thread.run_sync(open_contracts, manifest_file(swarm, tmp_path))
+    digest = swarm.manifest.genesis
+    assert contracts.cid(digest) == swarm.manifest.genesis_cid
+    assert (contracts.cid(digest).codec.name, contracts.cid(digest, is_update=True).codec.name) == ("dag-pb", "raw")
+    for invalid in (bytes(32), digest[1:], digest.hex()):
+        with pytest.raises(ConfigError, match="`digest`"):
+            contracts.cid(invalid)
+
+
+def test_a_member_reads_the_contract_through_the_founder_with_the_key_of_its_home(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def options(home: Path) -> dict[str, Any]:
+        learner = NumpyLearner({"w": np.zeros(3)}, step=lambda weights: {"w": weights["w"] + 1})
+        return {"home": home, "learner": learner, "listen": "127.0.0.1:0"}
+
+    def read_head(path: Path, **keywords: Any) -> Any:
+        contracts = open_contracts(path, **keywords)
+        assert bool(contracts.web3.eth.default_account) == bool(keywords)
+        head = contracts.cid(contracts.swarm.functions.state().call().head)
+        contracts.web3.provider.close()
+        return head
+
+    monkeypatch.setenv("SWARMP2P_HOME", str(tmp_path / "no home"))
+    monkeypatch.chdir(tmp_path)
+    home = tmp_path / "south"
+    with (
+        BlockingSwarmPeer.create(members=3, rounds=2, **options(tmp_path / "north")) as north,
+        BlockingSwarmPeer.join(north.ticket("south"), **options(home)),
+    ):
+        project = tmp_path / "project"
+        project.mkdir()
+        (project / "me").symlink_to(home)
+        shutil.copy(home / "swarm.toml", project)
+        for path in (home, home / "swarm.toml", project, project / "swarm.toml"):
+            assert read_head(path) == north.head
+        assert read_head(home, key=key_of(home)) == north.head
+
+        described = json.loads(CliRunner().invoke(inspection.abi_command, ["--home", str(home)]).output)
+        assert described["swarm"]["address"] == open_contracts(home).swarm.address
+
+        # If the member in the manifest is gone, the validators that the home knows answer instead.
+        copy = tmp_path / "copy"
+        save_key(key_of(home), copy / "key")
+        manifest = load_manifest(home / "swarm.toml")
+        seats = {"genesis": manifest.founders[0].hex(), "occupied": {"north": north.multiaddrs}}
+        (copy / SEATS_FILE).write_text(json.dumps(seats))
+        with socket.socket() as closed:
+            closed.bind(("127.0.0.1", 0))
+            gone = f"/ip4/127.0.0.1/tcp/{closed.getsockname()[1]}/p2p/{peer_id_of(Key.from_seed('gone').public)}"
+            (copy / "swarm.toml").write_text(render(replace(manifest, rpc=(gone,))), encoding="utf-8")
+            assert read_head(copy) == north.head
+
+        # The default home still applies to a manifest that lies next to a key from outside the swarm.
+        save_key(Key.from_seed("stranger"), tmp_path / "other/key")
+        shutil.copy(home / "swarm.toml", tmp_path / "other")
+        monkeypatch.setenv("SWARMP2P_HOME", str(home))
+        assert read_head(tmp_path / "other/swarm.toml") == north.head
+
+
+def test_a_folder_without_a_swarm_is_named(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=tmp_path.name):
+        open_contracts(tmp_path)
 
 
 def test_the_package_does_not_import_web3() -> None:

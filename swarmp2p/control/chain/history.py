@@ -13,6 +13,7 @@ from eth_abi.abi import decode
 from eth_abi.exceptions import DecodingError
 
 from swarmp2p import timeouts
+from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.abi_codec import (
     AbiFunction,
     Artefact,
@@ -36,17 +37,21 @@ from swarmp2p.core.contract_events import (
     KeyNamed,
     Merged,
     NameKeyCall,
+    Opened,
     Reopened,
     RolledBack,
+    Sealed,
     SwarmContractEvent,
     UnseenCall,
+    Updated,
     VoteOutcomeEvent,
 )
 from swarmp2p.core.contract_state import Block, Event, OwnersByNodeKey
 from swarmp2p.core.errors import ChainUnreachable, WrongChain
 from swarmp2p.core.messages import Invite, Vote
+from swarmp2p.core.model_slices import first_aggregator_of_each_slice, round_seed, shuffle_members
 from swarmp2p.core.treasury_types import TreasuryEvent
-from swarmp2p.core.types import NO_ADDRESS, Address, ValidationReportFlag, VoteKind
+from swarmp2p.core.types import NO_ADDRESS, NO_DIGEST, Address, Digest, ValidationReportFlag, VoteKind, abi_word
 
 _COMMON_BLOCK_RANGE_LIMITS = (
     1_000_000,
@@ -90,9 +95,11 @@ _log = logging.getLogger(__name__)
 
 
 async def read_logs(
-    rpc: RpcClient, contract: Address, topics: Sequence[bytes], first: int, last: int
+    rpc: RpcClient, contract: Address, topics: Sequence[bytes], first: int, last: int, *, indexed: Sequence[bytes] = ()
 ) -> list[dict[str, Any]]:
     """Return a contract's raw logs with any of `topics` from block `first` to block `last`, in chain order.
+
+    `indexed` restricts the result to events whose first indexed arguments have these ABI-encoded values.
 
     Nodes differ in how many blocks or logs they serve per request. Once a node has rejected a range size, the RPC
     client only requests smaller ranges.
@@ -105,7 +112,7 @@ async def read_logs(
             "address": "0x" + contract.hex(),
             "fromBlock": hex(first),
             "toBlock": hex(first + span - 1),
-            "topics": [["0x" + topic.hex() for topic in topics]],
+            "topics": [["0x" + topic.hex() for topic in topics], *("0x" + value.hex() for value in indexed)],
         }
         try:
             logs += await rpc.call("eth_getLogs", log_filter)
@@ -294,6 +301,39 @@ async def read_swarm_contract_events(
     first = await find_deployment_block(rpc, contract, last_block, transaction)
     logs = await read_logs(rpc, contract, get_swarm_event_topics(events), first, last_block)
     return tuple(await logs_to_event_records(rpc, contract, logs))
+
+
+async def read_round_leaders(
+    rpc: RpcClient, contract: Address, salt: Digest, round_: int, transaction: bytes = b""
+) -> tuple[Address, ...]:
+    """Repeat a round's election from its events, and return each slice's leader, or nothing if it has not been sealed.
+
+    The contract's own `leaders` answers only during the merge. The round's events still hold the inputs of the election
+    after a rollback has replaced its head, or after another member has taken the index of one that left.
+
+    Args:
+        rpc: The RPC client.
+        contract: The address of the contract.
+        salt: The contract's salt.
+        round_: The number of the round.
+        transaction: The hash of the deployment transaction, which saves many requests on a long chain.
+    """
+    last = await rpc.block_number()
+    first = await find_deployment_block(rpc, contract, last, transaction)
+    topics = get_swarm_event_topics(("Opened", "Updated", "Sealed"))
+    logs = await read_logs(rpc, contract, topics, first, last, indexed=[abi_word(round_)])
+    head = NO_DIGEST
+    address_by_index: dict[int, Address] = {}
+    for log in logs:
+        match _log_to_event_record(event_name_of(log), log, 0):
+            case Opened() as opened:
+                head = opened.head
+            case Updated() as update:
+                address_by_index[update.index] = update.address
+            case Sealed() as sealed:
+                order = shuffle_members(sealed.roster, round_seed(salt, round_, head, keccak256), keccak256)
+                return tuple(address_by_index[index] for index in first_aggregator_of_each_slice(order, sealed.k))
+    return ()
 
 
 def get_swarm_event_topics(events: Collection[str] = frozenset(EVENT_CLASSES_BY_NAME)) -> list[bytes]:
