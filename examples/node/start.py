@@ -1,11 +1,12 @@
 """Read `node.conf` as data, and replace this process with `swarmp2p run`. It needs only the standard library."""
 
 import codecs
+import difflib
 import os
 import re
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 KEY_BY_OPTION = {
@@ -19,6 +20,12 @@ KEY_BY_OPTION = {
     "--experiment": "EXPERIMENT",
 }
 REQUIRED_KEYS = ("MANIFEST", "LEARNER", "NODE_HOME", "LISTEN", "EXPORT")
+LEARNER_KEYS = ("READINGS", "DECIMAL_MARK", "UNSCALED_MODEL")
+KNOWN_KEYS = frozenset(
+    [*KEY_BY_OPTION.values(), *REQUIRED_KEYS, *LEARNER_KEYS, "TICKET", "INVITATION", "ALLOW_VALIDATOR", "RUN_OPTIONS"]
+)
+RUNTIME_KEY_PREFIXES = ("SWARMP2P_", "MALLOC_")
+"""The prefixes of the environment variables that swarmp2p and the C library read."""
 
 _ASSIGNMENT = re.compile(r"(?:export\s+)?([A-Za-z_]\w*)\s*=(.*)", re.ASCII)
 _VALUE_PART = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*"|\s+#.*|\s+|(?:\\.|\$\{[^}]*\}|[^\s'"\\;&|<>])+|.""")
@@ -29,12 +36,18 @@ class InvalidConfiguration(Exception):
     """A mistake in the configuration file. The message never repeats a value, which may be a secret."""
 
 
-def read_settings(path: Path, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return `environment` with the file's settings. Quotes, `~` and variables mean what they do in a shell."""
+def read_settings(
+    path: Path, environment: Mapping[str, str], warn: Callable[[str], object] = lambda message: None
+) -> dict[str, str]:
+    """Return `environment` with the file's settings. Quotes, `~` and variables mean what they do in a shell.
+
+    An unknown key is set too, because a learner may read it. `warn` gets a message about it, unless a later line uses it.
+    """
     data = path.read_bytes()
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     text = data.decode("utf-16", "replace") if is_utf16 else data.decode("utf-8-sig", "surrogateescape")
     settings = dict(environment)
+    warning_by_key: dict[str, str] = {}
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):
         if not line or line.startswith("#"):
             continue
@@ -45,7 +58,21 @@ def read_settings(path: Path, environment: Mapping[str, str]) -> dict[str, str]:
             settings[assignment[1]] = _parse_value(assignment[2], settings)
         except ValueError as error:
             raise InvalidConfiguration(f"{assignment[1]} in line {number} {error}") from None
+        for expansion in _EXPANSION.finditer(assignment[2]):
+            warning_by_key.pop(expansion["name"] or expansion["braced"], None)
+        if hint := _hint_for_unknown_key(assignment[1], is_exported=assignment.start(1) > 0):
+            warning_by_key[assignment[1]] = f"{assignment[1]} in line {number} is not a setting of the node. {hint}"
+    for warning in warning_by_key.values():
+        warn(warning)
     return settings
+
+
+def _hint_for_unknown_key(key: str, *, is_exported: bool) -> str | None:
+    if key in KNOWN_KEYS or key.startswith(RUNTIME_KEY_PREFIXES):
+        return None
+    if matches := difflib.get_close_matches(key.upper(), KNOWN_KEYS, n=1, cutoff=0.75):
+        return f"Did you mean {matches[0]}?"
+    return None if is_exported else "Remove it, or start the line with `export` if your learner reads it."
 
 
 def _parse_value(text: str, variables: Mapping[str, str]) -> str:
@@ -115,7 +142,7 @@ def main() -> int:
     options = sys.argv[1:]
     path = Path(options.pop(0) if options and not options[0].startswith("-") else "node.conf")
     try:
-        settings = read_settings(path, os.environ)
+        settings = read_settings(path, os.environ, lambda text: print(f"Warning: {path}: {text}", file=sys.stderr))
         command = build_command(settings, options)
     except OSError as error:
         # The name is not repeated, because people also pass their ticket here.

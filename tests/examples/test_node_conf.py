@@ -27,6 +27,13 @@ def read(tmp_path, data):
     return read_settings(tmp_path / "node.conf", {})
 
 
+def warnings_about(tmp_path, text):
+    (tmp_path / "node.conf").write_text(text)
+    warnings = []
+    read_settings(tmp_path / "node.conf", {}, warnings.append)
+    return warnings
+
+
 def released_file(release, name):
     return subprocess.check_output(["git", "show", f"{release}:examples/node/{name}"], cwd=ROOT, text=True)
 
@@ -50,6 +57,7 @@ def start(tmp_path):
 @pytest.mark.integration
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_file_of_each_release_keeps_its_meaning(tmp_path, start, release):
+    assert warnings_about(tmp_path, released_file(release, "node.conf")) == []
     (tmp_path / "released_run").write_text(released_file("028d8fb2", "run"))
     for edits in ("", EDITS):
         (tmp_path / "other.conf").write_text(released_file(release, "node.conf") + edits)
@@ -83,3 +91,31 @@ def test_a_line_that_is_not_data_is_named_but_not_repeated(tmp_path, line):
     with pytest.raises(InvalidConfiguration, match="line 2") as caught:
         read(tmp_path, f"# Settings\n{line}\n".encode())
     assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("start_of_line", "hint"),
+    [("ANOUNCE", "ANNOUNCE?"), ("listen", "LISTEN?"), ("export TIKET", "TICKET?"), ("LEARNING_RATE", "`export`")],
+)
+def test_an_unknown_key_is_named_without_its_value_and_is_still_set(tmp_path, start_of_line, hint):
+    key = start_of_line.split()[-1]
+    text = f"# Settings\n{start_of_line}=secret\n"
+    (warning,) = warnings_about(tmp_path, text)
+    assert f"{key} in line 2" in warning
+    assert hint in warning
+    assert "secret" not in warning
+    assert read(tmp_path, text.encode()) == {key: "secret"}
+
+
+@pytest.mark.parametrize(
+    "lines",
+    ["", "DATA=/data\nREADINGS=$DATA/a.csv", 'PORT=1\nLISTEN="a:${PORT:-2}"', "export RATE=1", "SWARMP2P_PASSWORD=a"],
+)
+def test_known_keys_and_deliberate_variables_cause_no_warning(tmp_path, lines):
+    assert warnings_about(tmp_path, (NODE / "node.conf").read_text() + lines) == []
+
+
+def test_the_node_warns_and_starts(tmp_path, start, capfd):
+    (tmp_path / "other.conf").write_text("ANOUNCE=secret\n" + (NODE / "node.conf").read_text())
+    assert start("run", "other.conf") == start("run")
+    assert capfd.readouterr().err.startswith("Warning: other.conf: ANOUNCE in line 1 ")
