@@ -74,7 +74,8 @@ class CollectedPeerEvents:
     """The Unix times of each round's events, by event kind or, for phase events, by phase name."""
     k: int = 0
     """The number of slices into which the latest merge was divided."""
-    leaders: list[str] = field(default_factory=list)
+    leaders: dict[int, list[str]] = field(default_factory=dict)
+    """The address of each slice's leader, for each round that has been sealed."""
     phase: str = "starting"
     merged: dict[int, str] = field(default_factory=dict)
     accuracy: dict[int, float] = field(default_factory=dict)
@@ -121,7 +122,8 @@ class CollectedPeerEvents:
     def _add_phase_event(self, event: dict[str, Any]) -> None:
         self.phase = event["phase"]
         if self.phase == "merging":
-            self.k, self.leaders = event["k"], event["leaders"]
+            self.k = event["k"]
+            self.leaders[event["round"]] = event["leaders"]
         else:
             self.merged[event["round"] - (self.phase == "collecting")] = event["head"]
 
@@ -261,7 +263,7 @@ def open_progress_display(
     """
     console = Console()
     if not console.is_terminal:
-        yield PlainTextProgressDisplay().show
+        yield PlainTextProgressDisplay(addresses).show
         return
     with Live(console=console, refresh_per_second=8) as live:
         yield lambda record: live.update(_status_table(options, addresses, record))
@@ -270,7 +272,8 @@ def open_progress_display(
 class PlainTextProgressDisplay:
     """A progress display for output that is not a terminal. It prints each new fact once, as a line."""
 
-    def __init__(self) -> None:
+    def __init__(self, addresses: Sequence[str]) -> None:
+        self._addresses = addresses
         self._printed: set[str] = set()
         self._rounds = 0
 
@@ -285,11 +288,17 @@ class PlainTextProgressDisplay:
         for number in range(self._rounds + 1, done + 1):
             accuracy = record.accuracy.get(number)
             accuracy_text = "" if accuracy is None else f"accuracy {accuracy:.3f}"
+            merge_text = self._describe_merge(record.leaders.get(number, []))
             print(
-                f"round {number:3}  slices {record.k}  model {record.merged.get(number, '?')}  {accuracy_text}",
-                flush=True,
+                f"round {number:3}  {merge_text}  model {record.merged.get(number, '?')}  {accuracy_text}", flush=True
             )
         self._rounds = max(self._rounds, done)
+
+    def _describe_merge(self, leaders: Sequence[str]) -> str:
+        if not leaders:  # With secure aggregation, every other round only fixes the participants.
+            return "no leaders"
+        peers = ", ".join(str(self._addresses.index(leader)) for leader in leaders)
+        return f"slices {len(leaders)}  led by {'peer' if len(leaders) == 1 else 'peers'} {peers}"
 
     def _print_once(self, line: str) -> None:
         if line not in self._printed:
@@ -303,11 +312,12 @@ def _status_table(options: DemoOptions, addresses: Sequence[str], record: Collec
     table = Table(title=title, caption=record.merged.get(newest - 1, ""), min_width=80)
     for heading in ("peer", "process", "digits", "round", "activity", "leads slices", "global model accuracy"):
         table.add_column(heading)
+    leaders = record.leaders[max(record.leaders)] if record.leaders else []
     for index, peer in enumerate(record.peers):
         digits = " ".join(map(str, digit_classes_for_peer(index, options.peers)))
         accuracy = "" if peer.accuracy is None else f"{peer.accuracy:.3f} {'█' * round(peer.accuracy * 20)}"
         process = "" if peer.pid is None else str(peer.pid)
-        leads = ",".join(str(slice_) for slice_, leader in enumerate(record.leaders) if leader == addresses[index])
+        leads = ",".join(str(slice_) for slice_, leader in enumerate(leaders) if leader == addresses[index])
         table.add_row(str(index), process, digits, str(peer.round), peer.state, leads, accuracy)
     return table
 

@@ -10,6 +10,7 @@ from swarmp2p.apps.demo.run import (
     TIMED_ROUND_PHASES,
     CollectedPeerEvents,
     DemoPeerStatus,
+    PlainTextProgressDisplay,
     build_demo_results,
     print_report,
 )
@@ -112,3 +113,18 @@ def test_retries_do_not_count_as_progress(record: CollectedPeerEvents) -> None:
     assert record.progress_count == before > 0
     record.add_event(0, {"kind": "applied", "round": 4, "time": 1010.0, "metric": 0.4})
     assert record.progress_count == before + 1
+
+
+def test_each_line_names_the_leaders_of_its_own_round(capsys: pytest.CaptureFixture[str]) -> None:
+    record = CollectedPeerEvents([DemoPeerStatus() for _ in range(3)])
+    for number, leaders in {1: ["0xc", "0xa"], 3: ["0xb"], 4: ["0xa"]}.items():
+        merging = {"kind": "phase", "phase": "merging", "k": len(leaders), "leaders": leaders}
+        record.add_event(0, {**merging, "round": number, "time": 0.0})
+    for index in range(3):
+        record.add_event(index, {"kind": "tested", "round": 3, "time": 0.0, "accuracy": None})
+    PlainTextProgressDisplay(["0xa", "0xb", "0xc"]).show(record)
+    assert [line.partition("  model")[0] for line in capsys.readouterr().out.splitlines()] == [
+        "round   1  slices 2  led by peers 2, 0",
+        "round   2  no leaders",
+        "round   3  slices 1  led by peer 1",
+    ]
