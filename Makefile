@@ -142,6 +142,9 @@ $(SITE_TOOLS): tools/docs/requirements.txt constraints.txt | $(DEMO)
 demo: $(DEMO) ## Run a swarm on this machine, e.g. ARGS="--rounds 10 --kill leader --at claim"
 	@$(BIN)/swarmp2p demo $(ARGS)
 
+peer-to-peer: $(DEMO) $(KUBO) ## Run the example of the whole design, with elected leaders, gossip, web3 and an IPFS node
+	@$(BIN)/python -m examples.peer_to_peer $(KUBO)
+
 test: $(VENV) ## Run lint and the quick tests, in about three minutes
 	@$(MAKE) --no-print-directory lint quick
 	@echo 'These were the quick checks. `make affected` runs all that your changes affect, and `.ci/run` runs everything.'
