@@ -12,6 +12,10 @@ because nothing is wrong in these tasks.
 
 Each swarm is also trained with the codec that --beside names, and may then lose at most `MAX_CODEC_LOSS`, or
 `MAX_TOPK_LOSS` with `topk`. To compare only float32 and `topk`, without the baselines, pass --swarm.
+
+The seeds determine the held-out data, the initial weights and the batches. Central training pools all data, and trains
+on as many batches as all members together. A member alone trains on as many batches as in the swarm. Digits and fashion
+merge after every 5 batches, 200 and 120 times, with `nesterov;momentum=0.9`.
 """
 
 import argparse

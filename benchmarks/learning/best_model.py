@@ -7,6 +7,11 @@ one party with all validation rows would choose by the same metric.
 
 The command fails if, with either metric, more than 2% of the runs are behind with shared scores, or 5% with votes only.
 The strict rule, which swarms with a robust merge rule use, and the latest model are shown for comparison.
+
+Each run has 30 rounds. The classes follow a Dirichlet distribution with alpha 0.3, or 0.05 for "nearly disjoint" and 1
+for the loans. With noisy labels, 30% are random, and that task and the loans overfit. A referral center has 95% of the
+cases and 20% of the other patients. The tables are those of benchmarks/learning/public_tables.py. The weights of the
+votes were chosen on other runs. The command takes about 8 CPU minutes.
 """
 
 import argparse

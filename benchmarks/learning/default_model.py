@@ -7,6 +7,18 @@ and for the figure `with consent` and the linear model that must equal the poole
 
 The swarm then trains again with one number in a thousand mistyped, in training and test rows alike. It keeps the clean
 table's project and split, and is scored against the true outcomes.
+
+Half of the mistyped numbers lose their decimal point, which multiplies an integer by ten, and half get the other sign.
+A numeric outcome is mistyped too.
+
+benchmarks/learning/public_tables.py names each table's source, outcome and sites. Ten tables are divided into sites by
+one of their own columns, and all sites draft together if the largest lacks a common category. The two gene tables are
+dealt out to four sites, of which one trains on three cases and one on none. AUCs are averaged over the classes if there
+are several. The linear baseline has indicators of missing values, but neither clips nor winsorizes.
+
+The command fails if the swarm's linear model differs from the pooled one with the same scales and limits, or if leaving
+out small groups loses more than 0.005 on average. It takes about half an hour, and needs Debian or Ubuntu for the
+leukemia data.
 """
 
 import argparse

@@ -4,6 +4,9 @@ Four members train a byte-level transformer from scratch, each on its own consec
 gets the same initial weights, batches and number of steps. The text is the part of the Python language reference that
 Python bundles for `help()` (`pydoc_data.topics`, copyright Python Software Foundation, PSF License Version 2). It
 differs between Python versions, so compare losses only within one run.
+
+The swarm runs 150 rounds of 8 batches, and the loss is measured on held-out paragraphs. The command fails if the loss
+with `topk` exceeds 1.04 times that of float32.
 """
 
 import argparse

@@ -1,6 +1,9 @@
 """Trains on all of Fashion-MNIST, with members that each have three or four majority classes and few other images.
 
 Prints the merged model's test accuracy for each number of members and epochs, from one seed.
+
+The CNN is that of examples/fashion, and members merge after every 10 batches of 50. A class's specialists get 80% of
+its images, and the rest is spread over all members.
 """
 
 import argparse

@@ -2,6 +2,11 @@
 
 The data, members, models and learning rates are those of `make accuracy`. The final models are evaluated on held-out
 data. For each task, lambda is tuned on a part of the training data, with a separate seed.
+
+Local data are the member's own held-out patients for heart disease and thyroid. For the other tasks, they are all
+held-out samples, weighted by the member's class proportions. The figures for Ditto are those of the personal models.
+BatchNorm follows each hidden layer, or precedes a logistic regression. Members are weighted by their samples, fashion
+runs 60 rounds, and the breast cancer regression uses PyTorch.
 """
 
 import argparse

@@ -6,6 +6,9 @@ removed. The rows are divided at random. The largest site drafts the project, an
 
 If the regression is withheld, the proposer follows the refusals once: it keeps the predictors that every site's refusal
 accepts. Only if no predictor remains do the sites consent instead, as the refusals then advise.
+
+The sites' shares are 60 and 40%, or 50, 30 and 20%, or 35, 25, 20, 12 and 8%. The command fails if a released
+coefficient differs from that of the pooled rows.
 """
 
 import argparse

@@ -1,4 +1,7 @@
-"""The CPU time of the whole demo, including its start, on free cores and beside many busy processes."""
+"""The CPU time of the whole demo, including its start, on free cores and beside many busy processes.
+
+The command fails if the busy processes raise the CPU time more than 1.5 times.
+"""
 
 import argparse
 import os

@@ -4,6 +4,9 @@ The bare engine is that of `swarmp2p bench round --peers 2 --f 1`. The folders a
 `run`, and have a sandboxed script and the embedded chain. Both swarms run at once and take turns. A round lasts from when
 the members' tensors are ready until both members have loaded the merged model. Afterward, the folders run rounds without
 pauses and finish, because that needs the most disk space. The command fails if a bound is exceeded.
+
+The bounds are 1.25 times the bare round's time, six model files plus 10 MB, the space that `accept` asked for, and 200
+MB of anonymous memory per node. Hard links count once.
 """
 
 import argparse

@@ -3,6 +3,10 @@
 The swarms are those of `many_rounds`. They run in their own network namespace, where the kernel counts all traffic,
 including that of the blockchain. A message is one write to a connection, such as a request, a response or a part of a
 handshake.
+
+Each swarm runs on the free cores, and then on busy cores, of which another program takes half. The command fails if a
+merge leaves out an update, if busy cores raise the total CPU time more than 1.5 times, or if the round time of 24
+members exceeds its bounds.
 """
 
 import argparse

@@ -1,6 +1,11 @@
 """The single-core speed of a round's basic operations, and the resulting lower bound on the round time.
 
-docs/reference/benchmarks.md explains the formula.
+With N peers, a model of M bytes has N slices, each merged by q = f + 1 peers. In a round, each peer writes and hashes
+its update of M bytes. It downloads its q slices of the other updates and the other N - q merged slices, which is a * M
+bytes, where a = q (N - 1) / N + (N - q) / N. It merges its q slices of N updates, and writes and hashes the resulting q
+M / N bytes. With the speed S of each operation in bytes per second, the bound is:
+
+    N M (a (1/S_tls + 1/S_sha256 + 1/S_write) + (1 + q/N) (1/S_sha256 + 1/S_write) + q/S_mean) / cores
 """
 
 import os

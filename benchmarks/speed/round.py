@@ -2,6 +2,10 @@
 
 Each peer is a process that does everything `swarmp2p run` does, including publishing, libp2p, TLS, a contract on anvil
 and all checks. The first rounds are not counted, because peers connect during them.
+
+The benchmark prints the time of each step. It compares the round with a lower bound from the speeds of hashing, TLS,
+writing and averaging, which benchmarks/speed/primitives.py derives. With --rate, it also compares the round with the time
+that the links need.
 """
 
 import argparse

@@ -2,6 +2,13 @@
 
 Both versions run in turns in this environment, with cached bytecode. Each figure is the minimum of the runs, because
 other load only adds to it.
+
+The peers' CPU time counts from just before they import swarmp2p, and includes the whole of their chain's. Use nine runs
+or more, because fewer are unreliable.
+
+Most of a peer's time goes into importing py-libp2p, eth-abi and httpx. The command line defers some of these imports and
+tunes the garbage collector. swarmp2p does neither in an app, because both affect the whole process, and would save only
+about a tenth of the time.
 """
 
 import argparse

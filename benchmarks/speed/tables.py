@@ -3,6 +3,9 @@
 Each reading runs in a fresh process that has already imported both libraries. The two take turns, and the best of several
 repetitions counts. Both results are compared with each other, so that neither side can win by reading less.
 The first table is also read as Parquet, which must not take longer than reading it as CSV.
+
+The files hold random numbers with up to four decimals, a few gaps and a categorical label. The bounds are a time ratio
+of 3 and a memory ratio of 1.5.
 """
 
 import argparse

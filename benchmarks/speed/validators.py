@@ -1,7 +1,7 @@
 """The round time, memory and disk use of four sites' validators, and whether an idle chain stays idle.
 
 Each member is `swarmp2p run` with a learner that needs no time, and uses its own node of `swarmp2p chain --sites 4`.
-The command fails if a bound is exceeded.
+The command fails above 3 s per round or 200 MB per validator, and if the idle chain makes a block.
 """
 
 import argparse

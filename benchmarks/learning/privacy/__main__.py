@@ -3,6 +3,12 @@
 Membership inference tries to distinguish a member's training records from other records of the same hospital. Gradient
 inversion tries to reconstruct training images from an update. With --accuracy, the benchmark instead measures the
 accuracy cost of differential privacy. With --learner, it runs membership inference on your own model.
+
+Each member trains on the records of half of its patients, and the attacker sees only round 20 or the final round. With
+differential privacy, each member clips each record's gradient and adds noise. The command needs `swarmp2p[privacy]`.
+
+Your own model must use `TorchLearner`. For the script of docs/tutorials/simulate.md, pass `--learner
+digits:make_learner --data digits:data`. From Python, call `benchmarks.learning.privacy.membership.exposure`.
 """
 
 import argparse

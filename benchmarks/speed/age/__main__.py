@@ -5,6 +5,11 @@ pair of homes has no checkpoints, as after an upgrade from 0.3.0. The bounds app
 with the least CPU time counts, because other load only adds to it.
 
 Generating the homes takes about ten minutes of CPU time. They are kept in `~/.cache/swarmp2p-dev/old-homes`.
+
+The command fails if the CPU time or the peak resident memory grows by more than 20% with the rounds, or if a peer
+reaches 150 MB. A running peer advances its checkpoints every 50 rounds, so a real start may have that many more to
+read. Real peers merge only the first round of each history, so the homes have no bandwidth receipts or privacy ledgers
+of the others.
 """
 
 import argparse

@@ -5,8 +5,28 @@ Both are timed from "all tensors are ready" to "all peers have the result", on e
 blockchain, and the recomputation of every slice by f other members. hivemind's time includes matchmaking, and is also
 shown without it. While one system runs, the other's processes are idle.
 
+hivemind starts as soon as all peers have joined, uses one PyTorch thread, and compresses only if swarmp2p does. An
+all-reduce that returns a wrong mean is left out. Between turns, a virtual machine's host may reclaim unused memory,
+which makes a round of 100 MiB up to 50% longer than in `swarmp2p bench round`.
+
+With --learning, ten members train the CNN of examples/fashion on 6,000 images in a Dirichlet split with alpha 0.1. They
+merge after every 5 batches of 30 images, until the model reaches an accuracy of 0.83 on 5,000 test images.
+
 With --against, the benchmark instead compares whole deployments of swarmp2p, Flower and NVIDIA FLARE on limited links.
 It measures their round time, their memory, and their recovery when the coordinating host is killed.
+
+There, each member adds different noise to the model instead of training, and the benchmark checks that every update has
+the right weight in the final model. A round lasts from when the last member has one model until the last has the next.
+Memory is the highest VmHWM of any process, including mapped files and the training code. The restart test sends SIGKILL
+to every process on the coordinating host at the start of the last round, and runs until all members have the final
+model. If a system gives its job up, the benchmark submits a new one from the last checkpoint, and does not count the
+time that the system took to report the failure.
+
+The coordinator is Flower's SuperLink, NVIDIA FLARE's server or swarmp2p's blockchain. It runs on the first member's
+host, which is the best place for a server, because that member's traffic then needs no link. The command prints each
+system's settings. It fails if a system computes a wrong mean, or if a swarmp2p round takes more than half as long as
+another system's. It compares float32 with float32, and int4 with the other system's fastest setting. `make
+bench-deployments` installs both systems from PyPI, and needs root, tc and openssl.
 """
 
 import argparse
