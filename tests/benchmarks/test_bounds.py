@@ -1,4 +1,4 @@
-"""The formulas that benchmarks print their figures beside (docs/reference/benchmarks.md)."""
+"""The formulas that benchmarks print their figures beside."""
 
 import pytest
 

@@ -1,1 +1,1 @@
-"""A generated test of combinations of features (docs/development/contributing.md, "Combinations")."""
+"""A generated test of combinations of features (docs/development/testing.md, "Combinations")."""

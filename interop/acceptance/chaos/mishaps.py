@@ -88,7 +88,7 @@ def moved(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]
 
 
 def restored(swarm: ChaosSwarm, members: Members, chance: Random) -> Iterator[None]:
-    """Delete a member's home except for its key, and restore it as docs/guides/operations/run-a-node.md describes."""
+    """Delete a member's home except for its key, and restore it as docs/guides/operations/move-and-recover.md says."""
     member = members[0]
     swarm.kill(member)
     had_final_model = any(event["number"] == ROUNDS for event in swarm.said(member, "round"))
