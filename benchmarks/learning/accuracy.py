@@ -179,7 +179,11 @@ def format_row(results: dict[str, Any]) -> str:
 
 def main() -> int:
     """Print the results, and return 1 if a bound is missed."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.accuracy", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.learning.accuracy",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--task", action="append", choices=TASKS, help="run only this task; may be repeated")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--rule", help="override each task's aggregation rule")

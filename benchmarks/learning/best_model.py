@@ -296,7 +296,11 @@ def check_aims(results: Sequence[Gaps]) -> bool:
 
 def main() -> int:
     """Print the results, and return 1 if an aim is missed."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.best_model", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.learning.best_model",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--only", default="", metavar="TEXT", help="run only the tasks whose name contains this")
     parser.add_argument("--members", type=int, nargs="+", default=[2, 3, 4, 6, 10], metavar="N")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)

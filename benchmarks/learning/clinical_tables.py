@@ -170,7 +170,7 @@ def measure(x: pd.DataFrame, y: pd.Series, sites: int, seed: int) -> dict[str, A
 
 def main() -> int:
     """Print each fit, and a summary for each number of sites."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=[*TABLES])
     parser.add_argument("--seed", type=int, default=0, help="the seed of the test rows and of the sites")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")

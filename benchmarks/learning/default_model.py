@@ -208,7 +208,7 @@ def measure(source: PublicTable | GeneTable, seed: int, folder: Path) -> dict[st
 
 def main() -> int:
     """Print each table's means and the aims that it misses. Returns 1 if a bound is exceeded."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     tables: dict[str, PublicTable | GeneTable] = {**TABLES, **GENE_TABLES}
     parser.add_argument("--tables", nargs="+", choices=tables, default=[*tables])
     parser.add_argument("--splits", type=int, default=3, help="the number of random splits of each table")

@@ -149,7 +149,11 @@ def train(wire: str, seed: int, apply: str) -> History:
 
 def main() -> int:
     """Print each codec's loss, and return 1 if one exceeds the bound or the float32 model has not learned."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.language_model", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.learning.language_model",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument(
         "--wire", action="append", help="a codec to compare with float32; may be repeated; default: topk"
     )

@@ -73,7 +73,11 @@ def measure_accuracies(members: int, rule: str, apply: str) -> list[float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.majority_classes", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.learning.majority_classes",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--rule", default="weighted_mean;wire=int4")
     parser.add_argument("--apply", default="nesterov;momentum=0.9")
     options = parser.parse_args()

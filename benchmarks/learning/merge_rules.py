@@ -153,7 +153,11 @@ def print_results(as_json: bool) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.merge_rules", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.learning.merge_rules",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--json", action="store_true")
     print_results(parser.parse_args().json)
 

@@ -270,7 +270,11 @@ def format_cell(method: str | None, runs: Sequence[float]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.methods", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.learning.methods",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--task", action="append", choices=TASKS, help="run only this task; may be repeated")
     parser.add_argument("--seeds", type=int, default=3, choices=range(1, 101), metavar="N")
     parser.add_argument(

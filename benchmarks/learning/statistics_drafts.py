@@ -122,7 +122,7 @@ def measure(source: str, shares: Sequence[float], seed: int, folder: Path) -> di
 
 def main() -> int:
     """Print one line for each table, and the totals. This fails if an estimate differs from the pooled one."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=[*TABLES])
     parser.add_argument("--seed", type=int, default=0, help="the seed of the division into sites")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")

@@ -26,7 +26,11 @@ def measure(members: int, rounds: int, busy: int) -> float:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.busy_demo", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.speed.busy_demo",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--members", type=int, default=16)
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--busy", type=int, default=30)

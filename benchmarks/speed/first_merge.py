@@ -75,7 +75,7 @@ def measure() -> tuple[float, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--member", nargs="+", help=argparse.SUPPRESS)
     arguments = parser.parse_args()

@@ -133,7 +133,9 @@ def run(mib: float, count: int, rpc: str) -> bool:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="make bench-folder", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="make bench-folder", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--mib", type=float, default=200, help="the size of the float32 model")
     parser.add_argument("--rounds", type=int, default=7, help=f"the rounds that count, after {WARM_UP} to warm up")
     args = parser.parse_args()

@@ -169,7 +169,11 @@ def bounds(results: Mapping[tuple[int, bool], Measurement]) -> Iterator[tuple[st
 
 def main() -> int:
     """Print the measurements, and return 1 if one exceeds its bound."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.many_members", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.speed.many_members",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--members", type=int, nargs="+", default=[12, 24, 48, 64])
     parser.add_argument(
         "--rounds", type=int, default=5, help=f"timed rounds on free and on busy cores, after {WARM_UP} to warm up"

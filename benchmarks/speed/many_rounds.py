@@ -222,7 +222,11 @@ def check_memory_growth(rows: Sequence[ResourceUsage]) -> bool:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.many_rounds", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.speed.many_rounds",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--peers", type=int, default=12)
     parser.add_argument("--rounds", type=int, default=20, help=f"timed rounds, after {WARM_UP} to warm up")
     parser.add_argument("--every", type=int, default=100, help="rounds between two samples of the resource use")

@@ -89,7 +89,9 @@ def measure(members: int, mib: float, turns: int) -> list[MergeCase]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="swarmp2p bench merge", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="swarmp2p bench merge", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--members", type=int, default=7, help="the number of updates to merge")
     parser.add_argument("--mib", type=float, default=8, help="size of the float32 weights")
     parser.add_argument("--turns", type=int, default=5)

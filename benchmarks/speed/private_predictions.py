@@ -195,7 +195,7 @@ async def run(swarm: LocalSwarm, names: Sequence[str], args: argparse.Namespace)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kinds", nargs="+", choices=list(KINDS), default=list(KINDS))
     parser.add_argument(
         "--f", type=int, default=1, help="the number of colluding members tolerated; 2f + 1 members answer"

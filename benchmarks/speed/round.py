@@ -117,7 +117,9 @@ def show_links(setting: Setting, mbit: float, timings: list[RoundTiming]) -> Non
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="swarmp2p bench round", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="swarmp2p bench round", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--mib", type=float, default=100, help="size of the float32 model")
     parser.add_argument("--leaders", type=int, default=16, help="the maximum number of slices; 1 gives a star topology")

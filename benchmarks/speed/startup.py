@@ -75,7 +75,7 @@ def _read_words(member: subprocess.Popen[str]) -> list[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--baseline", default=BASELINE, metavar="REVISION", help="0.3.0 or a later commit")
     arguments = parser.parse_args()

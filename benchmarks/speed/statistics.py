@@ -68,7 +68,7 @@ def compare(family: str, rows: int, columns: int) -> dict[str, float]:
 
 def main() -> int:
     """Print one line for each family. Returns 1 if a ratio exceeds the bound."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", type=int, default=1_000_000, help="the number of rows at all sites together")
     parser.add_argument("--columns", type=int, default=50, help="the number of predictors")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")

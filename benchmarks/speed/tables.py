@@ -117,7 +117,7 @@ def compare(case: Case, repetitions: int) -> dict[str, dict[str, float]]:
 
 def main() -> int:
     """Print one line for each case. Returns 1 if a ratio exceeds its bound."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--repetitions", type=int, default=3, help="how often each reader reads each table")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures")
     options = parser.parse_args()

@@ -173,7 +173,9 @@ async def measure_download(pins: PinnedCertificates, endpoints: dict[Address, En
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="swarmp2p bench transfer", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="swarmp2p bench transfer", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--mib", type=int, default=200)
     parser.add_argument("--sources", type=int, default=4)
     parser.add_argument("--turns", type=int, default=5)

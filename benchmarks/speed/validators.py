@@ -97,7 +97,11 @@ def measure(rounds: int, idle_seconds: float) -> dict[str, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.validators", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.speed.validators",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--rounds", type=int, default=1000)
     parser.add_argument("--idle", type=float, default=600, help="seconds for which the idle chain is watched")
     parser.add_argument("--json", action="store_true")

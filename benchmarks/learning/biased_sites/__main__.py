@@ -87,7 +87,11 @@ def plan_runs(scenarios: Sequence[Scenario], trainers: Sequence[str], seeds: int
 
 
 def make_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.biased_sites", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.learning.biased_sites",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument(
         "--banking77", type=Path, metavar="DIR", help=f"a copy of {BANKING77_SOURCE}, for the LoRA rows"
     )

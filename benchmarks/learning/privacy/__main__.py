@@ -112,7 +112,11 @@ def _make_logger(quiet: bool) -> Any:
 
 
 def _parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learning.privacy", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.learning.privacy",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--runs", type=int, default=5, help="the number of runs, each with its own seed")
     parser.add_argument("--accuracy", action="store_true", help="measure the accuracy for each epsilon instead")
     parser.add_argument(

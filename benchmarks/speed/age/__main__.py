@@ -95,7 +95,9 @@ def find_misses(young: dict[str, Usage], old: dict[str, Usage]) -> list[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.age", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.speed.age", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--rounds", type=int, nargs=2, default=[1_000, 10_000], metavar=("YOUNG", "OLD"))
     parser.add_argument("--runs", type=int, default=3, help="the number of starts after the first")
     arguments = parser.parse_args()

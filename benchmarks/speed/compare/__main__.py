@@ -206,7 +206,9 @@ def _compare_learning(args: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="swarmp2p bench compare", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="swarmp2p bench compare", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument(
         "--mib", type=float, help="size of the float32 model; default: 100 with f = 0 and 1, and 10; with --rate 25"
