@@ -11,6 +11,7 @@ from safetensors.numpy import load_file, save_file
 
 from interop.acceptance.embedding.hosts import firewalled_sites
 from interop.support import embedded_app
+from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer, NotAMember
 from swarmp2p.control.validator.health import read_chain_health
 from swarmp2p.peer.hosting import founder_contact
@@ -100,6 +101,37 @@ def test_a_revoked_seat_that_the_chain_needs_is_handed_over_although_its_holder_
             with pytest.raises(NotAMember):
                 end()
         wait_for_chain(lambda health: len(health.validators) == 1)
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_messages_name_the_validators_and_a_revoked_one_reports_no_outage(tmp_path, caplog):
+    messages = {name: [] for name in ("north", "south", "east", "west")}
+
+    def options(name):
+        learner = embedded_app.Counter()
+        return {
+            "home": tmp_path / name,
+            "learner": learner,
+            "listen": "127.0.0.1:0",
+            "on_message": messages[name].append,
+        }
+
+    with ExitStack() as stack:
+        founder = stack.enter_context(BlockingSwarmPeer.create(**options("north"), members=5, validators=True))
+        south = BlockingSwarmPeer.join(founder.ticket("south"), **options("south")).start()
+        stack.callback(south.close)
+        for name in ("east", "west"):
+            stack.enter_context(BlockingSwarmPeer.join(founder.ticket(name), **options(name)))
+        summary = f"validators are east, founder, south and west. It {ALL_VALIDATE}"
+        wait_until(lambda: all(summary in "".join(said) for said in messages.values()), lambda: str(messages))
+        founder.revoke("south")
+        for end in (south.run, south.close):
+            with pytest.raises(NotAMember):
+                end()
+        assert [member.name for member in founder.members() if member.seat] == ["founder", "east", "west"]
+        assert "has stopped" not in "".join(messages["south"])
+        assert not re.search("waiting for validators|have not confirmed", caplog.text)
+    assert "0x" not in messages["north"][0]
 
 
 def test_a_fleet_with_two_small_devices_finishes_without_its_founder(tmp_path):

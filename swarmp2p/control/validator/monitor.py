@@ -51,6 +51,7 @@ async def monitor_node(
         on_update: Regularly receives the health, and the lasting problems by subject.
     """
     since: dict[str, float] = {}
+    absent: set[Account] = set()
     reported = ""
     node.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     (saved := ChainHealth(node.url)).save(node.directory)
@@ -59,7 +60,11 @@ async def monitor_node(
             names = read_names()
             now = trio.current_time()
             problems = find_problems(node, names) | find_route_problems(node, routes, names)
-            subjects = [*problems, *(["absence"] if node.status and node.status.validators != node.voting else [])]
+            was_absent = absent
+            absent = {*node.status.validators}.difference(node.voting) if node.status else set()
+            if absent - was_absent:  # A further site may be missing only briefly, however long the others have been.
+                since.pop("absence", None)
+            subjects = [*problems, *(["absence"] if absent else [])]
             since = {subject: since.get(subject, now) for subject in subjects}
             brief = {item for item in since.keys() & _USUAL_AT_START if now < since[item] + NOTICE_DELAY}
             shown = [text for subject, text in problems.items() if subject == "quorum" or subject not in brief]

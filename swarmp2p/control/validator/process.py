@@ -20,6 +20,10 @@ from swarmp2p.core.errors import ChainUnreachable, QuotaExceeded
 LOG_FILE = "validator.log"
 MIN_FREE_BYTES = 50 * 10**6
 _MAX_LOG_BYTES = 10 * 10**6
+_PORT_HINT = (
+    "Stop the program that uses that port. Or replace the port with a free one, both in `validator_port` of the home's "
+    "node.json and in `rpc` of swarm.toml."
+)
 _ERROR_LINE = re.compile(rb"^(?:Error: |panic: )(.{1,300})", re.MULTILINE)
 
 
@@ -46,7 +50,8 @@ async def run_program(command: Sequence[str], directory: Path) -> AsyncIterator[
         if (code := await process.wait()) != os.EX_TEMPFAIL:
             require_disk_space(directory)
             problem = problem or describe_exit_code(code)
-            raise ChainUnreachable(f"The program has exited: {problem}.", f"See {directory / LOG_FILE}.")
+            hint = _PORT_HINT if "address already in use" in problem else f"See {directory / LOG_FILE}."
+            raise ChainUnreachable(f"The program has exited: {problem}.", hint)
         nursery.cancel_scope.cancel()
 
     require_disk_space(directory)

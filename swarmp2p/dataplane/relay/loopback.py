@@ -30,7 +30,7 @@ async def serve_on_loopback(
         try:
             await handler(stream)
         except (*CONNECTION_ERRORS, PeerUnreachable, MessageRefused, h11.ProtocolError) as error:
-            _log.info("A tunnel to another site failed: %s", error)
+            _log.debug("A tunnel to another site failed: %s", error)
         except Exception:
             _log.error("Unexpected error in a tunnel to another site\n%s", format_escaped_traceback())
 

@@ -85,6 +85,8 @@ class _Departure:
 @asynccontextmanager
 async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIterator[HostedMember]:
     """Prepare a founder's home unless it already has the swarm, and start the founder."""
+    if (validators := arguments.get("validators")) not in (None, True, False):
+        raise ConfigError(f"Invalid value for `validators`: {validators!r:.60}.", "Pass True or False.")
     stated = SwarmDraft(arguments, has_learner=setup.options.learner is not None)
     relays = None if arguments.get("relay") is None else read_relay_strings(arguments["relay"])
     with open_or_create_home(setup.options.home) as home, ExitStack() as stack:

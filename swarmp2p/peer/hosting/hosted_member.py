@@ -456,5 +456,6 @@ async def _take_seat(
                 await retry_until_chain_reachable(lambda: seats.refresh(resources.contract, view))
         _, tls = network
         assert tls is not None
-        async with run_member_validator(home, tls, seats, port, setup.manifest, setup.report) as validator:
+        names = partial(_read_member_names, roster, setup.manifest)
+        async with run_member_validator(home, tls, seats, port, setup.manifest, names, setup.report) as validator:
             yield network, validator

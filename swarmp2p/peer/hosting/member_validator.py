@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -13,7 +13,6 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.home import Home
 from swarmp2p.common.identity import parse_address
-from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.validator.departure import (
     HANDOVER_TIMEOUT,
@@ -40,6 +39,7 @@ from swarmp2p.peer.chain.chain_watcher import update_network_allowlist
 from swarmp2p.peer.connections.transfers import TlsConnectionManager
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
+from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.seats import Seats
 
 _log = logging.getLogger(__name__)
@@ -125,7 +125,7 @@ class MemberValidator:
         self._routes = routes
         self._members = frozenset(seats.occupied)
         self._deadlines: dict[Address, float] = {}
-        self._is_revoked = False
+        self.is_revoked = False
 
     def find_departing(self, roster: RosterFile, view: View, members: frozenset[Address]) -> frozenset[Address]:
         """Return the validators that stay connected although they are no longer or not yet among `members`."""
@@ -161,34 +161,61 @@ class MemberValidator:
         try:
             return await ask_founder()
         except NotAMember:
-            self._is_revoked = True
+            self.is_revoked = True
             raise
 
     async def retire_if_removed(self, contract: Address) -> None:
         """If this member has left or was removed, keep its node running until the chain no longer counts on it."""
         if (status := self.node.status) is None:
             return
-        is_revoked_validator = self._is_revoked and (self.node.account in status.validators or status.changing)
+        is_revoked_validator = self.is_revoked and (self.node.account in status.validators or status.changing)
         if is_revoked_validator or await has_membership_ended(self.node.url, contract, self._home.key):
             self._routes.departing |= {self._home.key.address}
-            if not await wait_for_handover(self._home.path):
-                _log.warning("The other validators have not confirmed that this member has given up its seat.")
+            async with trio.open_nursery() as nursery:
+                if self.is_revoked:
+                    nursery.start_soon(self._cancel_when_disconnected, nursery.cancel_scope)
+                if not await wait_for_handover(self._home.path):
+                    _log.warning("The other validators have not confirmed that this member has given up its seat.")
+                nursery.cancel_scope.cancel()
             with trio.move_on_after(HANDOVER_TIMEOUT):
                 await wait_for_commands(self.node.directory)
+
+    async def _cancel_when_disconnected(self, scope: trio.CancelScope) -> None:
+        """End a revoked member's handover if no validator answers. They stay connected only if they need its vote."""
+        last_answer = trio.current_time()
+        while trio.current_time() < last_answer + timeouts.adapt(_CONFIRMATION_TIME):
+            await trio.sleep(POLL_INTERVAL)
+            if any(peer.is_answering for peer in self.node.peers.values()):
+                last_answer = trio.current_time()
+        scope.cancel()
 
 
 @asynccontextmanager
 async def run_member_validator(
-    home: Home, tls: TlsConnectionManager, seats: Seats, port: int, manifest: Path, report: Callable[[str], object]
+    home: Home,
+    tls: TlsConnectionManager,
+    seats: Seats,
+    port: int,
+    manifest: Path,
+    read_names: Callable[[], Mapping[Address, str]],
+    report: Callable[[str], object],
 ) -> AsyncIterator[MemberValidator]:
     """Run a member's validator with its JSON-RPC on `port`, and enter the block once it has caught up and registered."""
-    names: dict[Account, str] = {}
+    validator: MemberValidator | None = None
     warnings = ProblemLog(partial(_log.warning, "%s"))
 
     def current_names() -> dict[Account, str]:
-        with suppress(ConfigError):
-            names.update({f"0x{address.hex()}": name for address, name in read_names(names_file(manifest)).items()})
-        return names
+        names = {seats.genesis.founder: NodeSettings().name, **read_names()}
+        return {f"0x{address.hex()}": name for address, name in names.items()}
+
+    # The others disconnect a revoked member, to whose node that looks like an outage of the whole chain.
+    def report_summary(summary: str) -> None:
+        if validator is None or not validator.is_revoked:
+            report(summary)
+
+    def warn(_: object, problems: Mapping[str, str]) -> None:
+        if validator is None or not validator.is_revoked:
+            warnings.update(problems)
 
     host = tls.host
     host.neighborhood.partners = lambda: seats.occupied
@@ -198,9 +225,10 @@ async def run_member_validator(
             host.know([multiaddr])
     async with trio.open_nursery() as nursery:
         routes = MemberRoutes(tls, seats, nursery)
-        connection = SeatConnection(routes, current_names, report, lambda _, problems: warnings.update(problems))
+        connection = SeatConnection(routes, current_names, report_summary, warn)
         async with hold_seat(home.path, home.key, seats.genesis, port, connection) as node:
             while node.status is None or not node.can_read or node.status.is_ahead_of_clock:
                 await trio.sleep(POLL_INTERVAL / 4)
-            yield MemberValidator(home, node, routes, seats)
+            validator = MemberValidator(home, node, routes, seats)
+            yield validator
         nursery.cancel_scope.cancel()

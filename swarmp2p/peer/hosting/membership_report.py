@@ -88,12 +88,12 @@ def list_members(
                 address=f"0x{key.hex()}",
                 expires=None if state == "revoked" or not expires else datetime.fromtimestamp(expires, UTC),
                 last_round=None if member is None else member.last_round or None,
-                seat=key in roster.seated or (has_validators and key == manifest.founders[0]),
+                seat=state != "revoked" and (key in roster.seated or (has_validators and key == manifest.founders[0])),
             )
         )
     for name, issued in tickets.items():
         if issued.is_revoked and issued.address not in roster.names:
-            infos.append(MemberInfo(name, "revoked", None, None, None, issued.seat))
+            infos.append(MemberInfo(name, "revoked", None, None, None, seat=False))
         elif not issued.used and name not in {admission.name for admission in roster.current_admissions}:
             state = "ticket expired" if issued.has_expired else "invited"
             infos.append(MemberInfo(name, state, None, issued.valid_until, None, issued.seat))

@@ -55,7 +55,9 @@ def plan_ticket(
                 f"Invalid value for `{argument}`: {value!r:.60}.",
                 f"Pass a positive {'integer' if kind is Integral else 'number'} of at most {limit:,}.",
             )
-    if (seat := options.get("seat")) is None:
+    if (seat := options.get("seat")) not in (None, True, False):
+        raise ConfigError(f"Invalid value for `seat`: {seat!r:.60}.", "Pass True or False.")
+    if seat is None:
         seat = old.seat if old else has_validators and _count_seats(existing.values()) < DEFAULT_SEATS
     if seat:
         _require_free_seat([item for item in existing.values() if item is not old], has_validators, options.get("days"))

@@ -111,6 +111,11 @@ def test_tickets_carry_a_seat_until_there_are_four_and_whenever_one_is_requested
     assert (plan_ticket(tickets, "a", True).seat, plan_ticket(tickets, "e", True).seat) == (True, False)
 
 
+def test_a_word_is_not_taken_for_a_seat():
+    with pytest.raises(ConfigError, match="Invalid value for `seat`: 'no'"):
+        issue_tickets(a="no")
+
+
 @pytest.mark.parametrize(
     ("change", "is_vacant"),
     [({"is_revoked": True, "used": True}, True), ({"last_day": 0}, True), ({"last_day": 0, "used": True}, False)],
