@@ -71,7 +71,7 @@ def test_a_single_open_port_is_reported(tmp_path):
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_a_revoked_seat_that_the_chain_needs_is_handed_over_although_its_holder_has_asked(tmp_path, monkeypatch):
     """The holders ask the founder about their standing all the time, as they do after losing their link to it."""
-    monkeypatch.setattr(Membership, "_is_cut_off", lambda _: True)
+    monkeypatch.setattr(Membership, "_find_doubt", lambda _: True)
     for name in ("DOUBT_CHECK_INTERVAL", "FIRST_INQUIRY_DELAY", "MAX_INQUIRY_DELAY"):
         monkeypatch.setattr(founder_contact, name, 0.5)
 
