@@ -61,7 +61,11 @@ def test_a_closed_peer_leaves_no_thread_descriptor_or_process(tmp_path, loop):
             peer.wait_for_round(0)
     else:
         run_in(loop, open_and_close)
-    assert resources() - before == set()
+    # A worker whose call was abandoned, such as the learner's thread, notices the closing a moment later.
+    deadline = time.monotonic() + PROMPTLY
+    while (left := resources() - before) and time.monotonic() < deadline:
+        assert all(isinstance(resource, threading.Thread) for resource in left), left
+    assert left == set()
 
 
 async def test_closing_shortens_current_and_later_shielded_waits(autojump_clock):
