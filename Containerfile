@@ -2,7 +2,7 @@
 #
 #   podman build --format docker --tag swarmp2p --build-arg EXTRAS=demo,torch .
 
-# Any image of Debian 12 or later.
+# Any image of Debian 12 or 13. Later ones have a Python that swarmp2p does not support.
 ARG BASE=debian:bookworm-slim
 # Any image that has Go 1.25 or later in /usr/local/go.
 ARG GO=golang:1.26-bookworm

@@ -7,6 +7,7 @@ import sys
 from contextlib import ExitStack
 
 import pytest
+import tomlkit
 
 from interop.acceptance.embedding.hosts import firewalled_sites
 from interop.manual.packages_support import CHECKOUT, CONSTRAINTS, ENVIRONMENT, OURS, UV, done
@@ -14,7 +15,7 @@ from tests.reader.blocks import blocks_of
 
 pytestmark = pytest.mark.packaging
 
-_, _, WITH_PIP, OVERRIDE, UV_ADD, *_ = (block.body for block in blocks_of(CHECKOUT / "docs/install.md"))
+_, _, WITH_PIP, UV_SETTINGS, UV_ADD, *_ = (block.body for block in blocks_of(CHECKOUT / "docs/install.md"))
 _, PIP_INSTALL = WITH_PIP.splitlines()  # The first line installs system packages.
 (EXAMPLE,) = (block.body for block in blocks_of(CHECKOUT / "README.md") if block.language == "python")
 APP_DEPENDENCIES = "--quiet", "--constraints", CONSTRAINTS, "torch", "scikit-learn"
@@ -39,8 +40,10 @@ def run_line(line, app, **variables):
 
 def install_with_uv(app, source):
     done(*UV, "init", "--python", sys.executable, "--vcs", "none", folder=app)
-    with (app / "pyproject.toml").open("a") as project:
-        project.write(f"\n{OVERRIDE}")
+    project = tomlkit.parse((app / "pyproject.toml").read_text())
+    for name, settings in tomlkit.parse(UV_SETTINGS).items():
+        project.setdefault(name, {}).update(settings)
+    (app / "pyproject.toml").write_text(tomlkit.dumps(project))
     uv_with_index_of_pip = f'uv() {{ {shlex.join(map(str, UV))} "$@"; }}\n'
     run_line(uv_with_index_of_pip + UV_ADD.replace("SOURCE", source), app, CC="false")
     assert re.search(r'name = "fastecdsa"\nversion = "4\.', (app / "uv.lock").read_text())
