@@ -194,7 +194,9 @@ class FleetOrders:
         key = self._records.key
         self._tickets.write_files(self._manifest.name, key, (await contract.addresses()).get(key.address, ()))
         for name in names:
-            self._report(f"Revoked the old key of {name}. Use the new ticket with a new home directory.")
+            self._report(
+                f"The old ticket and key of {name} no longer work. Use the new ticket with a new home directory."
+            )
 
     async def _wait_for_effect(self, contract: Control, request: OrderRequest) -> list[Order]:
         """Return the orders that are not done in time. A replaced key's expulsion may need the new device's vote."""
