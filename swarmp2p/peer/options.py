@@ -50,6 +50,12 @@ _INTEGER_OPTION_DESCRIPTIONS = {
 """A description of each option that is a count, for error messages."""
 
 
+def require_true_or_false(name: str, value: object) -> None:
+    """Raise `ConfigError` for a value such as "no", which Python would take as true."""
+    if value not in (True, False):
+        raise ConfigError(f"Invalid value for `{name}`: {value!r:.60}.", "Pass True or False.")
+
+
 def parse_integer_option(name: str, value: Any, minimum: int = 1) -> int:
     """Convert the value of the count option `name` from any numeric type to an `int`.
 
@@ -248,8 +254,7 @@ class PeerOptions:
                 f"Invalid value for `max_ipfs_peers`: {self.max_ipfs_peers!r:.60}.",
                 "Pass the number of outside IPFS nodes that may connect, or 0 for none.",
             )
-        if not isinstance(self.mdns, bool):
-            raise ConfigError(f"Invalid value for `mdns`: {self.mdns!r:.60}.", "Pass True or False.")
+        require_true_or_false("mdns", self.mdns)
         if self.max_storage_mb is not None:
             object.__setattr__(self, "max_storage_mb", parse_integer_option("max_storage_mb", self.max_storage_mb))
         if self.ipfs is not None:

@@ -66,6 +66,7 @@ from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, 
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
+from swarmp2p.peer.options import require_true_or_false
 from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
@@ -85,8 +86,8 @@ class _Departure:
 @asynccontextmanager
 async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIterator[HostedMember]:
     """Prepare a founder's home unless it already has the swarm, and start the founder."""
-    if (validators := arguments.get("validators")) not in (None, True, False):
-        raise ConfigError(f"Invalid value for `validators`: {validators!r:.60}.", "Pass True or False.")
+    if (validators := arguments.get("validators")) is not None:
+        require_true_or_false("validators", validators)
     stated = SwarmDraft(arguments, has_learner=setup.options.learner is not None)
     relays = None if arguments.get("relay") is None else read_relay_strings(arguments["relay"])
     with open_or_create_home(setup.options.home) as home, ExitStack() as stack:

@@ -81,6 +81,7 @@ from swarmp2p.peer.hosting.ticket_messages import (
     MembershipOffer,
 )
 from swarmp2p.peer.learner import LearnerThread
+from swarmp2p.peer.options import require_true_or_false
 from swarmp2p.peer.runtime.path_arguments import is_ticket_file
 from swarmp2p.peer.startup import require_options_fit_terms
 
@@ -110,8 +111,7 @@ async def prepare_home(
     """Make a home that of a member of an experiment, or with None, of its current one. See `redeem_ticket` for errors."""
     path = expand_user(setup.options.home)
     require_no_lost_file(path)
-    if not isinstance(allow_validator, bool):
-        raise ConfigError(f"Invalid value for `allow_validator`: {allow_validator!r:.60}.", "Pass True or False.")
+    require_true_or_false("allow_validator", allow_validator)
     if allow_validator:
         await trio.to_thread.run_sync(require_program)
     if experiment in read_followed_experiments(path):

@@ -18,6 +18,7 @@ from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.seats import MAX_SEATS
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT, MAX_MEMBERSHIP_DAYS
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, require_valid_member_name
+from swarmp2p.peer.options import require_true_or_false
 
 MAX_TICKET_DAYS = 3650
 DEFAULT_SEATS = MIN_VALIDATORS
@@ -55,10 +56,10 @@ def plan_ticket(
                 f"Invalid value for `{argument}`: {value!r:.60}.",
                 f"Pass a positive {'integer' if kind is Integral else 'number'} of at most {limit:,}.",
             )
-    if (seat := options.get("seat")) not in (None, True, False):
-        raise ConfigError(f"Invalid value for `seat`: {seat!r:.60}.", "Pass True or False.")
+    seat = options.get("seat")
     if seat is None:
         seat = old.seat if old else has_validators and _count_seats(existing.values()) < DEFAULT_SEATS
+    require_true_or_false("seat", seat)
     if seat:
         _require_free_seat([item for item in existing.values() if item is not old], has_validators, options.get("days"))
     days = options.get("days") or (old.days if old and not old.seat else defaults.days)
