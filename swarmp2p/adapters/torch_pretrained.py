@@ -21,6 +21,7 @@ from swarmp2p.ml.pretrained_saving import list_tensor_names
 _log = logging.getLogger(__name__)
 
 LARGE_FROZEN_BYTES = 10_000_000
+"""The size of the shared frozen tensors above which a member warns that they are sent in every round."""
 PREDICTION_SETTING_NAME = re.compile(
     r"peft_type|r|(\w+_)?alpha|(alpha|rank)_pattern|use_(rslora|dora)|scaling|projection_prng_key|random_(loc_)?seed"
     r"|trainable_token_indices|layer_replication|alora_invocation_tokens"

@@ -2,6 +2,7 @@
 
 Each model is a hard link into the content store, named `KIND-SEQUENCE-DIGEST`, so saving one writes no data. Flushing
 every round to disk would slow down short rounds. An earlier, flushed model stays for the case of a power cut instead.
+The empty file `merge-CONTRACT-ROUND-MERGES-DIGEST` says which merge the latest model is.
 """
 
 import logging

@@ -23,7 +23,11 @@ from swarmp2p.peer.options import EvaluationDisclosureSettings, resolve_evaluati
 NODE_SETTINGS_FILE, INVITATION_FILE = "node.json", "invitation.json"
 """The names of the files in a home directory that hold the node's settings and its invitation."""
 DEVICE_STATE_FILE = "device.json"
-"""A file in the home of a ticket's holder, whose key `ticket` holds the SHA-256 digest of the secret that it used."""
+"""A file in the home of a ticket's holder, whose key `ticket` holds the SHA-256 digest of the secret that it used.
+
+`approved_rounds` has the rounds that `approve` has accepted for each contract, `followed` the experiments that the
+member left on the founder's order, and `allows_validator` whether it takes an offered seat.
+"""
 CHAIN_SETTINGS_FILE = "chain.json"
 """The file in an experiment's folder with those of the settings that select its chain."""
 DEFAULT_LISTEN_ADDRESSES = ("0.0.0.0:4001",)

@@ -183,8 +183,7 @@ MUTANTS = {
 }
 """The mutants by their `--plant` name.
 
-The first six are listed in docs/reference/protocol.md, section 10. The others show that the remaining checkers also
-detect bugs.
+The first six reproduce flaws of the protocol's drafts. The others show that the remaining checkers also detect bugs.
 """
 
 FLEET_MUTANTS = {
