@@ -34,6 +34,8 @@ MAX_DEVIATION = 25
 MAX_READING_NORM = 2 * NUM_SENSORS**0.5
 """A scaled reading with a larger norm counts less in training, so that no single reading can take a large step."""
 MIN_SAMPLE_READINGS = 100
+MIN_PROBABILITY = 0.001
+"""A limit on the validation loss of one reading, so that a mislabeled one cannot select the best model."""
 
 FloatArray = NDArray[np.float32]
 
@@ -131,12 +133,20 @@ class MachineState:
             self._model["weight"] = (self._model["weight"] - step * (inputs.T @ error)).astype(np.float32)
             self._model["bias"] = (self._model["bias"] - step * error.sum(axis=0)).astype(np.float32)
 
-    def evaluate(self) -> float | None:
-        """Return the accuracy on the validation readings, if there are any."""
+    def evaluate(self) -> dict[str, float] | None:
+        """Return the log loss and the accuracy on the validation readings, if there are any.
+
+        The loss selects the best model. On a few dozen readings, the accuracy often stays the same as the model improves.
+        """
         if not len(self._validation):
             return None
-        predicted = predict_probabilities(self._model, self._validation[:, :-1]).argmax(axis=1)
-        return float((predicted == self._validation[:, -1]).mean())
+        probabilities = predict_probabilities(self._model, self._validation[:, :-1])
+        states = self._validation[:, -1].astype(int)
+        of_true_state = probabilities[np.arange(len(states)), states]
+        return {
+            "loss": float(-np.log(np.maximum(of_true_state, MIN_PROBABILITY)).mean()),
+            "accuracy": float((probabilities.argmax(axis=1) == states).mean()),
+        }
 
     def get_weights(self) -> Mapping[str, FloatArray]:
         """Return the model's arrays by name."""

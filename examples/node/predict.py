@@ -16,4 +16,8 @@ try:
 except (SwarmError, ValueError) as error:
     sys.exit(str(error))
 (probabilities,) = predict_probabilities(model, reading[np.newaxis])
-print(", ".join(f"{state} {probability:.2f}" for state, probability in zip(STATES, probabilities, strict=True)))
+# A model from before you appended a state has no probability for it.
+states = STATES[: len(probabilities)]
+if len(states) < len(probabilities):
+    sys.exit(f"The model has {len(probabilities)} states, but learner.py names only {len(STATES)}. Update learner.py.")
+print(", ".join(f"{state} {probability:.2f}" for state, probability in zip(states, probabilities, strict=True)))

@@ -3,6 +3,7 @@
 import re
 import runpy
 import sys
+import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -214,12 +215,27 @@ def test_a_node_sits_out_until_its_file_has_new_valid_readings(
     assert 440 < node.weight < 520
 
 
+def test_the_drafts_metric_sees_the_gains_that_accuracy_misses(tmp_path):
+    metric = tomllib.loads(Path(learner.__file__).with_name("draft.toml").read_text())["metric"]
+    assert metric["direction"] == "minimize"
+    devices = start_devices(tmp_path, [table_of(1), table_of(2)[:200]])
+    model = initial = learner.initial_model(table_of(0))
+    scores = []
+    for _ in range(8):
+        model = train_round(devices, model)
+        for device in devices:
+            device.set_weights(model)
+        scores.append(sum(device.evaluate()[metric["name"]] for device in devices))
+    assert scores == sorted(set(scores), reverse=True)
+    assert accuracy(model) > accuracy(train_round(devices, initial))
+
+
 def test_training_improves_the_metric_and_is_deterministic(tmp_path: Path) -> None:
     device, twin = start_devices(tmp_path, [table_of(0, 1, 2)] * 2)
     device.train(60)
     twin.train(40)
     twin.train(20)
-    assert device.evaluate() == pytest.approx(0.92, abs=0.05)
+    assert device.evaluate() == pytest.approx({"accuracy": 0.92, "loss": 0.25}, abs=0.05)
     for name, value in device.get_weights().items():
         assert value.dtype == np.float32
         np.testing.assert_array_equal(value, twin.get_weights()[name])
