@@ -15,6 +15,7 @@ from swarmp2p.control.audit.record_tally import RecordTally
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP
+from swarmp2p.control.validator.program import MIN_VALIDATORS
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
 from swarmp2p.core.training_summary import TrainingSummary
@@ -116,7 +117,13 @@ class FleetOrders:
             ConfigError: If there is no such device, or an order does not suit the swarm's state.
             SwarmWaiting: If an order is stored, but has not taken full effect yet.
         """
+        seats_before = self._count_seats()
         await self._store(request)
+        if (seats := self._count_seats()) < MIN_VALIDATORS <= seats_before and request.revoke:
+            self._report(
+                f"Only {seats} seats remain, so one site will validate alone, and training stops while it is offline. "
+                "Offer a seat to another device with `swarmp2p fleet --seat NAME`."
+            )
         try:
             async with self._open_contract() as contract:
                 if request.replace:
@@ -142,6 +149,11 @@ class FleetOrders:
         if request.action is not None:
             effects = {STOP: "has stopped", ROLLBACK: "has returned to its best model", CONTINUE: "continues"}
             self._report(f"The swarm {effects[request.action]}.")
+
+    def _count_seats(self) -> int:
+        """Count the founder's seat, and those that devices have taken."""
+        roster = self._records.roster.refresh()
+        return 1 + len(roster.seated - roster.revoked)
 
     def _has_next_part(self) -> bool:
         return self._manifest.contract in self._records.roster.refresh().continued

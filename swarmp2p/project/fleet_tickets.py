@@ -94,7 +94,15 @@ class FleetTickets:
         return tickets
 
     def offer_seats(self, names: Sequence[str]) -> None:
+        """Offer a seat to those of `names` that have joined without one."""
+        roster = self._records.roster.refresh()
+        unseated = {admission.name for admission in roster.current_admissions if admission.key not in roster.seated}
         self._records.offer_seats(names)
+        if offered := [name for name in names if name in unseated]:
+            self._report(
+                f"Offered a seat to {_list_names(offered)}. A device takes it once it runs with --allow-validator, or "
+                "with ALLOW_VALIDATOR=yes in the example's node.conf."
+            )
 
     def store(self, planned: dict[str, IssuedInvitationTicket]) -> None:
         """Record the new tickets of a plan. The others are left alone, because a running node may have updated them."""

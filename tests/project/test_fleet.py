@@ -17,6 +17,7 @@ from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.control.terms.roster_facts import Admission
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
 from swarmp2p.peer.hosting.ticket_store import TicketStore
@@ -149,6 +150,17 @@ def test_revoked_devices_do_not_count_toward_the_limit(tmp_path):
     assert len(tickets.plan(others)) == 256
     with pytest.raises(ConfigError, match=r"lathe: it has been revoked\..*--replace lathe"):
         tickets.plan(TicketRequest(renew=["lathe"]))
+
+
+def test_an_offer_of_a_seat_says_what_the_device_has_to_do(tmp_path):
+    with Home.open(tmp_path / "home") as home:
+        records = FounderRecords(home.path, home.key)
+    for name, has_seat in ("lathe", False), ("press", True):
+        records.sign(Admission(name, Key.generate().address, name, has_seat, 100, 90, True, 10, 100))
+    messages = []
+    FleetTickets(tmp_path, home.path, messages.append).offer_seats(["lathe", "press"])
+    (message,) = messages
+    assert re.search("seat to lathe\\. .*--allow-validator", message)
 
 
 @pytest.mark.integration
