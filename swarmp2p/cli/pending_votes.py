@@ -12,7 +12,8 @@ from swarmp2p import timeouts
 from swarmp2p.cli.rollback_target import describe_rollback_target
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
-from swarmp2p.core.types import Address, Phase
+from swarmp2p.core.messages import Vote
+from swarmp2p.core.types import Address, Phase, VoteKind
 
 if TYPE_CHECKING:
     from swarmp2p.peer import SwarmPeer
@@ -77,6 +78,10 @@ async def _is_used_invitation(peer: "SwarmPeer", id_: str) -> bool:
     return False
 
 
+def _expels(vote: Vote, owner: Address) -> bool:
+    return vote.kind in (VoteKind.EXPEL, VoteKind.EXPEL_AND_SLASH) and vote.target == owner
+
+
 def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple[str, str, str]]:
     """Yield the ID, the subject and the message to print for each pending vote or invitation that needs this member's
     signature.
@@ -110,6 +115,9 @@ def _iter_documents_to_sign(peer: "SwarmPeer", manifest: Path) -> Iterator[tuple
             describe_ballot_or_invitation(document, context.manifest.min_stake), names
         )
         subject += describe_rollback_target(document, context.summarize())
+        if isinstance(document, Ballot) and _expels(document.vote, own_member.owner):
+            yield id_, subject, f"The members are voting on this site's membership: {subject}."
+            continue
         text = (
             f"{kind} is waiting for your signature: {subject}. It has been signed by "
             f"{format_signers(signers, names)}{needed}."

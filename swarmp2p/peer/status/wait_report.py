@@ -161,6 +161,9 @@ def report_wait(
 def _find_hint(wait: Wait, view: View, config: Config, tickets: int) -> str:
     if wait.reason is WaitReason.MERGERS:
         return "Restart enough of them without `merge = false`."
+    if wait.reason is WaitReason.UPDATES and any(member.state is MemberState.UNKNOWN for member in wait.members):
+        # In a swarm with a deadline, members send no notices, so nobody else knows why they do not train.
+        return f"Members without new data sit out, and a merge needs {config.min_updates} or more updates."
     if wait.reason not in _FIRST_ROUND_REASONS or wait.until is not None:
         return ""
     if tickets > wait.count > 0:  # There are more tickets than places, so no particular site is needed.

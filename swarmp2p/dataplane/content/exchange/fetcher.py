@@ -483,7 +483,9 @@ class Fetcher:
             self._stalled.add(peer)
             policy.record_timeout(timeout)
             return f"no answer within {timeout:.3g} s"
-        except (PeerUnreachable, *CONNECTION_ERRORS) as error:
+        except PeerUnreachable as error:
+            return str(error.args[0]).rstrip(".")
+        except CONNECTION_ERRORS as error:
             return str(error) or type(error).__name__
         finally:
             if connection is not None:
