@@ -19,6 +19,7 @@ from swarmp2p.common.experiment_names import list_earlier_model_sources
 from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
+from swarmp2p.common.statistics_program import EXACT_COUNTS_WARNING, is_statistics_project
 from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -63,10 +64,12 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     from swarmp2p.common.member_names import names_file, read_names
     from swarmp2p.core.contributions import Contribution, describe_shortfall
     from swarmp2p.core.training_summary import describe_uncounted_merges
+    from swarmp2p.ml.boosting.model import Stage
     from swarmp2p.ml.merge.tensors import validate_model_output_path
     from swarmp2p.peer.files.role_file import KnownRoles
     from swarmp2p.peer.files.roster_file import read_roster_names
     from swarmp2p.peer.hosting.invitees import read_invitees
+    from swarmp2p.reporting.fit_stage import read_file_stage
     from swarmp2p.reporting.fitted_model import read_model_warnings
     from swarmp2p.reporting.model_export import export_model
 
@@ -92,6 +95,9 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         roles = KnownRoles.read(home, terms.contract)
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
     model_warnings = [*model_warnings, *filter(None, [model.warning])]
+    is_statistics = any(map(is_statistics_project, (manifest.parent, home.parent)))
+    if is_statistics:
+        model_warnings.append(EXACT_COUNTS_WARNING)
     body = {
         "file": str(out),
         "which": kind,
@@ -109,11 +115,13 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     subject = f"an earlier {label} model" if model.missing_cid else f"the {label} model"
     if kind == "best" and model.is_best_judged is None:
         subject = "an earlier model" if model.missing_cid else "the swarm's model"
+    if out_dir is None and read_file_stage(expand_user(out)) not in (None, Stage.FINISHED):
+        subject = "the model of an unfinished fit"
     print_result(
         as_json,
         body,
         f"Wrote {subject} to {out}: {_describe_model(model.merged, model.cid)}.",
-        *([model.best_note] if model.best_note and not latest else []),
+        *([model.best_note] if model.best_note and not (latest or is_statistics) else []),
         *(f"  {each}" for each in contributions),
         *filter(None, [describe_uncounted_merges(model.tally)]),
     )

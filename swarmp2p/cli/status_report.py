@@ -9,6 +9,7 @@ from typing import Any
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.member_names import names_file, read_names
+from swarmp2p.common.statistics_program import is_statistics_project
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
@@ -17,6 +18,7 @@ from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contributions import describe_shortfall
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import ModelSummary, TrainingSummary, describe_uncounted_merges
+from swarmp2p.core.types import Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.ml.boosting.model import Stage
 from swarmp2p.peer.files.role_file import KnownRoles
@@ -69,6 +71,7 @@ class StatusReport:
         self._peer = self._last_peer_status if self.is_peer_running else {}
         self._wait = RoundWait.read(home, manifest_file, terms, view, self._names, self._peer)
         self._fit = FitProgress.read(manifest_file.parent, expand_user(home), terms, view, self._names)
+        self._is_statistics = is_statistics_project(manifest_file.parent)
         self.health = read_chain_health(expand_user(home))
 
     def to_json(self) -> dict[str, Any]:
@@ -112,9 +115,9 @@ class StatusReport:
             *(self.health.describe() if self.health else ()),
             self._job,
             *self._describe_round(status),
-            describe_update_visibility(self._terms),
+            describe_update_visibility(self._terms, self._contributions),
             describe_privacy_budget(self._terms),
-            *map(_describe_member, status["members"]),
+            *(_describe_member(each, has_stopped=self._view.phase is Phase.STOPPED) for each in status["members"]),
             *map(_describe_relay, status["relays"]),
             *self._describe_contributions(),
             describe_version_differences(status["versions"], self._peer.get("address")),
@@ -139,7 +142,8 @@ class StatusReport:
         is_untrained = self._fit.stage is not None and self._fit.stage < Stage.TREES
         if summary.is_best_judged and not is_untrained:
             yield f"best model   {status['best']}{_describe_origin(summary.best)}"
-        if summary.rounds and self._fit.stage is None:  # A table's fit chooses its best model itself.
+        # A table's fit chooses its best model itself, and analyses have none.
+        if summary.rounds and self._fit.stage is None and not self._is_statistics:
             yield summary.explain_missing_judgment()
         if status["round_seconds"]:
             yield describe_round_seconds(status["round_seconds"])
@@ -160,15 +164,15 @@ def _describe_origin(model: ModelSummary) -> str:
     return f" (round {model.round})" if model.round else ""
 
 
-def _describe_member(member: Mapping[str, Any]) -> str:
-    notes = [_describe_activity(member), member["path"] and f"{member['path']} connection"]
+def _describe_member(member: Mapping[str, Any], *, has_stopped: bool) -> str:
+    notes = [_describe_activity(member, has_stopped=has_stopped), member["path"] and f"{member['path']} connection"]
     index = "-" if member["index"] is None else member["index"]
     owner = "" if member["owner"] == member["address"] else f"  owner {member['owner']}"
     columns = f"{index:>3} {member['address']} {member['status']:7} weight {member['weight']:8}"
     return f"  {columns} {', '.join(filter(None, notes))}{owner}"
 
 
-def _describe_activity(member: Mapping[str, Any]) -> str:
+def _describe_activity(member: Mapping[str, Any], *, has_stopped: bool) -> str:
     """Say what a member does for the current round. Its own notice is more precise than what the contract shows."""
     if member["expires"] < time.time():
         return f"expired at {format_timestamp(member['expires'])}"
@@ -179,7 +183,7 @@ def _describe_activity(member: Mapping[str, Any]) -> str:
         return str(work)
     if member["submitted"]:
         return "submitted"
-    return (work or "update pending") if member["waited_for"] else ""
+    return (work or "update pending") if member["waited_for"] and not has_stopped else ""
 
 
 def _describe_relay(relay: Mapping[str, Any]) -> str:

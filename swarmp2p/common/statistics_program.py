@@ -9,6 +9,11 @@ ANALYSIS_FILE = "analysis.toml"
 SITE_WARNINGS_FILE = "site_warnings.txt"
 """The file in `results/` with the warnings about this site's own data. It never leaves the site."""
 MIN_SITES_FOR_SECURE_AGGREGATION = 3
+EXACT_COUNTS_WARNING = "The file holds exact counts, so do not publish it. Run `swarmp2p report` for the results."
+OTHER_ANALYSES_HINT = (
+    "To run other analyses with these partners, run `swarmp2p serve` at each site, and create a study with "
+    "`swarmp2p study new NAME --statistics`."
+)
 
 BUILTIN_SCRIPT = """\
 # This file starts the analyses in analysis.toml. Do not edit it: the sites recognize it by its exact content.

@@ -87,6 +87,22 @@ class Contribution:
     """
     since_training_round: int | None = field(default=None, compare=False)
     """The same round as `since_round`, but counted in merges from the start of the training."""
+    is_weighted_by_data: bool = field(default=True, compare=False)
+    """Whether the swarm's weights stand for amounts of data. They do not if all are 1, as with built-in statistics."""
+
+    @property
+    def only_evaluates(self) -> bool:
+        """Whether the model has none of its data, although its updates were merged.
+
+        That includes the rounds before `since_round`, because a table's fit counts a site's patients before it asks
+        whether the site takes part.
+        """
+        return self.role == "evaluates"
+
+    @property
+    def has_shares(self) -> bool:
+        """Whether `merge_share` and `data_share` say how much of the model comes from its data."""
+        return self.data_share is not None and self.is_weighted_by_data and not self.only_evaluates
 
     def describe_role(self) -> str:
         """Return a phrase such as "only evaluates", or "" if the member trains normally."""
@@ -95,14 +111,14 @@ class Contribution:
         return _ROLE_DESCRIPTIONS[self.role].format(self.since_training_round or self.since_round)
 
     def describe_shares(self) -> str:
-        """Return a phrase such as "21% of the weight for 83% of the data", or "" if the member has sent no update."""
-        if self.data_share is None:
+        """Return a phrase such as "21% of the weight for 83% of the data", or "" unless `has_shares` is true."""
+        if self.data_share is None or not self.has_shares:
             return ""
         return f"{format_share(self.merge_share)} of the weight for {format_share(self.data_share)} of the data"
 
     def __str__(self) -> str:
         merges = f"in {self.merges} of {self.possible_merges} merges"
-        if self.role == "observes" and not self.possible_merges:
+        if self.only_evaluates or (self.role == "observes" and not self.possible_merges):
             merges = ""
         return f"{self.name}: {', '.join(filter(None, [merges, self.describe_shares(), self.describe_role()]))}"
 
@@ -146,6 +162,7 @@ def list_contributions(
         for owner, member in tally.members.items()
     }
     total_weight = _total_weight(tally, name_by_owner)
+    is_weighted_by_data = any(member.weight > 1 for member in tally.members.values())
     may_withhold = is_endless and tally.merges <= MAX_WITHHELD_MERGES
     contributions = []
     for text, member in tally.members.items():
@@ -166,6 +183,7 @@ def list_contributions(
                 since_round=since,
                 is_mostly_missing=is_expected and missed > member.merges and missed >= MIN_MERGES_FOR_WARNING,
                 since_training_round=training_round(since) if training_round and since else None,
+                is_weighted_by_data=is_weighted_by_data,
             )
         )
     if tally.merges:  # Until the first merge, nobody has missed anything.

@@ -26,6 +26,7 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
+from swarmp2p.common.statistics_program import OTHER_ANALYSES_HINT, runs_statistics
 from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, votes_needed
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.manifest import Manifest
@@ -279,11 +280,14 @@ class TrainingScriptStore:
             )
         if any(change.body.files == in_project.digest for change in self.read_state().changes.values()):
             return stored
+        alternative = "Alternatively, propose your changes to all members with `swarmp2p vote program`."
+        if runs_statistics(stored.files):
+            alternative = OTHER_ANALYSES_HINT
         raise ConfigError(
             f"{TRAINING_SCRIPT_DIR}/ differs from the training script that the members approved: "
             f"{', '.join(in_project.differences(stored)):.500}.",
             f"Restore the approved script from {os.path.relpath(self.path(digest))}, and keep site-specific "
-            f"files in data/. Alternatively, propose your changes to all members with `swarmp2p vote program`.",
+            f"files in data/. {alternative}",
         )
 
     def switch_to(self, folder: ProjectDir, manifest: Manifest, change: TrainingScriptChangeProposal) -> None:

@@ -23,6 +23,7 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_DIR,
     format_status_message_with_hints,
 )
+from swarmp2p.common.statistics_program import OTHER_ANALYSES_HINT, runs_statistics
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
@@ -145,7 +146,13 @@ class ScriptChangeVoteCommand:
             )
         reject_deceptive_source_files(new.files)
         self.reviewer.say(f"{', '.join(new.differences(old))}.")
-        await self._check_program(new)
+        try:
+            await self._check_program(new)
+        except ConfigError as error:
+            if not runs_statistics(old.files):
+                raise
+            # The analyses determine the shapes of the swarm's model, so most changes to them can never pass.
+            raise ConfigError(error.args[0], f"{error.hint} {OTHER_ANALYSES_HINT}".strip()) from None
         tally, state = await self._read_tally(), self._programs.read_state()
         open_ = tally.open_changes(state)
         existing = next((change for change in open_ if change.body.files == new.digest), None)

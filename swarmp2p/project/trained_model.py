@@ -96,7 +96,7 @@ class TrainedModel:
         if not isinstance(table, str | os.PathLike):
             raise ConfigError(
                 f"Invalid type for `table`: expected a path, got {type(table).__name__}.",
-                "Pass the path of a table file.",
+                "Pass the path of a table file. Save a DataFrame first, as in `frame.to_csv('new.csv', index=False)`.",
             )
         from swarmp2p.ml.tabular.prediction_table import read_prediction_table
         from swarmp2p.ml.tabular.training_ranges import compare_with_training

@@ -182,6 +182,7 @@ def _overview_template_variables(state: DashboardState) -> JsonObject:
         "days": " to ".join(dict.fromkeys(map(_format_date, times[:1] + times[-1:]))),
         "block": view.block_number,
         "record": state.record,
+        "record_end": state.record and state.record.describe_end(state.summarize().current_round),
         "today": _format_date(time.time()),
         "version": VERSION,
     }
@@ -211,7 +212,7 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
         {entry.owner for entry in state.view.members if entry.is_observer},
     )
     contributions = state.contributions()
-    in_best = contributions_to_best_model(state)
+    in_best = {owner: each for owner, each in contributions_to_best_model(state).items() if not each.only_evaluates}
     joined = first_join_round_by_member(state)
     joined_training = first_training_round_by_member(state)
     departures = {owner: record.departure for owner, record in state.past.people.items()}
@@ -219,8 +220,8 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
     # Any member's share would reveal the total weight, and with it a redacted one.
     shows_shares = all(weight >= MIN_CLASS_SIZE_TO_DISCLOSE for weight in weights.values())
 
-    def show(share: float | None) -> str:
-        return format_share(share) if shows_shares and share is not None else ""
+    def show(owner: Address, share: float | None) -> str:
+        return format_share(share) if shows_shares and contributions[owner].has_shares and share is not None else ""
 
     return [
         {
@@ -241,8 +242,8 @@ def _member_rows(state: DashboardState) -> list[JsonObject]:
             "updates in the best model": in_best[owner].merges if owner in in_best else 0,
             "joined in round": max(1, joined.get(owner, 1)) if owner in departures else "",
             "possible merges": contributions[owner].possible_merges,
-            "share of the merges": show(contributions[owner].merge_share),
-            "share of the data": show(contributions[owner].data_share),
+            "share of the merges": show(owner, contributions[owner].merge_share),
+            "share of the data": show(owner, contributions[owner].data_share),
             "note": contributions[owner].describe_role(),
             "joined in training round": joined_training.get(owner) or "",
         }
@@ -421,7 +422,8 @@ def _explain_missing_slope(model: ModelDescription, details: JsonObject) -> Iter
 
 def _privacy_section_sentences(state: DashboardState, sites: JsonObject) -> Iterator[str]:
     manifest = state.manifest
-    yield f"Members exchange model weights, not data records. {summary.describe_update_visibility(manifest)}"
+    visibility = summary.describe_update_visibility(manifest, state.contributions().values())
+    yield f"Members exchange model weights, not data records. {visibility}"
     yield (
         summary.describe_privacy_budget(manifest)
         or "Differential privacy is disabled: the swarm's terms set no privacy budget."

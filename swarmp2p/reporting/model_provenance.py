@@ -42,14 +42,16 @@ def _find_sites_in_best_model(state: DashboardState) -> set[Address]:
     earlier = {} if model.earlier is None else model.earlier.tally.members
     inherited = {bytes.fromhex(owner) for owner, counts in earlier.items() if counts.merges > counts.unchanged_merges}
     merges = [state.past.rounds[number] for number in state.past.lineage() if number <= best]
-    return inherited | {
+    contributions = contributions_to_best_model(state)
+    merged = inherited | {
         owner
-        for owner, each in contributions_to_best_model(state).items()
+        for owner, each in contributions.items()
         if any(
             owner in merge.submitted and owner not in merge.excluded and merge.number < (each.since_round or best + 1)
             for merge in merges
         )
     }
+    return merged - {owner for owner, each in contributions.items() if each.only_evaluates}
 
 
 def first_join_round_by_member(state: DashboardState) -> dict[Address, int]:

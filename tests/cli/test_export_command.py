@@ -3,6 +3,7 @@
 # ruff: noqa: F811 (the fixture `run`)
 
 import json
+import re
 import shutil
 from unittest.mock import ANY
 
@@ -143,3 +144,24 @@ def test_unsafe_output_paths_are_refused(tmp_path, run):
         assert run("export", "--home", project, "--out", project / name).code != 0, name
     assert before == {path: path.read_bytes() for path in before}
     assert run("export", "--out", "best_model.safetensors", cwd=project).code == 0
+
+
+def test_an_unfinished_fit_is_not_called_the_best_model(tmp_path, run):
+    project = extract("masked_table_projects", tmp_path / "sites") / "founder/heart"
+    assert "Wrote the model of an unfinished fit" in run("export", cwd=project).out
+
+
+@pytest.mark.parametrize("command", ["export", "status"])
+def test_statistics_have_neither_shares_nor_a_best_model(tmp_path, run, command):
+    project = extract("statistics_projects", tmp_path / "sites") / "south/heart"
+    done = run(command, cwd=project)
+    assert " merges" in done.out
+    assert "of the data" not in done.out
+    assert "Too few members" not in done.out
+    assert ("holds exact counts" in done.err) == (command == "export")
+
+
+def test_the_footer_of_the_report_has_the_same_round_as_the_export(tmp_path, run):
+    project = extract("masked_table_projects", tmp_path / "sites") / "founder/heart"
+    end = re.search(r"ends in round \d+ \(the contract", run("report", "--offline", cwd=project).err)[0]
+    assert end in (project / "report/report.html").read_text().partition("<footer")[2]

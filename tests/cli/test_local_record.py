@@ -495,3 +495,8 @@ def test_a_peer_of_a_study_reports_a_round_only_once_its_record_has_it(tmp_path,
     monkeypatch.setattr(history_recorder, "RECORD_INTERVAL", 3600)
     with local_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path, rpc=chain_url) as swarm:
         assert trio.run(train, swarm) == [True] * ROUNDS
+
+
+def test_no_update_is_pending_after_the_stop(site):
+    assert any(each["waited_for"] for each in json.loads(site.run("status", "--json")[1])["members"])
+    assert "update pending" not in site.run("status")[1]

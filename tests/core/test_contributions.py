@@ -261,3 +261,19 @@ def test_a_missing_judgment_is_explained(view, explanation):
     text = explain_missing_judgment(view, 3, MergeTally(round=3), view.judged_round)
     assert explanation in text
     assert bool(text) == bool(explanation)
+
+
+def test_a_site_that_stayed_out_after_counting_is_in_no_merge():
+    history = History(*"ab")
+    history.merge(3, a=300, b=100)
+    history.merge(5, a=300, b=1)
+    a, b = history.count({b"b": RoleNotice("evaluates", 4, 9)})
+    assert str(b) == "b: only evaluates"
+    assert (a.has_shares, b.has_shares, b.merges, b.data_share) == (True, False, 8, 0.25)
+
+
+@pytest.mark.parametrize(("weight", "shares"), [(1, ""), (2, ", 50% of the weight for 50% of the data")])
+def test_weights_of_1_are_not_amounts_of_data(weight, shares):
+    history = History(*"ab")
+    history.merge(2, a=weight, b=weight)
+    assert str(history.count()[0]) == f"a: in 2 of 2 merges{shares}"

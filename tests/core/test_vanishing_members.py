@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from swarmp2p.common.identity import keccak256
+from swarmp2p.core.actions import FetchLeafList
 from swarmp2p.core.decisions.holds import describe_member
 from swarmp2p.core.decisions.updates import LOST_UPDATE_DIGEST
 from swarmp2p.core.decisions.waits import find_wait
@@ -49,6 +50,13 @@ def test_a_sparse_swarm_waits_for_a_slow_update_but_not_for_a_placeholder():
     in_round(view, store).failing_since = {4: T0, 5: T0}
     actions = wanted(view, store, T0 + PEER_SETTINGS.fetch_timeout)
     assert [objection.member for objection in bodies(actions, Objection)] == [5]
+
+
+def test_a_placeholder_is_objected_to_without_a_download():
+    view = merging(3, members=(member(0), member(1), member(2, digest=LOST_UPDATE_DIGEST)))
+    actions = wanted(view, a_store(), T0)
+    assert [objection.member for objection in bodies(actions, Objection)] == [2]
+    assert {action.index for action in actions if isinstance(action, FetchLeafList)} == {0, 1}
 
 
 def test_the_author_of_a_lost_update_objects_to_it_too():

@@ -2,20 +2,34 @@
 
 import json
 import shutil
+from dataclasses import replace
+from unittest.mock import Mock
 
+import pandas as pd
 import pytest
+import trio
 
 from interop.compatibility.test_released_tables import unpack
 from interop.released.make_table_project import MASKED_ARCHIVES
-from swarmp2p import ConfigError
+from swarmp2p import ConfigError, load_model
+from swarmp2p.cli import run
 from swarmp2p.common.earlier_fits import count_earlier_fits
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.table_program import has_fixed_fit
+from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.core.errors import PeerUnreachable
 from swarmp2p.ml.disclosure.questions import Answer, Question
+from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_store import TicketStore
+from swarmp2p.project import program_vote
+from swarmp2p.project.fits import next_fit
 from swarmp2p.project.fits.decisions import Decisions, NodeOperator, OpenQuestion
-from swarmp2p.project.fits.next_fit import begin_next_fit_as_founder, finish_interrupted_move
+from swarmp2p.project.fits.next_fit import begin_next_fit_as_founder, begin_next_fit_as_partner, finish_interrupted_move
+from swarmp2p.project.founding.accept import read_stored_invitation_ticket
+from swarmp2p.project.program_versions import TrainingScriptStore
+from tests.cli.in_process import swarmp2p
+from tests.cli.released_homes import extract
 
 NORTH, SOUTH, EAST, CONTRACT = (bytes([number]) * 20 for number in range(4))
 
@@ -88,3 +102,73 @@ def test_a_site_with_studies_keeps_its_swarm(founder):
     with pytest.raises(ConfigError, match="has studies"):
         begin_next_fit_as_founder(founder, founder / "me", ["south"], has_stopped=True)
     assert (founder / "swarm.toml").exists()
+
+
+def test_an_earlier_fit_keeps_its_own_script(founder):
+    approved = (founder / "program/data.toml").read_text()
+    (founder / "program/data.toml").write_text(f"{approved}# Edited.\n")
+    begin_next_fit_as_founder(founder, founder / "me", ["south"], has_stopped=True)
+    assert (founder / "fits/1/program/data.toml").read_text() == approved
+    assert "Edited" in (founder / "program/data.toml").read_text()
+
+
+@pytest.fixture
+def partner(founder):
+    return ProjectDir(founder.path.parents[1] / "partner/heart")
+
+
+def test_only_a_partner_that_runs_again_hears_of_the_next_fit(founder, partner, monkeypatch, capsys):
+    monkeypatch.setattr(run, "run_peer_for_home", lambda *_: None)
+    for site, is_told in ((founder, False), (partner, True)):
+        assert swarmp2p(site.path, "run", "--no-sandbox") == 0
+        assert ("swarmp2p accept --again" in "".join(capsys.readouterr())) == is_told
+
+
+def test_an_unreachable_founder_has_not_refused(partner, monkeypatch):
+    async def fail(_):
+        raise PeerUnreachable("Could not reach the inviter.")
+
+    monkeypatch.setattr(TicketClient, "step", fail)
+    with pytest.raises(ConfigError, match="Could not reach") as raised:
+        begin_next_fit_as_partner(partner, read_stored_invitation_ticket(partner.path))
+    assert "does not offer" not in str(raised.value)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_partner_hears_of_a_changed_script(partner, monkeypatch, is_changed):
+    async def offer(*_):
+        terms = load_manifest(partner / "swarm.toml")
+        return replace(terms, program=TrainingScriptBundle({"train.py": b""}).cid) if is_changed else terms
+
+    monkeypatch.setattr(next_fit, "_require_new_offer", offer)
+    assert ("fits/1/program" in begin_next_fit_as_partner(partner, None)) == is_changed
+
+
+def test_staying_out_names_its_consequence():
+    assert "not to rely on" in OpenQuestion("code", [], ["stay_out"], []).describe()
+
+
+def test_a_data_frame_is_refused_with_a_hint(partner):
+    with pytest.raises(ConfigError, match="to_csv"):
+        load_model(partner.path, model=partner / "first_model.safetensors").predict(pd.DataFrame())
+
+
+def test_every_way_to_change_the_analyses_leads_to_a_study(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise ConfigError("The project is not ready for training.")
+
+    site = ProjectDir(extract("statistics_projects", tmp_path).resolve() / "south/heart")
+    terms = load_manifest(site / "swarm.toml")
+    with (site / "program/analysis.toml").open("a") as file:
+        file.write("# Edited.\n")
+    monkeypatch.setattr(program_vote, "require_runnable_script", refuse)
+    vote = program_vote.ScriptChangeVoteCommand(
+        run.make_script_runner(site, site / "me", False, 1), terms, Mock(), Mock()
+    )
+    for attempt in (
+        lambda: begin_next_fit_as_founder(site, site / "me", [], has_stopped=True),
+        lambda: TrainingScriptStore(site / "me").load_active(site, terms),
+        lambda: trio.run(vote._propose, 1, True),
+    ):
+        with pytest.raises(ConfigError, match="swarmp2p study new NAME --statistics"):
+            attempt()

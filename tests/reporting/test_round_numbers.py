@@ -100,6 +100,6 @@ def test_only_the_first_round_of_the_training_is_called_that():
 def test_a_contribution_of_an_earlier_release_can_be_unpickled(monkeypatch):
     contribution = Contribution("north", "0x11", 3, 4, 0.5, 0.5, "finished", 3, False, 2)
     assert pickle.loads(pickle.dumps(contribution)).since_training_round == 2
-    earlier_state = contribution.__getstate__()[:-1]
+    earlier_state = contribution.__getstate__()[:9]
     monkeypatch.setattr(Contribution, "__getstate__", lambda _: earlier_state)
     assert str(pickle.loads(pickle.dumps(contribution))).endswith("before round 3")

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.manifest import (
@@ -21,6 +21,7 @@ from swarmp2p.control.terms.timeouts import (
     needed_merge_timeout,
 )
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS
+from swarmp2p.core.contributions import Contribution
 from swarmp2p.core.types import Address
 
 _MODEL_SHARING_POLICY_TEXTS = {
@@ -118,11 +119,13 @@ def _indent_notes(*notes: str) -> Iterator[str]:
     return (f"{'':14}{line}" for line in notes if line)
 
 
-def describe_update_visibility(manifest: Manifest) -> str:
-    """Return a sentence that states how much of each other's updates members can see."""
+def describe_update_visibility(manifest: Manifest, contributions: Iterable[Contribution] = ()) -> str:
+    """State how much of each other's updates members can see, given their `contributions` if training has begun."""
     if manifest.masked:
         visible = f"sums of {min_updates_per_masked_sum(manifest)} updates or more"
         text = f"With secure aggregation, members see only {visible}, as long as no more than {manifest.f} of them collude."
+        if any(each.only_evaluates for each in contributions):
+            text += " The update of a site that only evaluates adds no data, so a sum may cover fewer sites than that."
         return text + " They do see each site's trees and shared test results." * hides_only_sums(manifest.rule)
     return (
         "Members can read each other's model updates, which can reveal information about the training data. So can a "

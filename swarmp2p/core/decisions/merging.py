@@ -149,6 +149,10 @@ class _AggregationActionPlanner:
             wanted.append(act.Announce(self.view.round, attempt))
         return [*wanted, act.Wake(next_announcement)]
 
+    def placeholders(self) -> int:
+        """Return the bitmap of the members that have lost their update, and submitted the digest of no file."""
+        return self.view.roster & bitmap_of(m.index for m in self.current.members if m.digest == LOST_UPDATE_DIGEST)
+
     def check_updates(self) -> list[Action]:
         """Return the actions that check that model updates can be downloaded, and recheck those reported as invalid.
 
@@ -160,7 +164,7 @@ class _AggregationActionPlanner:
         probes_updates = (not self.is_sparse and self.plan.hub is None) or any(
             self.duty(*slice_and_count)[0] for slice_and_count in enumerate(self.coverage())
         )
-        unlisted = ~self.with_leaf_list
+        unlisted = ~(self.with_leaf_list | self.placeholders())
         if not probes_updates:  # A download that has failed is still retried, so that the failure can be cleared.
             unlisted &= bitmap_of(self.current.failing_since)
         disputed = self.current.objected_members(UpdateObjectionReason.INVALID)
@@ -187,8 +191,7 @@ class _AggregationActionPlanner:
                 continue
             due = since + self.settings.fetch_timeout
             is_author_offline = offline_members(self.view, self.store) >> index & 1
-            is_placeholder = any(m.index == index and m.digest == LOST_UPDATE_DIGEST for m in self.current.members)
-            if self.is_sparse and not (is_author_offline or is_placeholder or index == self.me.index):
+            if self.is_sparse and not (is_author_offline or index == self.me.index):
                 # The request may be queuing at the hub or the relay, which is not the author's fault.
                 due = max(due, self.current.seal_seen_at + longest_wait_for_planned_transfers(self.config))
             if self.now < due:
@@ -198,8 +201,9 @@ class _AggregationActionPlanner:
         for index, chunk in sorted(self.current.invalid.items()):
             if ("objection", index, UpdateObjectionReason.INVALID) not in self.own_messages:
                 wanted.append(self.sign_objection(index, UpdateObjectionReason.INVALID, chunk))
-        for index in iter_bits(self.current.blamed):
-            # A single masked update is neither valid nor invalid, so no member could verify an INVALID objection.
+        # A single masked update is neither valid nor invalid, so no member could verify an INVALID objection to a
+        # blamed one. A placeholder can never arrive, so there is nothing to wait for.
+        for index in iter_bits(self.current.blamed | self.placeholders()):
             if ("objection", index, UpdateObjectionReason.UNAVAILABLE) not in self.own_messages:
                 wanted.append(self.sign_objection(index, UpdateObjectionReason.UNAVAILABLE, 0))
         return wanted

@@ -152,8 +152,8 @@ class PredictionTable:
             yield f"No row has a value for {empty:.300}."
         if unchecked := ", ".join(self.rows.columns[(verdicts == UNCHECKED).any(axis=0)]):
             yield (
-                f"Check the units of {unchecked:.300} yourself, because fewer than {MIN_TRAINING_VALUES} training values "
-                f"were found at this site to compare them with."
+                f"Check the units of {unchecked:.300} yourself, because this project folder lacks the training table, "
+                f"or that table has fewer than {MIN_TRAINING_VALUES} values to compare them with."
             )
 
 

@@ -25,7 +25,7 @@ POLL_INTERVAL = 0.3
 _CHOICE_TEXTS: dict[Choice, str] = {
     "without": "Train without these values. The model records their columns, and no counts.",
     "consent": "Use them, and accept this risk, for this fit and these partners only. The report says that a site consented.",
-    "stay_out": "Do not train. This site only evaluates the model.",
+    "stay_out": "Do not train. This site only evaluates the model, whose report and predictions then warn not to rely on it.",
 }
 
 

@@ -35,8 +35,10 @@ from swarmp2p.common.project_dir import (
     save_command_state,
     write_file_readable_by_others,
 )
+from swarmp2p.common.statistics_program import OTHER_ANALYSES_HINT, runs_statistics
 from swarmp2p.common.study_run import has_studies
 from swarmp2p.common.table_program import RELEASE_0_5_COMMENT, uses_default_model
+from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
@@ -100,8 +102,13 @@ def begin_next_fit_as_partner(folder: ProjectDir, ticket: InvitationTicket) -> s
     """Put the current fit aside if the founder offers another one, with the errors of `begin_next_fit_as_founder`."""
     _require_table_project(folder, folder / PEER_HOME_DIR)
     with Home.open(folder / PEER_HOME_DIR, create=False) as home:
-        trio.run(_require_new_offer, folder, home, ticket)
-        return _put_fit_aside(folder, home)
+        offered = trio.run(_require_new_offer, folder, home, ticket)
+        approved = TrainingScriptStore(home.path).active_digest(load_manifest(folder / MANIFEST_FILE))
+        message = _put_fit_aside(folder, home)
+        if offered.program is None or bytes(offered.program.raw_digest) == approved:
+            return message
+        earlier = f"{FITS_DIR}/{count_earlier_fits(home.path)}/{TRAINING_SCRIPT_DIR}"
+        return f"{message}\nThe founder has changed the script or the columns. The earlier files are in {earlier}."
 
 
 def finish_interrupted_move(folder: ProjectDir) -> None:
@@ -112,10 +119,13 @@ def finish_interrupted_move(folder: ProjectDir) -> None:
 
 
 def _require_table_project(folder: ProjectDir, home: Path) -> None:
-    if not uses_default_model(TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files):
+    files = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files
+    if not uses_default_model(files):
         raise ConfigError(
             "--again applies only to the default model for tables.",
-            "To train another model further, use `swarmp2p vote reopen`.",
+            OTHER_ANALYSES_HINT
+            if runs_statistics(files)
+            else "To train another model further, use `swarmp2p vote reopen`.",
         )
     if home != (folder / PEER_HOME_DIR).resolve():
         raise ConfigError(f"--again needs the project's own home directory, {PEER_HOME_DIR}/.", "Omit --home.")
@@ -128,18 +138,21 @@ def _require_table_project(folder: ProjectDir, home: Path) -> None:
         raise ConfigError("This site's node is still running.", "Stop it with Ctrl-C, then run this command again.")
 
 
-async def _require_new_offer(folder: ProjectDir, home: Home, ticket: InvitationTicket) -> None:
+async def _require_new_offer(folder: ProjectDir, home: Home, ticket: InvitationTicket) -> Manifest:
     problem = "The founder does not offer this site a new fit, so nothing was changed."
     hint = "Run this command while the founder's `swarmp2p open --again` is running, with your site among its partners."
     try:
         async with AsyncExitStack() as stack:
             offer = await TicketClient(ticket, home.key, stack).step()
-    except (ConfigError, PeerUnreachable) as error:
+    except PeerUnreachable as error:
+        raise ConfigError(f"{error.args[0]} Nothing was changed.", f"{error.hint} {hint}".strip()) from None
+    except ConfigError as error:
         raise ConfigError(f"{problem} {error.args[0]}", hint) from None
     offered = parse_manifest(offer.terms, OFFERED_TERMS_NAME)
     current = load_manifest(folder / MANIFEST_FILE)
     if offered.founded and (offered.chain_id, offered.contract) == (current.chain_id, current.contract):
         raise ConfigError(problem, hint)
+    return offered
 
 
 def _put_fit_aside(folder: ProjectDir, home: Home) -> str:
@@ -165,7 +178,7 @@ def _move_fit(folder: ProjectDir, home: Home) -> None:
     for path in sorted(home.path.iterdir()):
         if not path.name.startswith(_LASTING_HOME_FILES):
             shutil.move(path, archived_home / path.name)
-    _copy_once(folder / TRAINING_SCRIPT_DIR, archive / TRAINING_SCRIPT_DIR)
+    _copy_once(_find_approved_script(folder, home, archive / MANIFEST_FILE), archive / TRAINING_SCRIPT_DIR)
     _copy_once(home.path / TRAINING_SCRIPT_VERSIONS_DIR, archived_home / TRAINING_SCRIPT_VERSIONS_DIR)
     TrainingScriptStore(home.path).forget_changes()
     accepted = read_saved_command_state(home.path / ACCEPTED_MEMBERSHIP_OFFER_FILE)
@@ -180,6 +193,13 @@ def _move_fit(folder: ProjectDir, home: Home) -> None:
         _reopen_tickets(folder, home)
         _require_current_release(folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE)
     save_command_state(home.path / EARLIER_FITS_FILE, {"count": count})
+
+
+def _find_approved_script(folder: ProjectDir, home: Home, manifest: Path) -> Path:
+    """Return the directory of the script that a fit has used. The founder may have edited `program/` for the next one."""
+    store = TrainingScriptStore(home.path)
+    digest = store.active_digest(load_manifest(manifest))
+    return store.path(digest) if store.get(digest) else folder / TRAINING_SCRIPT_DIR
 
 
 def _copy_once(source: Path, destination: Path) -> None:

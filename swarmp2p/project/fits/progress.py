@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmp2p.common.project_dir import (
+    ACCEPTED_MEMBERSHIP_OFFER_FILE,
     TRAINING_SCRIPT_DIR,
     ProjectDir,
     StatusMessageWithHints,
@@ -37,6 +38,18 @@ def describe_next_fit(folder: Path, partners: str = "") -> str:
         f"To fit again, stop the nodes. The founder then runs `swarmp2p open --again{partners and f' {partners}'}`, and "
         "each partner runs `swarmp2p accept --again`."
     )
+
+
+def describe_resumed_fit(folder: Path, home: Path, terms: Manifest) -> str:
+    """Return a hint for a partner that starts its node in a fit that has begun, or else an empty string.
+
+    The node cannot learn that the founder has begun another fit. It would only wait for the earlier fit's blockchain.
+    """
+    is_partner = (home / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists()
+    if not is_partner or has_studies(folder) or (stage := read_saved_stage(home, terms.contract)) is None:
+        return ""
+    state = "This fit is complete." if stage is Stage.FINISHED else "This node resumes its fit."
+    return f"{state} If the founder has begun another one, stop this node and run `swarmp2p accept --again`."
 
 
 def refuse_reopening_of_complete_fit(folder: Path, home: Path, terms: Manifest) -> None:

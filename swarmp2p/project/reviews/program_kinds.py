@@ -5,7 +5,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import is_builtin_statistics, is_statistics_project, runs_statistics
+from swarmp2p.common.statistics_program import (
+    EXACT_COUNTS_WARNING,
+    is_builtin_statistics,
+    is_statistics_project,
+    runs_statistics,
+)
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
@@ -109,7 +114,7 @@ class Statistics(Script):
 
     def describe_saved_model(self, metric_summary: str) -> str:
         """Warn against publishing the model."""
-        return " It holds exact counts, so do not publish it. Run `swarmp2p report` for the results."
+        return f" {EXACT_COUNTS_WARNING}"
 
     def load_builtin_model(self, model: Path, name: str | None) -> "RegressionPredictor":
         """Return the regression `name`, or the only one."""

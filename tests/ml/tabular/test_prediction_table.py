@@ -121,7 +121,7 @@ def test_an_empty_column_is_reported(tmp_path, caplog):
 def test_columns_without_training_values_are_reported_as_unchecked(tmp_path, caplog):
     (path := tmp_path / "t.csv").write_text("age,creatinine\n50,70\n")
     assert [*predict(path, tables=[TRAINING.assign(creatinine=np.nan)]).warning] == [""]
-    assert "Check the units of creatinine yourself" in caplog.text
+    assert "Check the units of creatinine yourself, because this project folder lacks the training table" in caplog.text
 
 
 def test_undeclared_code_does_not_widen_the_range_and_a_rare_low_value_does():
