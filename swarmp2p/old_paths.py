@@ -436,7 +436,7 @@ MODULES = {
     "swarmp2p.rewards.receipts": "swarmp2p.money.bandwidth_receipts",
     "swarmp2p.rewards.settlement": "swarmp2p.money.settlement",
     "swarmp2p.rewards.statement": "swarmp2p.money.earnings",
-    "swarmp2p.simulation.chance": "swarmp2p.simulation.rng",
+    "swarmp2p.simulation.chance": "swarmp2p.ml.rng",
     "swarmp2p.sites": "swarmp2p.peer.evaluation",
     "swarmp2p.sites.cases": "swarmp2p.ml.cases",
     "swarmp2p.sites.predictions": "swarmp2p.peer.evaluation.predictions",

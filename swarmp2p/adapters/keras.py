@@ -42,7 +42,7 @@ from swarmp2p.adapters.training_loop import (
 from swarmp2p.common.files import anchor_path
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric
-from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
+from swarmp2p.core.errors import ConfigError, SchemaMismatch, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.constant_digests import (
     constants_metadata,
     describe_constant,
@@ -52,7 +52,7 @@ from swarmp2p.ml.merge.constant_digests import (
 )
 from swarmp2p.ml.merge.dataset_labels import describe_labels
 from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
-from swarmp2p.ml.merge.tensors import write_weights
+from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
@@ -114,6 +114,11 @@ class KerasModel:
             name: variable
             for name, variable in variables.items()
             if name not in shared_names and not variable.trainable and id(variable) not in changing_ids
+        }
+        self._personal = {
+            name: variable
+            for name, variable in variables.items()
+            if name not in shared_names and name not in self._frozen
         }
         self._frozen_check = FrozenTensorCheck(
             self._fingerprint_tensors, required=self._frozen if share == "trainable" else (), expected=self._frozen
@@ -193,6 +198,29 @@ class KerasModel:
         if self._auto is not None:
             self._auto.on_weights_loaded(weights)
 
+    def save_personal_weights(self, path: Path) -> bool:
+        """Write the variables that are trained but not shared, and return whether there are any. A peer calls this."""
+        if self._personal:
+            self._model()
+            write_weights({name: keras.ops.convert_to_numpy(each) for name, each in self._personal.items()}, path)
+        return bool(self._personal)
+
+    def load_personal_weights(self, path: Path) -> None:
+        """Restore the variables that are trained but not shared. A peer calls this.
+
+        Raises:
+            SchemaMismatch: If the model lacks a saved variable, or has another shape for it.
+        """
+        self._model()
+        saved = read_weights(path, "numpy")
+        if unknown := saved.keys() - {*self._personal, *self._frozen, *self.variables}:
+            raise SchemaMismatch(f"The model no longer has the tensor {min(unknown)}.")
+        variables = {name: variable for name, variable in self._personal.items() if name in saved}
+        require_matching_shapes(variables, saved)
+        for name, variable in variables.items():
+            variable.assign(saved[name])
+        self._refresh_derived_state()
+
     def _refresh_derived_state(self) -> None:
         """Update layers such as `Normalization`, which compute with constants that they derive from their weights."""
         layers = self._model()._flatten_layers()
@@ -260,8 +288,8 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
     Args:
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         validation_data: The data on which each merged model is evaluated, in a form that `fit` accepts.
-        metric: The evaluation result to report as the swarm's metric, such as `"loss"`. Defaults to the result that has
-            the name of the swarm's metric.
+        metric: The evaluation result to report as the swarm's metric, such as `"loss"` or `"val_loss"`. Defaults to the
+            result that has the name of the swarm's metric.
         share: The tensors to share, as in `save_initial_model`.
         method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
             docs/guides/training/non-iid-data.md).
@@ -320,7 +348,12 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
     def _evaluate(self) -> Any:
         x, y, sample_weight = keras.utils.unpack_x_y_sample_weight(self._validation_data)
         metrics = self.model.evaluate(x, y, sample_weight=sample_weight, verbose=0, return_dict=True)
-        return copy_metric_to_main_metric_name(metrics, self._metric or self._swarm_metric.name, self._swarm_metric)
+        name = self._metric or self._swarm_metric.name
+        if (
+            name not in metrics and name.removeprefix("val_") in metrics
+        ):  # `fit` adds this prefix, but `evaluate` does not.
+            name = name.removeprefix("val_")
+        return copy_metric_to_main_metric_name(metrics, name, self._swarm_metric)
 
     @simplify_user_facing_errors()
     def on_train_begin(self, logs: Any = None) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, Unpack
 
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.nn import Module
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DistributedSampler, SequentialSampler
@@ -117,10 +118,14 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
 
     @simplify_user_facing_errors()
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Load the swarm's final model after the `on_train_end` hooks of the module and of all other callbacks."""
+        """Load the swarm's final model after the `on_train_end` hooks of the module and of all other callbacks, and
+        save it in `last.ckpt`.
+        """
         if self._last_global_step is not None:
             self._last_global_step = None
             self._load_final_model()
+            if self.loop.stopped:
+                _replace_last_checkpoints(trainer)
 
     def _warn_if_new_rows_are_ignored(self, trainer: Trainer) -> None:
         if self._reachable_rows is not None and (rows := len(_training_dataset(trainer))) > self._reachable_rows:
@@ -162,6 +167,16 @@ def _averaged_models(trainer: Trainer) -> list[Module]:
     """Return the copies of the module that `WeightAveraging` and `StochasticWeightAveraging` callbacks keep."""
     copies = (getattr(callback, "_average_model", None) for callback in trainer.callbacks)  # type: ignore[attr-defined]
     return [copy.module if isinstance(copy, AveragedModel) else copy for copy in copies if isinstance(copy, Module)]
+
+
+def _replace_last_checkpoints(trainer: Trainer) -> None:
+    """Save the module in each `last.ckpt`. With `monitor`, Lightning writes that file only when the score improves."""
+    checkpoint: ModelCheckpoint
+    for checkpoint in trainer.checkpoint_callbacks:  # type: ignore[assignment]
+        if getattr(checkpoint, "save_last", None) and (path := checkpoint.last_model_path):
+            if trainer.is_global_zero and Path(path).is_symlink():  # Writing to it would replace the best checkpoint.
+                Path(path).unlink()
+            trainer.save_checkpoint(path, checkpoint.save_weights_only)
 
 
 def _is_final_training_step(trainer: Trainer) -> bool:

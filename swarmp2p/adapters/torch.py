@@ -279,6 +279,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         Args:
             path: The file to write, by default in safetensors format. A `.pt`, `.pth`, `.bin` or `.ckpt` file gets a
                 complete state dict for `torch.load`, with this member's own values for the tensors that are not shared.
+                Personal layers are those with which the model was scored.
             which: `"best"` for the best merged model, or `"latest"` for the latest one.
 
         Returns:
@@ -304,5 +305,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         path = require_safe_output_path(path)
         with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
             merged = read_weights(super().save(Path(temp_dir) / "model.safetensors", which), "torch")
-            torch.save(self._torch_model.whole(merged), path)
+            personal = self._learner.find_personal_weights(which)
+            scored = {} if personal is None else read_weights(personal, "torch")
+            torch.save(self._torch_model.whole(merged, scored), path)
         return path

@@ -286,6 +286,8 @@ class Ditto(FedProx):
     _inactive_tensors: list[Tensor] | None = None
     """The tensors of whichever model is not currently in the module."""
     _is_personal = False
+    _was_read = False
+    """Whether a peer has read the personal model, and so may replace it by an earlier copy."""
     _restored: Mapping[str, Tensor] = {}
     """The saved tensors of the personal model, until it is first used. Its other tensors are those of the swarm's model."""
 
@@ -305,6 +307,7 @@ class Ditto(FedProx):
         return super().get_extra_tensors()
 
     def get_personal_model(self) -> Mapping[str, Tensor]:
+        self._was_read = True
         if self._inactive_tensors is None:
             return self._restored
         pairs = zip(self._swappable_by_name().items(), self._inactive_tensors, strict=True)
@@ -315,13 +318,16 @@ class Ditto(FedProx):
         }
 
     def set_personal_model(self, tensors: Mapping[str, Tensor]) -> None:
-        if self._inactive_tensors is not None:  # The program has loaded a personal model itself.
+        if self._inactive_tensors is not None and not self._was_read:  # The program has loaded a personal model itself.
             return
         own = self._swappable_by_name()
         for name, tensor in tensors.items():
             if name not in own or own[name].shape != tensor.shape:
                 raise SchemaMismatch(f"The model no longer trains a tensor {name} of the shape {[*tensor.shape]}.")
-        self._restored = tensors
+        if self._inactive_tensors is None:
+            self._restored = tensors
+        else:
+            self._inactive_tensors = [*map(tensors.get, own, self._inactive_tensors)]
 
     def train_batch(self, step: Callable[[], object]) -> None:
         self._get_anchor()

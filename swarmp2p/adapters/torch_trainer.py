@@ -229,10 +229,10 @@ class BaseTrainerSwarmCallback:
 
         if getattr(_active_callback_thread_local, "open", None) is self:
             _active_callback_thread_local.open = None
-            self._run_on_rank_zero(leave)
             if self._final_personal is not None:
                 replica, weights = self._final_personal
                 replica.set_personal_weights(weights)
+            self._run_on_rank_zero(leave)
 
     def _load_final_model(self, *, best: bool = False) -> None:
         """Load the swarm's final model on all ranks, after the trainer and its other callbacks have written weights."""

@@ -492,11 +492,12 @@ class TorchModel:
         buffers = {to_shared_name(name) for name, _ in self._module.named_buffers(remove_duplicate=False)}
         return buffers & self._shared_names.keys()
 
-    def whole(self, weights: Mapping[str, Any]) -> dict[str, Any]:
+    def whole(self, weights: Mapping[str, Any], personal: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Build a complete state dict from merged weights.
 
         Args:
             weights: The merged tensors by name.
+            personal: A result of `gather_personal_weights` that replaces the module's own values.
 
         Returns:
             A state dict with `weights`, and with the module's own values for all other entries.
@@ -508,6 +509,12 @@ class TorchModel:
         } | model_weights
         own = self._module.state_dict()
         state: Any = OrderedDict((to_shared_name(name), value) for name, value in own.items())
+        if personal:
+            tensors = tensors_by_shared_name(self._module)
+            by_identity = {id(tensors[name]): value for name, value in personal.items() if name in tensors}
+            # A tied tensor is saved under only one of its names.
+            for name in state.keys() & tensors.keys():
+                state[name] = by_identity.get(id(tensors[name]), state[name])
         state.update(model_weights)
         state.update(self._spectral_norms.estimate(state))
         if quantized_state(self._module, own):

@@ -34,7 +34,7 @@ from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.options import parse_integer_option
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, PersonalWeightsFinder, TrainingPlan
 from swarmp2p.sandbox.prediction import PredictFunction
 from swarmp2p.sandbox.script_api import ScriptSidePeerProxy, TrainingScriptContext, get_script_context
 
@@ -92,6 +92,8 @@ class TrainingThreadProxyLearner:
         self.trains_plain_network = LearnerCapabilities(model).trains_plain_network
         self.save_personal_weights = self._forward(LearnerCapabilities(model).save_personal_weights)
         self.load_personal_weights = self._forward(LearnerCapabilities(model).load_personal_weights)
+        self.find_personal_weights: PersonalWeightsFinder = lambda which: None
+        """A function that returns the personal layers of a merged model. Call it after exporting that model."""
         self._requests: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._pending_interval: Future[PartialTrainingResult | None] | None = None
         self._error: BaseException | None = None
@@ -248,6 +250,10 @@ class TrainingThreadProxyLearner:
     def _forward(self, method: Callable[[Path], ResultT] | None) -> Callable[[Path], ResultT] | None:
         """Make an optional method of the model run in the training thread."""
         return None if method is None else lambda path: self._call_in_training_thread(lambda: method(path))
+
+    def use_personal_weights_finder(self, find: PersonalWeightsFinder) -> None:
+        """Keep the peer's function for `find_personal_weights`."""
+        self.find_personal_weights = find
 
     def after_batch(self) -> None:
         """Let the model observe a batch of the user's loop. Call this in the training thread."""
@@ -854,6 +860,9 @@ class TrainingLoop:
         with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
             path = self._peer.export(Path(temp_dir) / "model.safetensors", which)
             self._model.set_weights(read_weights(path, self._learner.view_model_weights()))
+        load_personal = LearnerCapabilities(self._model).load_personal_weights
+        if which == "best" and load_personal and (personal := self._learner.find_personal_weights(which)):
+            load_personal(personal)
 
     def _run_peer(self) -> None:
         try:

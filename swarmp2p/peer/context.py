@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import trio
@@ -14,6 +15,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.handover import with_earlier_best
 from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.round_rules import best_model
 from swarmp2p.core.swarm_size import is_large, is_sparse
 from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.core.types import Address, Digest
@@ -30,6 +32,7 @@ from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.peer.events import ROUND_STEP_DESCRIPTIONS, Event, StepHook
+from swarmp2p.peer.files.personal_weights import ScoredPersonalWeights
 from swarmp2p.peer.state.chain_facts import ChainFacts
 from swarmp2p.peer.state.clock import ChainCorrectedClock
 from swarmp2p.peer.state.downloads import Downloads
@@ -191,6 +194,17 @@ class Context:
     def is_large_swarm(self) -> bool:
         """Return whether members send only the notices that a round needs, as they do above 17."""
         return is_large(self.view)
+
+    @cached_property
+    def scored_personal_weights(self) -> ScoredPersonalWeights:
+        """The personal layers with which this member has scored the best and the latest model."""
+        return ScoredPersonalWeights(
+            self.site.home.path,
+            self.manifest.contract,
+            self.site.roster.current,
+            lambda: best_model(self.view, self.config.contracts),
+            lambda: None if (best := self.experiment.earlier.best) is None else best.digest,
+        )
 
     def public_digests(self) -> set[Digest]:
         """Return the hashes of the models that IPFS nodes outside the swarm may fetch: the latest merged model, the

@@ -8,7 +8,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from importlib import metadata
@@ -290,6 +290,8 @@ class LearnerThread:
         """A function that logs each distinct warning about the learner's metrics once."""
         self.plan_training: Callable[[], TrainingPlan] | None = None
         """A function that returns the current plan, once the peer knows its swarm."""
+        self.take_turn: Callable[[], AbstractContextManager[None]] = nullcontext
+        """A function that returns the context of a call, with which an in-memory swarm runs one learner at a time."""
         self._current_training: tuple[int, float] | None = None
         """The batch count and start time of the running call of `train`, or None."""
 
@@ -416,7 +418,7 @@ class LearnerThread:
         def call_with_callers_state() -> LearnerResultT:
             # The peer's own arithmetic on weights expects to underflow, so `np.seterr(all="raise")` covers only training.
             self._raised_errors = list_raised_numpy_errors()
-            with self._caller.torch.applied(), numpy_error_mode(self._raised_errors, "ignore"):
+            with self.take_turn(), self._caller.torch.applied(), numpy_error_mode(self._raised_errors, "ignore"):
                 self._busy = self.busy_seconds(), self._clock()
                 try:
                     return method(self._learner)

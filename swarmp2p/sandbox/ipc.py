@@ -23,6 +23,8 @@ SWARM_SETTINGS_FILE, MERGED_MODEL_FILE, EXPORTED_MODEL_FILE, PREDICTION_INPUT_FI
 )
 """The names of the files in the directory that the script reads."""
 PERSONAL_WEIGHTS_FILE = "personal.safetensors"
+EXPORTED_PERSONAL_WEIGHTS_FILE = "exported-personal.safetensors"
+"""The personal weights with which the last exported model was scored, if there are any."""
 """The name under which a restarted script finds the tensors that it has trained, but not shared."""
 SCRIPT_OUTPUT_TENSORS_FILE = "given.safetensors"
 """The name of the file to which the script writes its weights, test cases or predictions."""

@@ -24,7 +24,7 @@ from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, PersonalWeightsFinder, TrainingPlan
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import ScriptDevices, parse_device_report
 from swarmp2p.sandbox.host_channel import (
@@ -37,6 +37,7 @@ from swarmp2p.sandbox.host_channel import (
     replace_with_link_or_copy,
 )
 from swarmp2p.sandbox.ipc import (
+    EXPORTED_PERSONAL_WEIGHTS_FILE,
     MERGED_MODEL_FILE,
     PERSONAL_WEIGHTS_FILE,
     PREDICTION_INPUT_FILE,
@@ -62,6 +63,7 @@ from swarmp2p.sandbox.weights_transfer import (
 
 ResultT = TypeVar("ResultT")
 _ReplyT = TypeVar("_ReplyT", bound=messages.ScriptReply)
+
 _log = logging.getLogger(__name__)
 
 MAX_SCRIPT_START_ATTEMPTS = 3
@@ -140,6 +142,7 @@ class TrainingScriptProxyLearner:
         self._unapplied_personal_file = self._scratch.path / f"next-{PERSONAL_WEIGHTS_FILE}"
         """The personal weights after the batches that a restarted script would repeat."""
         self._has_personal_weights = False
+        self._find_personal_weights: PersonalWeightsFinder = lambda which: None
         self._channel: TrainingScriptIpcChannel | None = None
         self._start_count = self._batches = self._updates = 0
         """Counters of script starts, of batches trained since the last merged model, and of trained updates."""
@@ -320,7 +323,19 @@ class TrainingScriptProxyLearner:
     def load_personal_weights(self, path: Path) -> None:
         """Pass the result of `save_personal_weights` to the script, and to any script that replaces it."""
         replace_with_link_or_copy(path, self._personal_file, may_link=True)
+        self._unapplied_personal_file.unlink(missing_ok=True)
         self._call_with_restarts(self._send_personal_weights)
+
+    def use_personal_weights_finder(self, find: PersonalWeightsFinder) -> None:
+        """Keep the function that finds the personal weights for the models that the script exports."""
+        self._find_personal_weights = find
+
+    def _export_with_personal_weights(self, which: str, path: Path) -> None:
+        self.export(which, path)
+        destination = path.with_name(EXPORTED_PERSONAL_WEIGHTS_FILE)
+        destination.unlink(missing_ok=True)
+        if (personal := self._find_personal_weights(which)) is not None:
+            replace_with_link_or_copy(personal, destination, may_link=False)
 
     def reset_training_state(self) -> None:
         """Make the script forget what it has derived from earlier models."""
@@ -462,7 +477,7 @@ class TrainingScriptProxyLearner:
                 self._scratch.path / str(self._start_count),
                 PrivacyLedgerService(self._ledger_name or "", dry_run_ledgers, self._share),
             )
-            channel = self._channel = self._start_script(folder, ledgers, lambda which, path: self.export(which, path))
+            channel = self._channel = self._start_script(folder, ledgers, self._export_with_personal_weights)
         channel.wait_until_launched()
         with self._translate_channel_errors(channel, "start"):
             hello = decode_message(messages.Hello, channel.connection.receive(self._timeout))

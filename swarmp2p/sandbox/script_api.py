@@ -57,6 +57,7 @@ from swarmp2p.sandbox.devices import find_visible_devices
 from swarmp2p.sandbox.dry_run import StandaloneTrainingThread, load_project_swarm_settings
 from swarmp2p.sandbox.ipc import (
     EXPORTED_MODEL_FILE,
+    EXPORTED_PERSONAL_WEIGHTS_FILE,
     MERGED_MODEL_FILE,
     PEER_CONNECTION_ENV_VAR,
     PERSONAL_WEIGHTS_FILE,
@@ -300,6 +301,12 @@ class ScriptSidePeerProxy:
         self._weights_kind: ArrayFramework | Path | None = None
         self._warn = make_deduplicating_warner()
         self.result: Result | None = None
+        if use_finder := self._capabilities.use_personal_weights_finder:
+            use_finder(self._find_exported_personal_weights)
+
+    def _find_exported_personal_weights(self, which: str) -> Path | None:
+        path = self._context.connection.input_dir / EXPORTED_PERSONAL_WEIGHTS_FILE
+        return path if path.exists() else None
 
     def __enter__(self) -> Self:
         if (

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, DATA_DIR, TRAINING_SCRIPT_DIR, ProjectDir
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.rng import seed_all
 from swarmp2p.ml.tabular.data_dictionary import (
     ColumnDefinition,
     SiteSettings,
@@ -22,7 +23,6 @@ from swarmp2p.ml.tabular.data_dictionary import (
 )
 from swarmp2p.sandbox.script_api import get_script_context
 from swarmp2p.simulation.partitions import partition_data
-from swarmp2p.simulation.rng import seed_all
 
 if TYPE_CHECKING:
     from pandas import DataFrame

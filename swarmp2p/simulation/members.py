@@ -28,6 +28,7 @@ from swarmp2p.ml.merge.tensors import (
 from swarmp2p.ml.merge.training_methods import TrainingMethod, require_general_method
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
+from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.ml.update_guard import UpdateGuard
 from swarmp2p.ml.update_size import scale_update
@@ -55,7 +56,6 @@ from swarmp2p.simulation.data import (
     select_rows,
 )
 from swarmp2p.simulation.partitions import RowIndices
-from swarmp2p.simulation.rng import IsolatedRng
 
 ModelEvaluator: TypeAlias = Callable[[Any], Any]
 """A function that evaluates the model held by a learner, and returns metrics as a learner's `evaluate` does."""

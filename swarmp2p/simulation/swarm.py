@@ -17,6 +17,7 @@ from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.tensors import ArrayFramework, read_weights
 from swarmp2p.ml.merge.training_methods import parse_training_method
+from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.tied_tensors import with_aliases
 from swarmp2p.peer.auto_learner import AutoLearner
 from swarmp2p.peer.hosting.keywords import CreateKeywords
@@ -31,7 +32,6 @@ from swarmp2p.simulation.inner_swarms import InnerSwarms, max_simulated_member_c
 from swarmp2p.simulation.leave_one_out import add_held_out_results_to_history, require_members_can_be_held_out
 from swarmp2p.simulation.members import MemberFactory, MemberModelEvaluation, ModelEvaluator, summarize_evaluations
 from swarmp2p.simulation.partitions import Partition, partition_data
-from swarmp2p.simulation.rng import IsolatedRng
 from swarmp2p.simulation.rounds import run_rounds
 from swarmp2p.simulation.settings import SimulationSettings
 from swarmp2p.simulation.simulated_swarm import SimulatedSwarm, create_swarm, split_into_nested_swarms

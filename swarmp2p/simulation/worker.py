@@ -20,10 +20,10 @@ import cloudpickle
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import TrainingMethod
+from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.peer.learner import Learner, validate_learner
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, training_method_of
-from swarmp2p.simulation.rng import IsolatedRng
 
 
 @dataclass(slots=True)

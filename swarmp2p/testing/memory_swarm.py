@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from numbers import Real
 from pathlib import Path
 from types import EllipsisType
@@ -36,6 +37,7 @@ from swarmp2p.core.messages import Invite
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import Host, OpenHost
+from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
 from swarmp2p.peer.events import Result, StepHook
@@ -45,7 +47,7 @@ from swarmp2p.peer.hosting.keywords import CreateKeywords, DraftWithDefaults
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
-from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.learner import Learner, LearnerThread
 from swarmp2p.peer.options import PeerOptions, require_known_keywords
 from swarmp2p.peer.startup import OpenedPeerResources, open_content_store, open_on_layers
 from swarmp2p.peer.state.hooks import PeerHooks
@@ -84,6 +86,7 @@ class MemorySwarm:
         observers: The names of the members that are invited only to follow the swarm.
         options: The default options of `peer`, by member name.
         saves_models: Whether peers save their models for `load_weights`.
+        seed: The seed of the first member's random numbers on virtual time. Each further member has the next one.
         chain: The in-memory chain. The contract model is `chain.model`.
     """
 
@@ -98,12 +101,14 @@ class MemorySwarm:
     observers: Collection[str] = ()
     options: dict[str, dict[str, Any]] = field(default_factory=dict)
     saves_models: bool = True
+    seed: int = 0
     chain: MemoryChain = field(init=False)
 
     def __post_init__(self) -> None:
         self._virtual_time = VirtualTime.current()
         self._now = time.time if self._virtual_time is None else self._virtual_time.now
         self.chain = MemoryChain(self.manifest.config(), self._now)
+        self._rngs: dict[str, IsolatedRng] = {}
 
     def invitation(self, name: str) -> Invitation:
         """Return a member's invitation.
@@ -200,11 +205,18 @@ class MemorySwarm:
                     None if virtual is None else virtual.now,
                     hooks,
                 ) as context,
-                SwarmPeer.running(context) as peer,
-                self._save_models(peer),
             ):
-                with nullcontext() if virtual is None else virtual.waiting_for(context.site.learner):
-                    yield peer
+                self._isolate_random_numbers(name, context.site.learner)
+                async with SwarmPeer.running(context) as peer, self._save_models(peer):
+                    with nullcontext() if virtual is None else virtual.waiting_for(context.site.learner):
+                        yield peer
+
+    def _isolate_random_numbers(self, name: str, learner: LearnerThread) -> None:
+        virtual = self._virtual_time
+        notices_blocked_learners = virtual is not None and virtual.follows_real_time
+        if virtual is not None and notices_blocked_learners and not learner.capabilities.is_subprocess:
+            rng = self._rngs.setdefault(name, IsolatedRng(self.seed + [*self.keys].index(name)))
+            learner.take_turn = partial(virtual.turns.take, rng)
 
     @asynccontextmanager
     async def _save_models(self, peer: SwarmPeer) -> AsyncIterator[None]:
@@ -272,7 +284,8 @@ async def open_memory_swarm(
             swarm with the same seed. By default, a temporary directory.
         observers: The names of the members that only follow the swarm, and for which no round waits. They may include
             the founder.
-        seed: The seed for the members' keys and for message loss.
+        seed: The seed for the members' keys and for message loss. On virtual time, member n also draws the random
+            numbers of a process that starts with `torch.manual_seed(seed + n)`, and likewise for NumPy and `random`.
         settings: The local settings of all members.
         real_layers: Whether members connect through libp2p and TLS and keep content in their data directories, as they
             would on separate machines. Only the chain is then simulated.
@@ -335,7 +348,15 @@ async def open_memory_swarm(
         own = {name: value for name, value in options.items() if value is not None and name != "settings"}
         async with open_memory_network(seed) as network:
             yield MemorySwarm(
-                network, manifest, keys, stores, folder, real_layers, observers=observers, options={founder: own}
+                network,
+                manifest,
+                keys,
+                stores,
+                folder,
+                real_layers,
+                observers=observers,
+                options={founder: own},
+                seed=seed,
             )
 
 
@@ -411,7 +432,8 @@ def run_memory_swarm(
     """Train learners in an in-memory swarm until it stops. This call blocks, and needs no event loop, chain or port.
 
     The learners end with the model that they would get from `SwarmPeer.create` and `SwarmPeer.join`. Time is
-    virtual, so a slow or busy machine gives the same result.
+    virtual, so a slow or busy machine gives the same result. Each learner has its own state of the global random
+    number generators, which starts from its position in `learners` as the seed.
 
     Args:
         learners: The learner of each member by name, or None for a member that only follows. The first is the founder.

@@ -21,6 +21,7 @@ import trio.testing
 from swarmp2p.cpu_load import ignore_load, is_another_thread_runnable
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.runtime.lasting_threads import count_idle_threads
+from swarmp2p.testing.learner_turns import LearnerTurns
 
 SAMPLE_INTERVAL = 0.02
 """The real seconds between two checks of whether the process computes or sleeps."""
@@ -43,11 +44,13 @@ class VirtualTime(trio.abc.Instrument):
         follows_real_time: Whether sleeping threads and long computations advance the clock. Without that, all times are
             exactly reproducible, but a thread that waits for a timer must be counted in `waiting_threads`.
         waiting_threads: The number of worker threads that wait for the event loop, and that the clock ignores.
+        turns: The turns in which the learners run.
     """
 
     def __init__(self, clock: trio.testing.MockClock) -> None:
         self.follows_real_time = True
         self.waiting_threads = 0
+        self.turns = LearnerTurns()
         self._clock = clock
         self._unix_offset = time.time() - clock.current_time()
         self._learners: list[LearnerThread] = []
@@ -82,6 +85,8 @@ class VirtualTime(trio.abc.Instrument):
         if not self._users:
             self._cleanup.enter_context(_set_clock(self._clock, rate=0))
             self._cleanup.enter_context(ignore_load())
+            self.turns = LearnerTurns()
+            self._cleanup.callback(self.turns.close)
             self._cleanup.enter_context(self._sampling())
             trio.lowlevel.add_instrument(self)
             self._cleanup.callback(trio.lowlevel.remove_instrument, self)
@@ -155,6 +160,7 @@ class VirtualTime(trio.abc.Instrument):
         if not self._users:
             return
         if is_asleep:
+            self.turns.note_sleep(SAMPLE_INTERVAL)
             self._clock.jump(SAMPLE_INTERVAL)
             return
         for scope in self._limits:

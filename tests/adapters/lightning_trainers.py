@@ -157,7 +157,10 @@ def break_off_and_go_on(swarm: LocalSwarm, name: str) -> dict[str, Any]:
 
     def member(*callbacks: Callback, **options: Any) -> tuple[Trainer, SwarmLightningCallback]:
         callback = SwarmLightningCallback(swarm.manifest, metric="val_loss", timeout=600, **swarm.options(name))
-        kept = ModelCheckpoint(swarm.folder / "checkpoints", monitor="val_loss", save_last=True, save_top_k=-1)
+        # Lightning writes `last.ckpt` only together with another checkpoint, and the fifth and last epoch has none.
+        kept = ModelCheckpoint(
+            swarm.folder / "checkpoints", monitor="val_loss", save_last=True, save_top_k=-1, every_n_epochs=2
+        )
         trainer = Trainer(
             max_epochs=100, accelerator="cpu", callbacks=[callback, kept, *callbacks],
             **QUIET | {"enable_checkpointing": True} | options,

@@ -223,6 +223,22 @@ def test_unknown_metric_error_lists_the_available_metrics(loops: list[Loop], mon
         model().fit(X, Y, verbose=0, callbacks=[callback])
 
 
+def test_the_metric_may_have_the_prefix_that_fit_gives_it(loops: list[Loop], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Loop, "merges_after", (1,))
+    callback = SwarmCallback("swarm.toml", weight=1, validation_data=(X, Y), metric="val_loss")
+    linear().fit(X, Y, verbose=0, callbacks=[callback])
+    assert loops[0].metrics[0]["error"] == loops[0].metrics[0]["loss"]
+
+
+def test_personal_layers_are_saved_and_restored(tmp_path: Path) -> None:
+    saved, restored = model(), model()
+    assert not KerasModel(lambda: saved).save_personal_weights(tmp_path / "personal")
+    assert KerasModel(lambda: saved, "!006.*").save_personal_weights(tmp_path / "personal")
+    KerasModel(lambda: restored, "!006.*").load_personal_weights(tmp_path / "personal")
+    np.testing.assert_array_equal(restored.get_weights()[6], saved.get_weights()[6])
+    assert (restored.get_weights()[0] != saved.get_weights()[0]).any()
+
+
 def test_next_fit_closes_the_loop_of_an_interrupted_fit(loops: list[Loop]) -> None:
     """In a notebook, the home would otherwise stay locked until the kernel restarts."""
 

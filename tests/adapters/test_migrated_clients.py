@@ -16,7 +16,7 @@ import torch
 from swarmp2p import adapters
 from swarmp2p.adapters.flower.state import StateSnapshots
 from swarmp2p.adapters.migration.rng import private_randomness, seed_from_entropy
-from swarmp2p.simulation.rng import IsolatedRng
+from swarmp2p.ml.rng import IsolatedRng
 
 CLIENT_SCRIPT = """
 import random, sys, numpy, torch

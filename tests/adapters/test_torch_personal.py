@@ -5,7 +5,7 @@ import torch
 import trio
 from safetensors.torch import load_file
 
-from swarmp2p import LearnerFailed, TorchLearner, load_weights
+from swarmp2p import LearnerFailed, SwarmCallback, TorchLearner, load_weights
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
 from tests.cli.released_homes import ARCHIVES
 
@@ -107,3 +107,76 @@ def test_the_first_version_of_the_format_still_opens():
     learner.load_personal_weights(path)
     assert torch.equal(learner.model[3].weight, saved["3.weight"])
     assert torch.equal(own_state(learner)["1.weight"], saved["swarmp2p.ditto/1.weight"])
+
+
+class Worsening:
+    """An `evaluate` by which the first merged model is the best. It notes the personal head of each scored body."""
+
+    def __init__(self):
+        self.model = None
+        self.heads = {}
+
+    def __call__(self):
+        body = int(self.model[2].num_batches_tracked)
+        self.heads.setdefault(body, []).append(self.model[3].weight.tolist())
+        return body
+
+    def learner(self, **options):
+        learner = make_learner(evaluate=self, share=["!3.*"], **options)
+        self.model = learner.model
+        return learner
+
+
+@pytest.mark.parametrize("method", ["fedavg", "ditto"])
+async def test_the_best_model_is_scored_with_its_own_layers_also_after_a_restart(autojump_clock, tmp_path, method):
+    options = {"rounds": 4, "sync_interval": 3, "metric": "loss"}
+    uninterrupted = make_learner(share=["!3.*"], method=method)
+    async with open_memory_swarm(uninterrupted, ["north"], **options) as swarm:
+        await finish(swarm, uninterrupted)
+    evaluate = Worsening()
+    first = evaluate.learner(method=method)
+    async with open_memory_swarm(first, ["north"], folder=tmp_path, **options) as swarm:
+        with trio.CancelScope() as power:
+
+            def switch_off(step, round_, rank):
+                if (step, round_) == ("train", 3):
+                    power.cancel()
+
+            async with swarm.peer("north", first, on_step=switch_off) as peer:
+                await peer.run()
+        restarted = await finish(swarm, evaluate.learner(method=method))
+    scored, *rescored = evaluate.heads[min(evaluate.heads)]
+    assert rescored
+    assert all(head == scored for head in rescored)
+    (best,) = tmp_path.glob("north/personal/*.best.safetensors")
+    assert load_file(best)["3.weight"].tolist() == scored
+    assert len([*tmp_path.glob("north/personal/scored/*")]) <= 3
+    torch.testing.assert_close(own_state(restarted), own_state(uninterrupted))
+
+
+def test_ditto_takes_back_a_personal_model_that_it_has_saved(tmp_path):
+    learner = make_learner(method="ditto")
+    learner.train(1)
+    expected = own_state(learner)
+    learner.save_personal_weights(tmp_path / "saved")
+    learner.train(1)
+    learner.load_personal_weights(tmp_path / "saved")
+    torch.testing.assert_close(own_state(learner), expected)
+
+
+@pytest.mark.integration
+def test_a_callback_restores_and_saves_each_model_with_the_layers_that_were_scored_with_it(tmp_path):
+    evaluate = Worsening()
+    model = evaluate.learner().model
+    optimizer = torch.optim.SGD(model[3].parameters(), 0.05)
+    create = {"invite": [], "rounds": 3, "sync_interval": 1, "metric": "loss", "listen": "127.0.0.1:0"}
+    options = {"share": ["!3.*"], "weight": 8, "evaluate": evaluate, "restore_best_weights": True}
+    with SwarmCallback(model=model, home=tmp_path / "home", create=create, **options) as callback:
+        while not callback.stopped:
+            model(BATCHES[0]).square().mean().backward()
+            optimizer.step()
+            callback.on_batch_end()
+    assert model[3].weight.tolist() == evaluate.heads[1][0] != evaluate.heads[3][0]
+    for which, body in (("best", 1), ("latest", 3)):
+        saved = torch.load(callback.save(tmp_path / "model.pt", which))
+        assert saved["3.weight"].tolist() == evaluate.heads[body][0]

@@ -9,6 +9,7 @@ from safetensors.numpy import load_file, save_file
 
 from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.sandbox import bubblewrap
+from swarmp2p.sandbox.ipc import EXPORTED_PERSONAL_WEIGHTS_FILE
 from swarmp2p.sandbox.proxy_learner import TrainingScriptProxyLearner
 from tests.sandbox.study_site import make_project, program_and_terms
 
@@ -71,3 +72,13 @@ def test_personal_weights_that_do_not_fit_the_script_are_an_error(learner, tmp_p
     save_file({"other": np.zeros(1, np.float32)}, tmp_path / "saved")
     with pytest.raises(SchemaMismatch, match="lacks the tensor own"):
         learner.load_personal_weights(tmp_path / "saved")
+
+
+def test_an_exported_model_comes_with_its_own_personal_weights_only(learner, tmp_path):
+    (tmp_path / "scored").write_bytes(b"best layers")
+    learner.export = lambda which, path: None
+    learner.use_personal_weights_finder({"best": tmp_path / "scored"}.get)
+    learner._export_with_personal_weights("best", tmp_path / "exported")
+    assert (tmp_path / EXPORTED_PERSONAL_WEIGHTS_FILE).read_bytes() == b"best layers"
+    learner._export_with_personal_weights("head", tmp_path / "exported")
+    assert not (tmp_path / EXPORTED_PERSONAL_WEIGHTS_FILE).exists()

@@ -1,14 +1,17 @@
 """On virtual time, what happens in an in-memory swarm does not depend on how fast the machine computes."""
 
 import math
+import random
 import threading
 import time
 
+import numpy as np
 import pytest
 import trio
 import trio.testing
 
 from swarmp2p import SwarmWaiting, timeouts
+from swarmp2p.testing import learner_turns
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
 from swarmp2p.testing.virtual_time import MAX_STANDSTILL, swarm_time, time_limit
 from tests.peer.swarm_support import Average
@@ -88,3 +91,44 @@ async def test_the_contract_shares_the_virtual_clock_and_ends_its_grace_period(a
 def test_skipped_pauses_count_toward_the_timeout():
     with pytest.raises(SwarmWaiting, match="has not stopped after 5 s"):
         run_memory_swarm({"north": learner(1.0), "south": learner(3.0)}, rounds=3, every=60, timeout=5)
+
+
+class Drawing(Average):
+    """Draws from the global generators, and lets other threads run in between."""
+
+    weight = 1
+
+    def __init__(self, wait=lambda: time.sleep(0.002)):
+        super().__init__(1.0)
+        self.wait = wait
+        self.draws = []
+
+    def train(self, interval):
+        self.draws.append(random.random())
+        self.wait()
+        self.draws.append(np.random.random())
+        return super().train(interval)
+
+
+def test_each_learner_draws_the_random_numbers_of_its_own_seed():
+    learners = {"north": Drawing(), "south": Drawing()}
+    before = np.random.get_state()[1:3]
+    run_memory_swarm(learners, rounds=2)
+    for seed, each in enumerate(learners.values()):
+        generators = random.Random(seed), np.random.RandomState(seed)
+        assert each.draws == [generator.random() for generator in 2 * generators]
+    np.testing.assert_equal(np.random.get_state()[1:3], before)
+
+
+def test_learners_that_wait_for_each_other_finish_with_a_warning(monkeypatch):
+    monkeypatch.setattr(learner_turns, "MAX_BLOCKED_SECONDS_WITH_RANDOM_NUMBERS", 0.04)
+    both_train = threading.Barrier(2, timeout=60)
+    has_warned = threading.Event()
+    monkeypatch.setattr(learner_turns._log, "warning", lambda message: has_warned.set())
+
+    def wait():
+        if both_train.wait() == 1:  # The later learner is still running when the earlier one ends.
+            has_warned.wait(10)
+
+    assert run_memory_swarm({"north": Drawing(wait), "south": Drawing(wait)}, rounds=1).reason == "max_rounds"
+    assert has_warned.is_set()

@@ -8,6 +8,7 @@ swarm's model is already complete.
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
 from pathlib import Path
 
 import trio
@@ -333,25 +334,22 @@ class _FinalEvaluation:
         digest = best_model(ctx.view, ctx.config.contracts)
         self._best = EvaluatedModel(model=ctx.cid(digest), round=self._best_round())
         await self._fetch(digest, ctx.config.size)
-        self._best_cases = await self._evaluate(self._best, ctx.content.path(digest))
-        has_details = getattr(self._table.results.get(self._best.round), "details", None) is not None
+        self._best_cases = await self._evaluate(self._best, ctx.content.path(digest), digest)
         has_metrics = self._best.round in self._table.results
-        if (
-            has_metrics
-            and self._best_cases is None
-            and (self._disclosure_level == "sums" or (self._disclosure_level == "table" and not has_details))
-        ):
+        if has_metrics and self._best_cases is None and self._disclosure_level == "sums":
             _log.warning(
-                "evaluate() did not return a `ClassificationResults` object with per-sample "
-                "predictions, so this member shares "
-                "%s. See docs/guides/results/site-evaluation.md",
-                "its metrics without sample counts or confidence intervals"
-                if self._disclosure_level == "table"
-                else "no test results",
+                "This member shares no test results, because secure aggregation and privacy budgets allow only the "
+                "sums of a classifier's results. For a classifier, return a `ClassificationResults` object from "
+                'evaluate(). For another model, pass share_results="nothing" (--share-results nothing).'
             )
 
-    async def _evaluate(self, tested: EvaluatedModel, model: Path) -> ClassificationResults | None:
-        """Evaluate a model file, record the result, and restore the learner's previous weights."""
+    async def _evaluate(
+        self, tested: EvaluatedModel, model: Path, merged: Digest | None = None
+    ) -> ClassificationResults | None:
+        """Evaluate a model file, record the result, and restore the learner's previous weights.
+
+        A model with the digest `merged` is evaluated with the personal layers with which it was scored.
+        """
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
 
         def evaluate_in_thread(
@@ -367,7 +365,12 @@ class _FinalEvaluation:
                 ctx.site.learner.state.on_residual_share_gone()
                 try:
                     learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
-                    returned = learner.evaluate()
+                    with (
+                        nullcontext()
+                        if merged is None
+                        else ctx.scored_personal_weights.loaded(merged, ctx.site.learner.capabilities, scratch.new_path)
+                    ):
+                        returned = learner.evaluate()
                 finally:
                     learner.set_weights(load_model_as_arrays_or_file(form, previous_weights, schema, scratch.new_path))
             return (

@@ -204,6 +204,8 @@ class MergedModels:
                 continue
             if kind == "latest":
                 self._files.note_merge(Merge(model.round, merges, model.digest))
+            else:
+                self._ctx.scored_personal_weights.link_best()
             self._saved[kind] = model
 
 

@@ -377,15 +377,22 @@ class ModelLoader:
         def load(model: Path) -> None:
             learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
 
-        def score(model: Path) -> float | None:
-            load(model)
-            returned = learner.evaluate() if validate else None
+        def score(model: Digest, path: Path) -> float | None:
+            load(path)
+            returned = None
+            personal = self._ctx.scored_personal_weights
+            if validate:
+                with personal.loaded(model, state.capabilities, scratch.new_path):
+                    returned = learner.evaluate()
             state.metrics = parse_metrics(returned, reported, state.warn)
             state.cases = extract_test_predictions(returned)
+            if reported in state.metrics and not self._ctx.is_nested:
+                view = self._ctx.view
+                personal.record(model, state.capabilities, (digest, view.head, view.best))
             return state.metrics.get(reported)
 
         # The reported metric is that of the head itself, regardless of the weights from which training continues.
-        metric = self._score_for_vote(digest, head, score, scratch) if validate else score(head)
+        metric = self._score_for_vote(digest, head, score, scratch) if validate else score(digest, head)
         for mix, other in mixes:
             mix(other or local_weights, head, mixed := scratch.new_path())
             head = mixed
@@ -402,7 +409,7 @@ class ModelLoader:
         return is_last or 0 < self._ctx.config.patience <= view.stale + 1
 
     def _score_for_vote(
-        self, model: Digest, path: Path, score: Callable[[Path], float | None], scratch: ScratchFiles
+        self, model: Digest, path: Path, score: Callable[[Digest, Path], float | None], scratch: ScratchFiles
     ) -> float | None:
         """Score `model`, and also the swarm's best model if the validation data may have changed.
 
@@ -427,14 +434,14 @@ class ModelLoader:
             except (SwarmError, OSError) as error:
                 _log.info("Cannot score the best model on the current data: %s", error)
                 return False
-            line.best_score.record_rescoring(best, score(link))
+            line.best_score.record_rescoring(best, score(best, link))
             return True
 
         # A learner that reports no metric, such as a statistical analysis, must never receive an earlier model.
         has_rescored = self._metric is not None and rescore_best(None)
-        metric = score(path)
+        metric = score(model, path)
         if metric is not None and not has_rescored and rescore_best(metric):
-            metric = score(path)
+            metric = score(model, path)
         return metric
 
     async def _make_report(self, head: Digest, metric: float | None) -> ModelValidationReport:

@@ -16,6 +16,7 @@ from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state_updates import has_head_moved_back
+from swarmp2p.core.round_rules import best_model
 from swarmp2p.ml.auto_method.advice import DriftDetector
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.peer.context import Context
@@ -83,12 +84,19 @@ class ModelLine:
         """The personal layers, which outlast a rollback."""
         # A learner that has already trained has them in memory.
         self._is_restored = not ctx.site.trains or ctx.site.learner.has_earlier_training
+        if (use_finder := ctx.site.learner.capabilities.use_personal_weights_finder) and not ctx.is_nested:
+            use_finder(self._find_personal_weights)
+
+    def _find_personal_weights(self, which: str) -> Path | None:
+        view = self._ctx.view
+        model = best_model(view, self._ctx.config.contracts) if which == "best" else view.head
+        return self._ctx.scored_personal_weights.find_or_warn(model, view.head)
 
     async def restore_personal_weights(self) -> None:
         """Give a restarted learner its personal layers. Call this before loading a model."""
         learner = self._ctx.site.learner
         if not self._is_restored and learner.capabilities.load_personal_weights is not None:
-            await learner.call(lambda _: self.personal_weights.restore(learner.capabilities))
+            await learner.call(lambda _: self.personal_weights.restore_latest(learner.capabilities))
         self._is_restored = True
 
     async def follow(self) -> None:

@@ -15,6 +15,7 @@ from typing import (
     NamedTuple,
     ParamSpec,
     Protocol,
+    TypeAlias,
     TypeVar,
     runtime_checkable,
 )
@@ -60,6 +61,17 @@ class StatefulLearner(Protocol):
 
     def reset_training_state(self) -> None:
         """Forget that state, because the next model does not descend from the last one."""
+
+
+PersonalWeightsFinder: TypeAlias = Callable[[str], Path | None]
+"""A function that returns the file of the personal weights with which the `"best"` or the `"head"` model was scored."""
+
+
+class ModelRestoringLearner(Protocol):
+    """A proxy for a training loop, which loads and saves merged models itself."""
+
+    def use_personal_weights_finder(self, find: PersonalWeightsFinder, /) -> None:
+        """Keep `find` for later. This may be called in any thread."""
 
 
 class PersonalLearner(Protocol):
@@ -173,6 +185,7 @@ class LearnerCapabilities:
     reset_training_state = _OptionalMethod(StatefulLearner.reset_training_state)
     save_personal_weights = _OptionalMethod(PersonalLearner.save_personal_weights)
     load_personal_weights = _OptionalMethod(PersonalLearner.load_personal_weights)
+    use_personal_weights_finder = _OptionalMethod(ModelRestoringLearner.use_personal_weights_finder)
     privacy_spent = _OptionalMethod(PrivateLearner.privacy_spent)
     belongs_to = _OptionalMethod(PrivateLearner.belongs_to)
     note_update = _OptionalMethod(PrivateLearner.note_update)

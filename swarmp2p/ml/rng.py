@@ -1,4 +1,4 @@
-"""Separate random number generator state for each member of a simulation."""
+"""Separate random number generator state for each member of a simulation or of an in-memory swarm."""
 
 import random
 import sys
@@ -40,6 +40,17 @@ class IsolatedRng:
             for name, (_, set_state, _) in _get_rng_accessors_of_imported_libs().items():
                 if name in saved_states:
                     set_state(saved_states[name])
+
+
+def fingerprint_global_rngs() -> object:
+    """Return a value that changes whenever one of the global generators is used."""
+
+    def freeze(state: Any) -> object:
+        if isinstance(state, list | tuple):
+            return tuple(each if isinstance(each, int) else freeze(each) for each in state)
+        return np.asarray(state).tobytes() if hasattr(state, "shape") else state
+
+    return freeze([*_capture_global_rng_states().values()])
 
 
 def _capture_global_rng_states() -> dict[str, Any]:
