@@ -69,7 +69,7 @@ class BoostingLearner(BoostedModel):
     """A learner that fits a logistic or linear regression to all members' rows, and then boosts it with trees.
 
     The linear model converges to the fit on the pooled rows. After that, every member adds one tree per round. Training
-    ends by itself, and the model keeps the trees up to the round with the lowest validation loss.
+    ends by itself, and the model keeps the trees up to the last round that clearly lowered the validation loss.
 
     All members must use the same settings, and the merge rule `weighted_mean`. The learner predicts with the model that
     it holds, as a `BoostedModel` does.

@@ -145,7 +145,7 @@ class SiteRows:
                 self._compare_columns(state)
                 return self._sum_gradients(state) | self._count_events(state)
             case Stage.TREES:
-                return self._grow_tree(state, slot, rng, grows_tree)
+                return self._grow_tree(state, slot, rng, grows_tree) | self._count_events(state)
             case Stage.FINISHED:
                 rows = self._order[:MAX_ROWS_FOR_IMPORTANCE]
                 if (group := self._select(rows)).size >= self._data.min_leaf_patients or self._is_pooled:
@@ -185,6 +185,7 @@ class SiteRows:
         """Return the expected validation patients of each class, per row. A numeric outcome counts as two equal classes.
 
         The actual numbers would show the outcomes of the validation patients, and the gradients already give these.
+        The rounds of the trees repeat the numbers of the linear fit, because the state does not keep them.
         """
         if not is_fixed_fit(state) or not len(self._hold_out(read_version(state))[0]):
             return {}

@@ -8,8 +8,11 @@ from sklearn.metrics import roc_auc_score
 
 from swarmp2p import ConfigError
 from swarmp2p.adapters.boosting import BoostingLearner
-from swarmp2p.ml.boosting.model import Stage, read_stage
+from swarmp2p.ml.boosting.masked_format import unpack
+from swarmp2p.ml.boosting.model import Stage, kept_trees, read_stage
 from swarmp2p.ml.boosting.omissions import Note, Omissions
+from swarmp2p.ml.boosting.schedule import Schedule, scalars
+from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.disclosure.questions import Answer, DecisionNeededError
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
@@ -189,3 +192,31 @@ def test_trees_need_thirty_validation_events(events, has_trees):
     y = (np.abs(values) >= np.sort(np.abs(values))[-events]) * 1
     sites = [BoostingLearner(values[i::3, None], y[i::3], classes=[0, 1], all_rows=True, max_trees=6) for i in range(3)]
     assert bool(Swarm(sites).run().n_trees_) == has_trees
+
+
+@pytest.mark.parametrize(
+    ("version", "events", "required"), [(4, 40, 0.025), (4, 200, 0.005), (4, 5000, 0.001), (3, 40, 0.001)]
+)
+@pytest.mark.parametrize("factor", [0.95, 1.05])
+def test_further_trees_need_a_larger_gain_with_fewer_validation_events(version, events, required, factor):
+    schedule = Schedule(TreeFormat(2, 1, 1), max_trees=9, learning_rate=0.5, l2=1)
+    merged = schedule.initial_tensors(1, 2, version) | scalars(
+        {"stage": Stage.TREES, "trees.grown": 6, "trees.kept": 3}
+    )
+    rows = 20 * events
+    merged["sums.slots"][0, :2] = [1, np.log10(rows)]
+    merged["sums.validation"] = 0.4 * np.array([1, 1 - factor * required])
+    if version == 4:
+        merged["sums.events"] = np.array([2 * events, events]) / rows
+    assert len(kept_trees(schedule.next_state(merged, may_grow_trees=True))) == (6 if factor > 1 else 3)
+
+
+@pytest.mark.parametrize("is_masked", [False, True])
+def test_the_rounds_of_the_trees_repeat_the_events_of_the_linear_fit(is_masked):
+    rng = np.random.default_rng(0)
+    tables = [(draw(rng, rows), np.arange(rows) % period == 0) for rows, period in ((400, 2), (240, 3), (160, 4))]
+    sites = [BoostingLearner(x, 1 * y, classes=[0, 1], all_rows=True, max_trees=6) for x, y in tables]
+    swarm = Swarm(sites, is_masked=is_masked)
+    for stage in (Stage.LINEAR, Stage.TREES):
+        swarm.run(until=stage)
+        assert unpack(swarm.model)["sums.events"] * 800 == pytest.approx([0.15 * 480, 0.15 * 320])

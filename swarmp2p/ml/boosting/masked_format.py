@@ -27,7 +27,7 @@ _UNITS = {
 _MEANS = {
     Stage.SCALING: ("scaler.present", "scaler.mean", "scaler.square"),
     Stage.LINEAR: ("sums.losses", "sums.gradients", "sums.curvature", "sums.events"),
-    Stage.TREES: ("sums.validation",),
+    Stage.TREES: ("sums.validation", "sums.events"),
     Stage.FINISHED: ("sums.importance",),
 }
 

@@ -3,7 +3,7 @@
 Version 1 has no tensor `version`. Version 2 only adds tensors. It scales by winsorized moments, clips the standardized
 numbers, has terms for missing numbers, starts again for a late site, and records whether its fit failed. Version 3 adds
 the tensors of `masked_format`. Version 4 has fixed sites and tables, withholds small groups only at the sites that have
-them, and grows trees only with enough validation events.
+them, grows trees only with enough validation events, and requires a larger gain of them the fewer events there are.
 """
 
 from collections.abc import Mapping, Sequence
@@ -71,7 +71,7 @@ def grown_trees(model: Tensors) -> Trees:
 
 
 def kept_trees(model: Tensors) -> Trees:
-    """Return the trees up to the round with the lowest validation loss, with which the model predicts."""
+    """Return the trees up to the last round that clearly lowered the validation loss, with which the model predicts."""
     return grown_trees(model)[: read_count(model, "trees.kept")]
 
 

@@ -39,7 +39,7 @@ _UNSCALED_DEVIATION = 128
 """The stand-in for a column that a masked fit has left out. Its bins then reach from 0.004 to 3,840."""
 PATIENCE = 6
 MIN_RELATIVE_GAIN = 1e-3
-"""The part of the validation loss that further trees must remove to be kept."""
+"""The part of the validation loss that further trees must remove to be kept, however large the validation sample is."""
 MIN_VALIDATION_EVENTS = 30
 """The validation patients outside the largest class without which the loss cannot tell useful trees from noise."""
 PROBE = 4 + np.pi / 2000
@@ -140,13 +140,13 @@ class Schedule:
             if may_grow_trees and _has_enough_events(merged, present_rows):
                 return state | {"trees.grid": _choose_grid(merged)} | scalars({"stage": Stage.TREES})
         elif stage is Stage.TREES and may_grow_trees:
-            return state | self._add_trees(merged, is_complete=is_complete)
+            return state | self._add_trees(merged, present_rows, is_complete=is_complete)
         return state | scalars({"stage": Stage.FINISHED})
 
-    def _add_trees(self, merged: Tensors, *, is_complete: bool) -> Tensors:
+    def _add_trees(self, merged: Tensors, rows: float, *, is_complete: bool) -> Tensors:
         trees = grown_trees(merged)
         kept_loss, grown_loss = merged["sums.validation"]
-        has_improved = grown_loss < kept_loss * (1 - MIN_RELATIVE_GAIN)
+        has_improved = grown_loss < kept_loss * (1 - _compute_required_gain(merged, rows))
         kept = len(trees) if has_improved else read_count(merged, "trees.kept", len(trees))
         stale = 0 if has_improved else read_count(merged, "trees.stale") + int(is_complete)
         rounds = read_count(merged, "trees.rounds") + 1
@@ -177,11 +177,26 @@ def count_stage_rounds(model: Tensors) -> int:
     return read_count(model, "round") - read_count(start, "start")
 
 
-def _has_enough_events(merged: Tensors, rows: float) -> bool:
-    if not is_fixed_fit(merged):
-        return True
+def _count_validation_events(merged: Tensors, rows: float) -> float:
+    """Return the expected number of validation patients outside the largest class."""
     patients = merged["sums.events"] * rows
-    return bool((patients.sum() - patients.max()).round(3) >= MIN_VALIDATION_EVENTS)
+    return float((patients.sum() - patients.max()).round(3))
+
+
+def _has_enough_events(merged: Tensors, rows: float) -> bool:
+    return not is_fixed_fit(merged) or _count_validation_events(merged, rows) >= MIN_VALIDATION_EVENTS
+
+
+def _compute_required_gain(merged: Tensors, rows: float) -> float:
+    """Return the part of the validation loss that further trees must remove to be kept.
+
+    Every round is judged on the same patients, so a small sample's loss can drift down by chance while the trees overfit.
+    The summed loss is of the order of one per event. Removing one event's part of it therefore raises the validation
+    log-likelihood by about 1, which is the price of a parameter in Akaike's criterion. With 40 events, that is 2.5%.
+    """
+    if not is_fixed_fit(merged):
+        return MIN_RELATIVE_GAIN
+    return max(MIN_RELATIVE_GAIN, 1 / max(1.0, _count_validation_events(merged, rows)))
 
 
 def _choose_grid(merged: Tensors) -> NDArray[np.int64]:
