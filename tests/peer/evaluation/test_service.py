@@ -282,8 +282,15 @@ async def test_final_evaluation_errors_do_not_stop_a_peer(tmp_path: Path, caplog
         assert {*results_in(swarm, found["bob"])} == {1, 2}
         assert {*results_in(swarm, found["carol"])} == {1, 2, "alice", "carol"}
         assert learners["bob"].mean[0] == learners["alice"].mean[0] != 77
-    for said in ("not this one", "do not match the swarm's model", "did not return a `ClassificationResults` object"):
+    for said in ("not this one", "do not match the swarm's model"):
         assert said in caplog.text
+    assert "`ClassificationResults`" not in caplog.text, "carol shares her plain metrics, as a regression does"
+
+
+async def test_plain_metrics_cannot_be_shared_as_sums(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with open_quick_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path, rule="weighted_mean;wire=masked") as swarm:
+        await run(swarm, {name: Average(1) for name in NAMES[:3]}, alice=TABLE)
+    assert "--share-results nothing" in caplog.text
 
 
 async def test_a_lender_that_dies_is_not_waited_for(tmp_path: Path) -> None:
