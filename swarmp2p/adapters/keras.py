@@ -349,9 +349,8 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         x, y, sample_weight = keras.utils.unpack_x_y_sample_weight(self._validation_data)
         metrics = self.model.evaluate(x, y, sample_weight=sample_weight, verbose=0, return_dict=True)
         name = self._metric or self._swarm_metric.name
-        if (
-            name not in metrics and name.removeprefix("val_") in metrics
-        ):  # `fit` adds this prefix, but `evaluate` does not.
+        # `fit` adds this prefix, but `evaluate` does not.
+        if name not in metrics and name.removeprefix("val_") in metrics:
             name = name.removeprefix("val_")
         return copy_metric_to_main_metric_name(metrics, name, self._swarm_metric)
 

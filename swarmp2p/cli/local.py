@@ -364,7 +364,7 @@ def simulate_command(
 ) -> None:  # fmt: skip
     """Simulate a swarm on this machine, without any networking.
 
-    No blockchain is needed, and the aggregated models are bit-identical to those of a real swarm.
+    No blockchain is needed, and the models are aggregated by the same code as in a real swarm.
 
     In a project folder, each member runs the training script in its own process, on one partition of the data. The
     number of rounds, the sync interval, the metric and the aggregation settings come from the project's configuration,

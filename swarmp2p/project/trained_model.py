@@ -31,6 +31,7 @@ from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, re
 from swarmp2p.ml.tabular.scaling import ScaledColumn
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
 from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
+from swarmp2p.peer.files.saved_models import differs_from_best
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.project.default_script import is_default_script
 from swarmp2p.project.program_versions import TrainingScriptStore
@@ -172,7 +173,11 @@ class TrainedModel:
                 schema, weights = read_schema(self.path), learner.get_weights()
                 with mark_model_error_text_as_untrusted():
                     require_weights_match_schema(schema, weights)
-                PersonalWeightsFile(self._runner.home, self._terms.contract).restore(LearnerCapabilities(learner))
+                personal = PersonalWeightsFile(self._runner.home, self._terms.contract)
+                restore = (
+                    personal.restore_latest if differs_from_best(self.path, self._runner.home) else personal.restore
+                )
+                restore(LearnerCapabilities(learner))
                 learner.set_weights(self.path)
                 predictions = learner.predict(
                     scratch.path / PREDICTION_INPUT_FILE, partial(read_predictions_and_verdicts, rows=rows)

@@ -23,9 +23,9 @@ SWARM_SETTINGS_FILE, MERGED_MODEL_FILE, EXPORTED_MODEL_FILE, PREDICTION_INPUT_FI
 )
 """The names of the files in the directory that the script reads."""
 PERSONAL_WEIGHTS_FILE = "personal.safetensors"
+"""The name under which a restarted script finds the tensors that it has trained, but not shared."""
 EXPORTED_PERSONAL_WEIGHTS_FILE = "exported-personal.safetensors"
 """The personal weights with which the last exported model was scored, if there are any."""
-"""The name under which a restarted script finds the tensors that it has trained, but not shared."""
 SCRIPT_OUTPUT_TENSORS_FILE = "given.safetensors"
 """The name of the file to which the script writes its weights, test cases or predictions."""
 MAX_JSON_LINE_BYTES = 1 << 24

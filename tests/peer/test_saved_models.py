@@ -51,6 +51,14 @@ def test_a_model_that_is_replaced_during_the_read_gives_its_successor(tmp_path, 
     assert load_weights(str(tmp_path))["w"] == 3
 
 
+def test_an_export_is_recognized_as_the_best_model_by_its_tensors(tmp_path, save):
+    best, later = save(1), save(2)
+    SavedModels(tmp_path, b"a" * 20, RULE, keeps_fallback=True).save("best", hash_file(best).digest, best)
+    save_file({"w": np.float32([1])}, exported := tmp_path / "exported", metadata={"format": "pt"})
+    assert not saved_models.differs_from_best(exported, tmp_path)
+    assert saved_models.differs_from_best(later, tmp_path)
+
+
 def test_no_other_model_stands_in_for_a_missing_one(tmp_path, save):
     save(1)
     with pytest.raises(ContentUnavailable):

@@ -166,6 +166,16 @@ def find_served_models(home: Path, kind: ModelKind, experiment: str | None = Non
     return None
 
 
+def differs_from_best(exported: Path, home: Path) -> bool:
+    """Return whether an exported model differs from the best one that a home has saved."""
+    found = find_served_models(home, "best")
+    if found is None or not found.paths:
+        return False
+    best = read_model(found.paths[0], rule_from_id(found.swarm.rule), "numpy")
+    weights = read_model(exported, rule_from_id(DEFAULT_RULE_ID), "numpy")
+    return any(name not in best or tensor.tobytes() != best[name].tobytes() for name, tensor in weights.items())
+
+
 def explain_worse_saved_model(home: Path, used: Digest) -> str:
     """Return a warning if `used` is the home's best or latest model, and clearly worse here than the other, or else ""."""
     latest, best = (list_saved_models(home, kind) for kind in MODEL_KINDS)
