@@ -92,12 +92,8 @@ class Contribution:
 
     @property
     def only_evaluates(self) -> bool:
-        """Whether the model has none of its data, although its updates were merged.
-
-        That includes the rounds before `since_round`, because a table's fit counts a site's patients before it asks
-        whether the site takes part.
-        """
-        return self.role == "evaluates"
+        """Whether it has only evaluated from the start, so that the model has none of its data."""
+        return self.role == "evaluates" and self.since_round == 1
 
     @property
     def has_shares(self) -> bool:

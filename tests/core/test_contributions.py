@@ -267,9 +267,11 @@ def test_a_site_that_stayed_out_after_counting_is_in_no_merge():
     history = History(*"ab")
     history.merge(3, a=300, b=100)
     history.merge(5, a=300, b=1)
-    a, b = history.count({b"b": RoleNotice("evaluates", 4, 9)})
+    a, b = history.count({b"b": RoleNotice("evaluates", 1, 9)})
     assert str(b) == "b: only evaluates"
     assert (a.has_shares, b.has_shares, b.merges, b.data_share) == (True, False, 8, 0.25)
+    _, trained_at_first = history.count({b"b": RoleNotice("evaluates", 4, 9)})
+    assert trained_at_first.has_shares
 
 
 @pytest.mark.parametrize(("weight", "shares"), [(1, ""), (2, ", 50% of the weight for 50% of the data")])

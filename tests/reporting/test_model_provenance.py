@@ -66,10 +66,15 @@ def test_excluded_updates_and_abandoned_rounds_do_not_count():
     assert merges == {NORTH: 4, SOUTH: 5, LATE: 5}  # Rounds 1, 2, 6, 7 and 8.
 
 
-@pytest.mark.parametrize("since", [1, 4])
-def test_a_site_that_only_evaluates_is_not_in_the_model(since):
+def test_a_site_that_trained_before_it_only_evaluated_is_in_the_model():
     board = board_with_best(8)
-    board.roles.notices[SOUTH] = RoleNotice("evaluates", since, 8)
+    board.roles.notices[SOUTH] = RoleNotice("evaluates", 4, 8)
+    assert "was not trained on the data of south" not in report_of(board)["report.html"]
+
+
+def test_a_site_that_only_evaluates_is_not_in_the_model():
+    board = board_with_best(8)
+    board.roles.notices[SOUTH] = RoleNotice("evaluates", 1, 8)
     files = report_of(board)
     (south,) = (row for row in csv.DictReader(files["members.csv"].splitlines()) if row["note"])
     assert (south["updates in the best model"], south["share of the merges"], south["share of the data"]) == (
@@ -87,7 +92,7 @@ def test_the_size_of_a_masked_sum_is_qualified_if_a_site_only_evaluates():
     board = board_with_best(8)
     board.manifest = replace(board.manifest, rule="weighted_mean/1;hides=sums;top=1;wire=masked")
     assert "may cover fewer sites" not in report_of(board)["report.html"]
-    board.roles.notices[SOUTH] = RoleNotice("evaluates", 4, 8)
+    board.roles.notices[SOUTH] = RoleNotice("evaluates", 1, 8)
     assert "may cover fewer sites" in report_of(board)["report.html"]
 
 

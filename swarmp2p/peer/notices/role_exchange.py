@@ -118,7 +118,8 @@ class RoleExchange:
         if not ctx.site.trains:
             self._note_role(me, "observes")
         elif ctx.site.learner.capabilities.only_evaluates:
-            self._note_role(me, "evaluates")
+            # A table's fit counts a site's patients before it asks whether the site takes part. That is no training.
+            self._note_role(me, "evaluates", since=1 if ctx.site.learner.capabilities.manages_rounds else None)
         elif ctx.store.sits_out_until is not None:
             if not ctx.store.pace:  # With a pace, this is normal, and would cost each device a message per round.
                 self._note_role(me, "no_data")
