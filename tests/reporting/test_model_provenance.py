@@ -3,8 +3,6 @@
 import csv
 from dataclasses import replace
 
-import pytest
-
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.contract_events import Enrolled, Merged, Updated
 from swarmp2p.core.contributions import Invitee, RoleNotice
