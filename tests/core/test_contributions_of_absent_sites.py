@@ -38,7 +38,7 @@ def find_absent(*invitees, **options):
 
 def test_an_absent_site_has_no_merges_and_no_shares_and_changes_no_other_row():
     east, *members = list_rows(EAST_TICKET)
-    assert astuple(east) == ("east", "", 0, 4, 0.0, None, "absent", None, True, None)
+    assert astuple(east) == ("east", "", 0, 4, 0.0, None, "absent", None, True, None, True)
     assert str(east) == "east: in 0 of 4 merges, never joined"
     assert "east has never joined" in describe_shortfall(east)
     assert members == [*list_rows(promised=2)]
