@@ -126,9 +126,12 @@ def plan_fleet(
         arguments["relay"] = options.relay
     if is_new and (options.start_from is None or (folder / DRAFT_MANIFEST_FILE).exists()):
         arguments["draft"] = folder / DRAFT_MANIFEST_FILE
-    if is_new and options.start_from is None:
+    if is_new:
         devices = sum(not issued.is_revoked for issued in planned.values())
-        arguments["members"] = _count_initial_devices(folder / DRAFT_MANIFEST_FILE, devices)
+        initial = _count_initial_devices(folder / DRAFT_MANIFEST_FILE if "draft" in arguments else None, devices)
+        # A fleet that has grown since its trial needs the protections of its new size.
+        if options.start_from is None or (current is not None and initial > current.initial_members):
+            arguments["members"] = initial
     return arguments, FleetNodeServices(folder, tickets, planned, report)
 
 
@@ -179,11 +182,11 @@ def add_tickets_to_running_fleet(
     tickets.write_files(load_manifest(folder / MANIFEST_FILE).name, key, addresses)
 
 
-def _count_initial_devices(draft: Path, devices: int) -> int:
+def _count_initial_devices(draft: Path | None, devices: int) -> int:
     """Return the number of devices for which the first round waits."""
     hint = "Write one with the swarm's name, purpose, initial model and rounds, as in examples/node/draft.toml."
     majority = devices // 2 + 1  # The first round has no timeout, so it must not wait for a device that never comes.
-    initial: int = Draft.read(draft, hint).value("members", majority)
+    initial: int = majority if draft is None else Draft.read(draft, hint).value("members", majority)
     if initial > devices:
         raise ConfigError(
             f"The first round would wait for {initial} devices, but the fleet has only {devices}.",
@@ -222,7 +225,8 @@ class FleetNodeServices:
         self._tickets.store(self._planned)
         self._tickets.write_files(ctx.manifest.name, ctx.site.key, peer.multiaddrs)
         if not ctx.view.merged_rounds:
-            self._report(f"Training starts when {ctx.manifest.initial_members} of the devices have joined.")
+            count = ctx.manifest.initial_members
+            self._report(f"Training starts when {count} of the devices {'has' if count == 1 else 'have'} joined.")
         settings = NodeSettings.load(ctx.site.home.path)
         if settings.chain_port:
             self._report(EMBEDDED_CHAIN_WARNING)

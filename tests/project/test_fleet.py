@@ -164,6 +164,20 @@ def test_an_offer_of_a_seat_says_what_the_device_has_to_do(tmp_path):
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("has_draft", [False, True])
+def test_a_fleet_that_starts_from_its_trial_counts_its_devices_again(folder, chain_url, has_draft):
+    def plan(devices, **options):
+        request = TicketRequest([f"device-{number}" for number in range(devices)])
+        return plan_fleet(folder, folder / "home", request, FleetNodeOptions(**options), print)[0]
+
+    BlockingSwarmPeer.create(learner=None, **plan(3, listen=["127.0.0.1:0"], rpc=[chain_url])).start().close()
+    if not has_draft:
+        (folder / "draft.toml").unlink()
+    assert "members" not in plan(3, experiment="production", start_from="default")
+    assert plan(10, experiment="production", start_from="default")["members"] == 6
+
+
+@pytest.mark.integration
 def test_a_resumed_fleet_warns_of_changes_that_need_a_new_experiment(folder, chain_url, caplog):
     def warnings(experiment=None):
         caplog.clear()

@@ -94,7 +94,7 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         departure = await _prepare_departure(home, setup, stated, arguments)
         start = None if departure is None else departure.start
         if start is not None:
-            stated.inherit_from(start.terms, FounderRecords(home.path, home.key).roster.current)
+            stated.inherit_from(start.terms, FounderRecords(home.path, home.key).roster.current, start.trainers)
         stays = stack.enter_context(_in_experiment(home, setup.manifest, arguments.get("experiment"), start))
         stored = load_own_swarm(setup.manifest, home.path, home.key.address)
         settings = NodeSettings.load(home.path)

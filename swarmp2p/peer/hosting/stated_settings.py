@@ -10,6 +10,7 @@ from swarmp2p.control.terms.manifest import Manifest, colluders_by_default
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import StatedSettings
 from swarmp2p.control.terms.timeouts import derive_timeouts
+from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 
@@ -38,17 +39,31 @@ def record_stated_settings(draft: Draft, contract: Address) -> StatedSettings:
     return StatedSettings(contract, encode(Layer.STORED, Layer.FILE, Layer.ARGUMENTS), encode(Layer.ADAPTER))
 
 
-def inherit_settings(draft: Draft, source: Manifest, roster: Roster) -> Draft:
+def count_awaited_trainers(trainers: int, max_rounds: int) -> int:
+    """Return for how many of the training members a first round waits.
+
+    Without a limit on the rounds, a majority is enough, because the others cannot come too late.
+    """
+    return trainers // 2 + 1 if max_rounds == UNLIMITED_ROUNDS else trainers
+
+
+def inherit_settings(draft: Draft, source: Manifest, roster: Roster, trainers: int = 0) -> Draft:
     """Add the chosen terms of the experiment `source` below those that `draft` states.
+
+    `trainers` is the number of members in its last merge. If the swarm has grown, they raise the inherited `members`,
+    from which protections such as `colluders` are derived.
 
     Raises:
         ConfigError: If the draft would drop secure aggregation without saying so.
     """
+    members = max(source.initial_members, count_awaited_trainers(trainers, draft.value("rounds", source.max_rounds)))
     fact = roster.stated_settings(source.contract)
     if fact is None:
-        inherited = _infer_stated_settings(source, draft.value("members", source.initial_members))
+        inherited = _infer_stated_settings(source, draft.value("members", members))
     else:
         inherited = Draft(_decode(fact.by_adapter, Layer.ADAPTER) | _decode(fact.by_user, Layer.STORED))
+    if members > max(source.initial_members, inherited.value("members", 0)):
+        inherited = inherited.with_stored(replace(source, initial_members=members), "members")
     # The limit may have been raised since, and a file's text is known only by its CID.
     inherited = inherited.without("rounds", "purpose").with_stored(source, "rounds", "purpose")
     if draft.states("purpose_file"):

@@ -40,6 +40,7 @@ from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.handover import HandoverPlan, sign_handover
 from swarmp2p.peer.hosting.model_conversion import convert_like
 from swarmp2p.peer.hosting.node_settings import INVITATION_FILE, NodeSettings
+from swarmp2p.peer.hosting.stated_settings import count_awaited_trainers
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
 from swarmp2p.peer.state.model_files import ScratchFiles
 
@@ -94,12 +95,12 @@ async def invite_founder(records: FounderRecords, terms: Manifest, folder: Path,
 def waiting_for(terms: Manifest, trainers: int) -> Manifest:
     """Return the terms of a swarm to which this many training members are expected to follow.
 
-    The first round has no timeout, so it waits for no more members than before. Without a limit on the rounds, it waits
-    only for a majority, because the others cannot come too late. The masked sums of a table need every site.
+    The first round has no timeout, so it waits for no more members than before. The masked sums of a table need
+    every site.
     """
     if hides_only_sums(terms.rule):
         return replace(terms, initial_members=max(trainers, terms.initial_members))
-    expected = trainers // 2 + 1 if terms.max_rounds == UNLIMITED_ROUNDS else trainers
+    expected = count_awaited_trainers(trainers, terms.max_rounds)
     return replace(terms, initial_members=max(min(expected, terms.initial_members), terms.min_updates, terms.q))
 
 

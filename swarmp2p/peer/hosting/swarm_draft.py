@@ -73,9 +73,9 @@ class SwarmDraft:
                 "Remove `founders` from the [members] section.",
             )
 
-    def inherit_from(self, source: Manifest, roster: Roster) -> None:
-        """Add the chosen terms of the experiment from which a new swarm starts."""
-        self.draft = inherit_settings(self.draft, source, roster)
+    def inherit_from(self, source: Manifest, roster: Roster, trainers: int = 0) -> None:
+        """Add the chosen terms of the experiment from which a new swarm starts. See `inherit_settings`."""
+        self.draft = inherit_settings(self.draft, source, roster, trainers)
 
     def build(self, founder: Address, stored: Manifest | None = None, earlier: Manifest | None = None) -> Manifest:
         """Return the validated draft.

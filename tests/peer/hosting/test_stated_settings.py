@@ -24,12 +24,12 @@ def found(tmp_path):
     """Return the terms of the last of several experiments, each of which starts from the one before."""
     save_file({"w": np.zeros(4, np.float32)}, model := tmp_path / "model.safetensors")
 
-    def found(*experiments, by_0_5_0=False):
+    def found(*experiments, by_0_5_0=False, trainers=0):
         terms = roster = None
         for index, arguments in enumerate(experiments):
             stated = SwarmDraft(arguments)
             if terms is not None:
-                stated.inherit_from(terms, roster)
+                stated.inherit_from(terms, roster, trainers)
             terms = replace(complete_draft_manifest(stated.build(FOUNDER.address), model), contract=bytes([index]) * 20)
             fact = record_stated_settings(stated.draft, terms.contract)
             roster = Roster([] if by_0_5_0 else [Entry.sign(fact, FOUNDER)])
@@ -52,6 +52,15 @@ def found(tmp_path):
 )
 def test_the_terms_are_those_of_a_new_swarm_with_all_stated_settings(found, trial, production, by_0_5_0):
     assert found(trial, production, by_0_5_0=by_0_5_0) == found(trial | production)
+
+
+@pytest.mark.parametrize("by_0_5_0", [False, True])
+@pytest.mark.parametrize(
+    ("rounds", "trainers", "members"), [(3, 1, 2), (3, 2, 2), (3, 10, 10), (None, 3, 2), (None, 10, 6)]
+)
+def test_a_trial_that_has_grown_gets_the_protections_of_its_new_size(found, rounds, trainers, members, by_0_5_0):
+    terms = found({"members": 2, "rounds": 1}, {"rounds": rounds}, trainers=trainers, by_0_5_0=by_0_5_0)
+    assert terms == found({"members": members, "rounds": rounds})
 
 
 def test_a_stated_setting_outlasts_several_experiments_even_if_it_was_the_default(found):
