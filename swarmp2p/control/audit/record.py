@@ -86,7 +86,7 @@ class Record:
             end = f"round {training_round} (the contract's {end})"
         if self.is_complete:
             return f"The record ends in {end}, in which the swarm stopped."
-        return f"The record is incomplete: it ends in {end}, before the swarm had stopped."
+        return f"The record is incomplete: it ends in {end}, and does not show that the swarm has stopped."
 
     def unverified(self) -> Iterator[str]:
         """Describe the decisions of wallet contracts in the record, which only the chain can verify."""

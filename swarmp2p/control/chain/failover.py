@@ -24,6 +24,7 @@ from swarmp2p.control.chain.json_rpc import (
     RetryLaterError,
 )
 from swarmp2p.core.errors import ChainUnreachable, WrongChain
+from swarmp2p.dataplane.network.interface import WRONG_PEER_MESSAGE
 from swarmp2p.dataplane.relay.rpc_proxy import HANDED_OVER_ERROR_TEXT, MEMBERS_ONLY_ERROR_TEXT
 
 FAILBACK_TO_PREFERRED_NODE_SECONDS = 60.0
@@ -45,6 +46,8 @@ _HINTS_BY_ERROR_TEXT = {
     "a file that contains its CA certificate.",
     TLS_CLIENT_AUTH_REQUIRED_MESSAGE: "Specify the peer's home directory with --home, or create a key with "
     "`swarmp2p key new`.",
+    WRONG_PEER_MESSAGE: "Another key answers at this address. If the founder has moved, start again with its current "
+    "ticket. If it has started anew with another home directory, ask for a new ticket, and join with a new home.",
     "could not connect to the relay": "Check that the swarm's relay is running, and that this machine can reach it.",
     MEMBERS_ONLY_ERROR_TEXT: "Specify a member's home directory with --home, or join the swarm with `swarmp2p "
     "join --invitation`. A membership that has expired or was revoked is refused too.",

@@ -144,7 +144,9 @@ def _find_chain_problems(
         }
         text = "; ".join(f"{cause} {_join(sites, names)}" for cause, sites in causes.items() if sites)
         hint = " A restarted, moved or restored node first waits to hear from the others." * all(causes.values())
-        hint += " If a site has a new address, add it to `bootstrap` in swarm.toml." * (not peers)
+        if not peers:
+            hint += " Start those members, even if they have finished training."
+            hint += " If a site has a new address, add it to `bootstrap` in swarm.toml."
         yield "quorum", f"The blockchain is waiting for validators: {text}.{hint}"
     elif (status.syncing or status.recovering) and (absent := node.wanted - running):
         yield "quorum", f"This site's validator is catching up, and has not heard from {_join(absent, names)}."

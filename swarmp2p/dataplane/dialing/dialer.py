@@ -56,7 +56,7 @@ from swarmp2p.dataplane.dialing.sockets import (
 )
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.addresses import format_host_port
-from swarmp2p.dataplane.network.interface import NOT_CONNECTED_TEXT, Stream
+from swarmp2p.dataplane.network.interface import NOT_CONNECTED_TEXT, WRONG_PEER_MESSAGE, Stream
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate, create_member_tls_certificate
 from swarmp2p.dataplane.network.sessions import NoRouteError as NoRouteError
 from swarmp2p.dataplane.network.sessions import Session, SessionRequest
@@ -85,7 +85,6 @@ MIN_UPGRADE_INTERVAL = 15.0
 """Seconds between two attempts to replace a key's relayed session with a direct one. It doubles after each."""
 _MAX_TRACKED_KEYS = 1024
 _ALREADY_CONNECTED_MESSAGE = "no relayed connection is needed, because the member has connected in the meantime"
-WRONG_PEER_MESSAGE = "the server's TLS certificate does not match the peer ID in the address"
 
 _ResultT = TypeVar("_ResultT")
 ProxyUse: TypeAlias = Literal["first", "last", "only"]

@@ -22,6 +22,7 @@ PREFIX = "/swarmp2p/1"
 """The prefix of all gossip topic names and stream protocol IDs."""
 NOT_CONNECTED_TEXT = "is not connected"
 """Relays pass this text on, and their clients match on it."""
+WRONG_PEER_MESSAGE = "the server's TLS certificate does not match the peer ID in the address"
 
 
 def topic_name(chain_id: int, contract: Address, name: str) -> str:

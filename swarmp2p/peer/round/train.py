@@ -240,8 +240,8 @@ class LocalUpdateTrainer:
             ctx.record_outcome(peer_action_outcomes.record_learner_weights_unusable, ctx.store)
             raise InvalidUpdate(
                 f"The locally trained weights cannot be published: {error.args[0]}",
-                "Training restarts from the latest global model. If the error recurs, the optimizer state is "
-                "corrupted: restart the training script, possibly with a lower learning rate.",
+                "Training restarts from the latest global model. If the error recurs, check the data for missing or "
+                "infinite values, and restart the training script, possibly with a lower learning rate.",
                 chunk=error.chunk,
             ) from error
 
