@@ -63,6 +63,7 @@ class WaitLog:
         self._schedule = LogReminderSchedule()
         self._checked_at = -math.inf
         self._last_hint = ""
+        self._last_level = logging.NOTSET
         self.isolation = IsolationMonitor(context)
 
     def check(self) -> None:
@@ -79,15 +80,18 @@ class WaitLog:
         if self.isolation.check(now) or elapsed is None:
             return
         if (report := report_current_wait(ctx, self._read_tickets())) is not None:
-            is_new_hint = report.hint not in ("", self._last_hint)
+            level = logging.WARNING if self._deserves_warning(report) else logging.INFO
+            # The first warning repeats the hint, because many logs show only warnings.
+            needs_hint = report.hint != self._last_hint or level > self._last_level
             self._last_hint = report.hint
+            self._last_level = level
             _log.log(
-                logging.WARNING if self._deserves_warning(report) else logging.INFO,
+                level,
                 "Round %d is still waiting for %s (%s so far)%s",
                 ctx.summarize().current_round,
                 report.text,
                 format_duration(elapsed),
-                f". {report.hint}" if is_new_hint else "",
+                f". {report.hint}" if report.hint and needs_hint else "",
             )
 
     def _deserves_warning(self, report: WaitReport) -> bool:

@@ -164,6 +164,13 @@ def _find_hint(wait: Wait, view: View, config: Config, tickets: int) -> str:
     if wait.reason is WaitReason.UPDATES and any(member.state is MemberState.UNKNOWN for member in wait.members):
         # In a swarm with a deadline, members send no notices, so nobody else knows why they do not train.
         return f"Members without new data sit out, and a merge needs {config.min_updates} or more updates."
+    if wait.reason is WaitReason.TOO_FEW_UPDATES:
+        if wait.until is not None and view.count >= config.min_updates:  # The round then continues with fewer.
+            return ""
+        return (
+            "Start a member that is offline, give one new data, or add a member. To add one, the founder issues a "
+            "ticket with ticket(NAME) or `swarmp2p fleet NAME`, or the members run `swarmp2p invite`."
+        )
     if wait.reason not in _FIRST_ROUND_REASONS or wait.until is not None:
         return ""
     if tickets > wait.count > 0:  # There are more tickets than places, so no particular site is needed.
