@@ -117,6 +117,9 @@ class Operators:
         learner = Descent(name, self.training.turn)
         return AutoLearner(learner) if self.training.method == "auto" else learner
 
+    def choose_learner(self, name):
+        return self.make_learner(name) if name in self.training.trainers else None
+
     async def begin(self, rounds):
         self.settings["rounds"] = rounds
         first = {}
@@ -135,8 +138,7 @@ class Operators:
         key = Key.from_seed(name)
         if not home.exists():
             save_key(key, home / KEY_FILE)
-        learner = self.make_learner(name) if name in self.training.trainers else None
-        options |= {"learner": learner, "home": home, "on_step": self._on_step}
+        options |= {"learner": self.choose_learner(name), "home": home, "on_step": self._on_step}
         if name == FOUNDER:
             opening = SwarmPeer.create(listen="127.0.0.1:4001", **self.settings, **options)
         else:
@@ -295,7 +297,7 @@ def _read_end_of_record(history):
 
 
 @asynccontextmanager
-async def open_sites(training, folder, seed, *, has_own_chain):
+async def open_sites(training, folder, seed, *, has_own_chain, operators_class=Operators, timeout=TIMEOUT):
     train = LearnerThread.train
 
     async def train_slowly(thread, base, batches):
@@ -312,7 +314,7 @@ async def open_sites(training, folder, seed, *, has_own_chain):
     with pytest.MonkeyPatch.context() as patch, unwrapped():
         async with open_memory_network(seed) as network, trio.open_nursery() as nursery:
             chains = host_in_memory(patch, network)
-            operators = Operators(training, folder, chains, nursery, Random(seed))
+            operators = operators_class(training, folder, chains, nursery, Random(seed))
             answer_tickets_in_memory(patch, lambda caller: FOUNDER in operators.peers)
             patch.setattr(LearnerThread, "train", train_slowly)
             if has_own_chain:
@@ -323,7 +325,7 @@ async def open_sites(training, folder, seed, *, has_own_chain):
                 patch.setattr(hosted_member, "refuse_merges_in_left_contracts", refuse_merges)
             else:
                 operators.settings["rpc"] = "https://chain.invalid"
-            with trio.move_on_after(TIMEOUT) as scope:
+            with trio.move_on_after(timeout) as scope:
                 yield operators
             assert not scope.cancelled_caught, f"The swarm has stalled: {operators.describe_peers()}"
             nursery.cancel_scope.cancel()

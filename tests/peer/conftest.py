@@ -2,6 +2,7 @@
 
 import pytest
 
+from swarmp2p.peer import main_loop
 from tests.peer.virtual_clock import avoid_threads, use_virtual_time
 
 
@@ -14,3 +15,8 @@ def virtual_time(autojump_clock, monkeypatch):
 @pytest.fixture
 def few_threads(virtual_time, monkeypatch):
     avoid_threads(monkeypatch)
+
+
+@pytest.fixture
+def observe_often(virtual_time, monkeypatch):
+    monkeypatch.setattr(main_loop, "OBSERVATION_INTERVAL", 2.0)

@@ -6,21 +6,15 @@ import pytest
 import trio
 
 from swarmp2p.core.types import Phase
-from swarmp2p.peer import main_loop
 from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.train import LocalUpdateTrainer
 from tests.peer.hosting.virtual_fleet import open_fleet
 from tests.peer.virtual_swarm import merges_of
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("observe_often")]
 
 NO_DEADLINE = {"every": None, "grace": 86_400, "offline_grace": 8, "collect_timeout": 30}
 DEFAULT_MERGE_TIMEOUT = {"merge_timeout": 600, "collect_timeout": 600}
-
-
-@pytest.fixture(autouse=True)
-def observe_often(virtual_time, monkeypatch):
-    monkeypatch.setattr(main_loop, "OBSERVATION_INTERVAL", 2.0)
 
 
 def warnings_about_waiting(caplog):
