@@ -2,8 +2,10 @@
 
 import copy
 import logging
+import pickle
 import tempfile
 import warnings
+import zipfile
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from importlib.util import find_spec
@@ -12,6 +14,7 @@ from typing import Any
 
 import torch
 
+from swarmp2p.adapters.torch_names import tensors_by_shared_name
 from swarmp2p.adapters.torch_non_iid_methods import CONTROL_VARIATE_SUFFIX
 from swarmp2p.adapters.torch_pretrained import describe_pretrained_model
 from swarmp2p.adapters.torch_weights import TorchModel
@@ -19,8 +22,12 @@ from swarmp2p.adapters.torch_wrappers import unwrap_module
 from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.merge.tensors import read_schema, read_weights
+from swarmp2p.ml.merge.constant_digests import CONSTANT_DIGESTS_METADATA_KEY
+from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import compare_model_metadata
+from swarmp2p.ml.personal_layers import MissingLayers
+
+_log = logging.getLogger(__name__)
 
 REQUIRED_PACKAGES = ("onnx", "onnxscript", "onnxruntime")
 ONNX_VS_TORCH_OUTPUT_TOLERANCE = 1e-3
@@ -42,8 +49,9 @@ def export_onnx(
 
     Args:
         module: The module that was trained.
-        weights: A safetensors file, as written by `peer.export`, `callback.save` or `swarmp2p run --export`. Tensors
-            that are not shared with the swarm come from `module`. With `None`, all tensors do.
+        weights: A safetensors file, as written by `peer.export`, `callback.save` or `swarmp2p run --export`, or a
+            complete `.pt` file from `callback.save`. Tensors that the file lacks come from `module`, with a warning
+            unless they are frozen or constant. With `None`, all tensors come from `module`.
         path: The ONNX file to write.
         example_input: An input for the module, as a tensor, a tuple of tensors, or a mapping of keyword arguments.
         dynamic_dims: The input dimensions whose size may differ from the example. The default is the batch dimension.
@@ -80,20 +88,54 @@ def _copy_for_inference(module: torch.nn.Module, weights: str | Path | None) -> 
     model = copy.deepcopy(unwrap_module(module)).cpu().eval()
     for tensor in (*model.parameters(), *model.buffers()):
         tensor.data = _to_cpu(tensor.data)
-    if weights is not None:
-        tensors = read_weights(Path(weights).expanduser(), "torch")
-        model_weights = {name: tensor for name, tensor in tensors.items() if not name.endswith(CONTROL_VARIATE_SUFFIX)}
-        # Which layers are frozen here says nothing about the training, so only the adapter's settings are compared.
-        own = describe_pretrained_model(model, model_weights)
-        compare_model_metadata(own, read_schema(Path(weights).expanduser()).metadata, warns_if_unknown=False)
-        try:
-            TorchModel(model, share=model_weights.__contains__).set_weights(model_weights)
-        except (RuntimeError, ConfigError) as error:
-            raise SchemaMismatch(
-                f"The weights in {weights} do not match this {type(module).__name__} module: {_last_error_line(error)}",
-                "Pass a module with the same architecture as the one that was trained.",
-            ) from error
+    if weights is None:
+        return model
+    path = Path(weights).expanduser()
+    # Some safetensors files have the extension of a state dict.
+    is_state_dict = path.suffix in TORCH_PICKLE_SUFFIXES and zipfile.is_zipfile(path)
+    try:
+        if is_state_dict:
+            model.load_state_dict(torch.load(path, map_location="cpu", weights_only=True))
+        else:
+            _load_shared_tensors(model, path)
+    except (RuntimeError, pickle.UnpicklingError, ConfigError) as error:
+        raise SchemaMismatch(
+            f"The weights in {weights} do not match this {type(module).__name__} module: {_last_error_line(error)}",
+            "Pass a module with the same architecture as the one that was trained.",
+        ) from error
     return model
+
+
+def _load_shared_tensors(model: torch.nn.Module, path: Path) -> None:
+    tensors = read_weights(path, "torch")
+    metadata = read_schema(path).metadata
+    shared = {name: tensor for name, tensor in tensors.items() if not name.endswith(CONTROL_VARIATE_SUFFIX)}
+    # Which layers are frozen here says nothing about the training, so only the adapter's settings are compared.
+    compare_model_metadata(describe_pretrained_model(model, shared), metadata, warns_if_unknown=False)
+    TorchModel(model, share=shared.__contains__).set_weights(shared)
+    has_frozen_base = CONSTANT_DIGESTS_METADATA_KEY in metadata or hasattr(model, "peft_config")
+    hint = (
+        "The ONNX file gets the module's values for them, which may not go with this model. Pass the .pt file of "
+        "callback.save(), or load the complete model into the module and pass weights=None."
+    )
+    if warning := MissingLayers(_list_missing_layers(model, shared, has_frozen_base), hint).describe(path):
+        _log.warning("%s", warning)
+
+
+def _list_missing_layers(model: torch.nn.Module, shared: Collection[str], has_frozen_base: bool) -> list[str]:
+    """Return the names of the parameters and running statistics that training changes, and that are not `shared`."""
+    # A module that is frozen as a whole, for inference, no longer shows which of its layers were trained.
+    is_all_trained = not has_frozen_base and not any(each.requires_grad for each in model.parameters())
+    trained = {id(each) for each in model.parameters() if each.requires_grad or is_all_trained}
+    for parent in model.modules():
+        for layer in parent.children():
+            # A normalization layer without parameters is frozen together with the block around it.
+            parameters = [*layer.parameters()] or [*parent.parameters()]
+            if getattr(layer, "track_running_stats", False) and any(id(each) in trained for each in parameters):
+                trained.update(map(id, layer.buffers(recurse=False)))
+    tensors = tensors_by_shared_name(model)
+    trained -= {id(tensors[name]) for name in shared if name in tensors}  # A file may name a tied tensor only once.
+    return [name for name, tensor in tensors.items() if id(tensor) in trained and not name.endswith("batches_tracked")]
 
 
 def _example_input_to_arguments(example_input: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -1,7 +1,6 @@
 """Swarm learning in a plain PyTorch training loop, with one call at the end of each batch."""
 
 import logging
-import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, Unpack
@@ -13,7 +12,7 @@ from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callb
 from swarmp2p.adapters.keywords import CallbackKeywords, select_declared_classes
 from swarmp2p.adapters.swarm_access import has_ticket_or_create
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callback_argument
-from swarmp2p.adapters.torch_distributed import MULTI_GPU_GUIDE, wait_for_all_ranks, world_size
+from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_rank_loop import MultiRankTrainingLoop
 from swarmp2p.adapters.torch_replicas import RANK_ZERO_WAIT_TIMEOUT, DataParallelReplicaGroup  # noqa: F401 - released here
 from swarmp2p.adapters.torch_spectral_norm import refresh_spectral_norm
@@ -21,12 +20,11 @@ from swarmp2p.adapters.torch_weights import TorchModel, save_initial_model
 from swarmp2p.adapters.torch_wrappers import unwrap_optimizer
 from swarmp2p.adapters.training_loop import PostTrainingParticipationMode
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
+from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES
 from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none, resolve_privacy_budget
-from swarmp2p.sandbox.script_api import lasting_output_path, load_swarm_manifest_for_script
+from swarmp2p.sandbox.script_api import load_swarm_manifest_for_script
 
 if TYPE_CHECKING:
     from swarmp2p.adapters.torch_dp import DifferentialPrivacyHooks
@@ -290,22 +288,6 @@ class SwarmCallback(MultiRankTrainingLoop):
                 tensors that are not shared.
             ContentUnavailable: If the model is not stored locally and cannot be fetched.
         """
-        path = Path(path)
-        if path.suffix not in TORCH_PICKLE_SUFFIXES:
-            return super().save(path, which)
-        path = lasting_output_path(path)
-        if self._torch_model.has_unshared_shards():
-            raise ConfigError(
-                f"Cannot save a complete state dict to {path.name}, because the model has sharded tensors that the "
-                f"swarm does not share.",
-                f"Save the shared tensors to a .safetensors file instead. See {MULTI_GPU_GUIDE}.",
-            )
-        if self._mirrored is not None:
-            return path
-        path = require_safe_output_path(path)
-        with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
-            merged = read_weights(super().save(Path(temp_dir) / "model.safetensors", which), "torch")
-            personal = self._learner.find_personal_weights(which)
-            scored = {} if personal is None else read_weights(personal, "torch")
-            torch.save(self._torch_model.whole(merged, scored), path)
-        return path
+        if Path(path).suffix in TORCH_PICKLE_SUFFIXES:
+            self._torch_model._require_no_unshared_shards(Path(path))  # All ranks raise the error, not only rank 0.
+        return super().save(path, which)

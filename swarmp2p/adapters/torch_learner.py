@@ -262,7 +262,6 @@ class TorchLearner(TorchModel):
     def evaluating(self) -> Iterator[None]:
         """Put the model in evaluation mode and disable gradients for the duration of the block."""
         with super().evaluating(), torch.no_grad():
-            self.model.eval()
             yield
 
 

@@ -22,8 +22,6 @@ from swarmp2p.ml.merge.training_methods import TrainingMethod
 
 CONTROL_VARIATE_SUFFIX = ":c"
 """The suffix that is added to a parameter's name to name its SCAFFOLD control variate among the weights."""
-PERSONAL_MODEL_PREFIX = "swarmp2p.ditto/"
-"""The prefix of the tensors of Ditto's personal model among a member's personal weights."""
 
 
 class FedAvg:

@@ -180,7 +180,7 @@ class MultiRankTrainingLoop(TrainingLoop):
 
     @simplify_user_facing_errors()
     def save(self, path: str | Path, which: str = "best") -> Path:
-        """Write a merged model as a safetensors file, as `TrainingLoop.save` does. Ranks other than 0 write nothing."""
+        """Write a merged model to a file, as `TrainingLoop.save` does. Ranks other than 0 write nothing."""
         return super().save(path, which) if self._mirrored is None else Path(path)
 
 

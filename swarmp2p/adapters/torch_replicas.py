@@ -132,8 +132,11 @@ class DataParallelReplicaGroup:
         return self._model.untrained()
 
     def evaluating(self) -> AbstractContextManager[None]:
-        """Return a context manager that restores the local replica's training mode after an evaluation."""
+        """Return a context manager that puts the local replica in evaluation mode, and then restores its modes."""
         return self._model.evaluating()
+
+    def _save_state_dict(self, merged: Path, personal: Path | None, destination: Path) -> None:
+        self._model._save_state_dict(merged, personal, destination)
 
     def evaluate(self) -> Any:
         """Run the evaluation function on all ranks, and return the result of rank 0."""

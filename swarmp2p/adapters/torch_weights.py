@@ -5,7 +5,7 @@ import logging
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -44,7 +44,6 @@ from swarmp2p.adapters.torch_names import (
     to_shared_name,
 )
 from swarmp2p.adapters.torch_non_iid_methods import (
-    PERSONAL_MODEL_PREFIX,
     TRAINING_METHOD_CLASSES,
     FedAvg,
     unshared_tensor_name_prefixes,
@@ -67,6 +66,7 @@ from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import parse_training_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.merge.wrapped_names import OPACUS_NAME_PREFIX, WRAPPED_METADATA_KEY, has_wrapped_names, to_wrapped_name
+from swarmp2p.ml.personal_layers import PERSONAL_MODEL_PREFIX
 from swarmp2p.ml.tied_tensors import LOCAL_TENSORS_METADATA_KEY, TIED_TENSORS_METADATA_KEY, write_initial_model
 
 _log = logging.getLogger(__name__)
@@ -476,10 +476,12 @@ class TorchModel:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Restore the training mode of every submodule after an evaluation."""
+        """Put the model in evaluation mode for the duration of the block, and then restore every submodule's mode."""
         # With a privacy budget, the gradients of an evaluation would be mistaken for those of the next step.
         allows_gradients = torch.is_grad_enabled() and not self._keeps_buffers
         with preserving_modes(self._module_with_wrappers), torch.set_grad_enabled(allows_gradients):
+            with suppress(NotImplementedError):  # A module from `torch.export` has no modes.
+                self._module_with_wrappers.eval()
             yield
 
     def untrained(self) -> set[str]:
@@ -520,6 +522,20 @@ class TorchModel:
         if quantized_state(self._module, own):
             state._metadata = getattr(own, "_metadata", None)
         return cast(dict[str, Any], state)
+
+    def _save_state_dict(self, merged: Path, personal: Path | None, destination: Path) -> None:
+        """Write the result of `whole` for `torch.load`, from the files of a merged model and of its personal layers."""
+        self._require_no_unshared_shards(destination)
+        scored = {} if personal is None else read_weights(personal, "torch")
+        torch.save(self.whole(read_weights(merged, "torch"), scored), destination)
+
+    def _require_no_unshared_shards(self, destination: Path) -> None:
+        if self.has_unshared_shards():
+            raise ConfigError(
+                f"Cannot save a complete state dict to {destination.name}, because the model has sharded tensors that "
+                f"the swarm does not share.",
+                f"Save the shared tensors to a .safetensors file instead. See {MULTI_GPU_GUIDE}.",
+            )
 
 
 def save_initial_model(

@@ -21,11 +21,12 @@ from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.keywords import PostTrainingParticipationMode as PostTrainingParticipationMode
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable
+from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.forks import require_same_process
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
-from swarmp2p.ml.merge.tensors import read_weights
+from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.privacy.budget import PrivacyBudget
@@ -36,7 +37,12 @@ from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, PersonalWeightsFinder, TrainingPlan
 from swarmp2p.sandbox.prediction import PredictFunction
-from swarmp2p.sandbox.script_api import ScriptSidePeerProxy, TrainingScriptContext, get_script_context
+from swarmp2p.sandbox.script_api import (
+    ScriptSidePeerProxy,
+    TrainingScriptContext,
+    get_script_context,
+    lasting_output_path,
+)
 
 if TYPE_CHECKING:
     from swarmp2p.peer import BlockingSwarmPeer
@@ -670,10 +676,11 @@ class TrainingLoop:
 
     @simplify_user_facing_errors()
     def save(self, path: str | Path, which: str = "best") -> Path:
-        """Write a merged model as a safetensors file. This also works after the `with` block has ended.
+        """Write a merged model to a file. This also works after the `with` block has ended.
 
         Args:
-            path: The file to write.
+            path: The file to write, by default in safetensors format and with only the shared tensors. For a PyTorch
+                model, a `.pt`, `.pth`, `.bin` or `.ckpt` file gets a complete state dict, as in `SwarmCallback.save`.
             which: `"best"` for the best merged model, or `"latest"` for the latest one.
 
         Returns:
@@ -683,7 +690,14 @@ class TrainingLoop:
             ConfigError: If `which` is invalid, or `path` cannot be written.
             ContentUnavailable: If the model is not stored locally and cannot be fetched.
         """
-        return self._peer.export(path, which)
+        save_state_dict = getattr(self._model, "_save_state_dict", None)
+        if save_state_dict is None or Path(path).suffix not in TORCH_PICKLE_SUFFIXES:
+            return self._peer.export(path, which)
+        destination = require_safe_output_path(lasting_output_path(Path(path)))
+        with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
+            merged = self._peer._export_shared(Path(temp_dir) / "model.safetensors", which)
+            save_state_dict(merged, self._learner.find_personal_weights(which), destination)
+        return destination
 
     @simplify_user_facing_errors()
     def on_batch_end(self, timeout: float | None = None) -> bool:
@@ -858,7 +872,7 @@ class TrainingLoop:
     def _load_merged_model(self, which: str) -> None:
         """Load the swarm's best (`"best"`) or latest (`"head"`) merged weights into the model."""
         with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
-            path = self._peer.export(Path(temp_dir) / "model.safetensors", which)
+            path = self._peer._export_shared(Path(temp_dir) / "model.safetensors", which)
             self._model.set_weights(read_weights(path, self._learner.view_model_weights()))
         load_personal = LearnerCapabilities(self._model).load_personal_weights
         if which == "best" and load_personal and (personal := self._learner.find_personal_weights(which)):

@@ -48,6 +48,7 @@ from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.core.errors import ChainUnreachable, ConfigError
 from swarmp2p.core.types import NO_DIGEST
 from swarmp2p.dataplane.content import unixfs
+from swarmp2p.peer.hosting.chain_hint import add_home_hint
 from swarmp2p.peer.hosting.home_description import find_manifest, is_manifest_of
 
 ResultT = TypeVar("ResultT")
@@ -283,8 +284,13 @@ def open_contracts(manifest: str | Path, *, key: Key | None = None, timeout: flo
     node_timeout = (
         timeouts.scale_for_latency(timeouts.NODE_ANSWER, terms.settings.round_trip) if timeout is None else timeout
     )
-    with ThreadPoolExecutor(1) as thread:  # The caller may be inside an event loop.
-        thread.submit(trio.run, _verify_swarm_contract_deployment, terms, node_timeout, key, home).result()
+    try:
+        with ThreadPoolExecutor(1) as thread:  # The caller may be inside an event loop.
+            thread.submit(trio.run, _verify_swarm_contract_deployment, terms, node_timeout, key, home).result()
+    except ChainUnreachable as error:
+        if home is not None:
+            add_home_hint(error, home, expand_user(manifest_file))
+        raise
     artifacts = [
         load_compiled_contract(name, LATEST_CONTRACT_VERSION) for name in ("Swarm", "SwarmTreasury", "SwarmToken")
     ]

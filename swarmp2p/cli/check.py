@@ -13,13 +13,14 @@ import trio
 
 from swarmp2p.cli import options
 from swarmp2p.cli.history_source import HistorySource
-from swarmp2p.cli.home_chain import add_home_hint, use_chain
+from swarmp2p.cli.home_chain import use_chain
 from swarmp2p.cli.signing import print_result
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import RECORD_FOLDER
 from swarmp2p.common.platform_support import describe_missing_c_extensions
 from swarmp2p.common.project_dir import STUDIES_DIR, ProjectDir
 from swarmp2p.core.errors import SwarmError
+from swarmp2p.peer.hosting.chain_hint import add_home_hint
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest

@@ -13,12 +13,13 @@ import trio
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.dashboard_state import create_empty_dashboard_state, dashboard_display_options
-from swarmp2p.cli.home_chain import add_home_hint, probe_members
+from swarmp2p.cli.home_chain import probe_members
 from swarmp2p.cli.signing import check_optional_home_directory, print_result
 from swarmp2p.cli.study_results import find_site_page
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.project_dir import read_dashboard_status_messages
 from swarmp2p.core.errors import ChainUnreachable
+from swarmp2p.peer.hosting.chain_hint import add_home_hint
 
 if TYPE_CHECKING:
     from swarmp2p.reporting.state import ChainOutageHandler, DashboardState

@@ -51,7 +51,8 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     """Write the swarm's best or latest model to a safetensors file.
 
     The command reads only your home directory, so it needs no network and no running peer. It is also safe while your
-    peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names.
+    peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names. If it
+    lacks your personal layers, a warning names the file that has them.
 
     With --out-dir, a Transformers model or a PEFT adapter is written together with its configuration.
 
@@ -94,7 +95,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     if terms is not None:
         roles = KnownRoles.read(home, terms.contract)
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
-    model_warnings = [*model_warnings, *filter(None, [model.warning])]
+    model_warnings = [*model_warnings, *filter(None, [model.warning, model.missing_layers.describe(out)])]
     is_statistics = any(map(is_statistics_project, (manifest.parent, home.parent)))
     if is_statistics:
         model_warnings.append(EXACT_COUNTS_WARNING)
@@ -194,9 +195,8 @@ def _refuse_to_overwrite_swarm_files(option: str, out: Path, home: Path, folder:
 
 
 def _describe_model(model: "ModelSummary | None", cid: str) -> str:
-    from swarmp2p.core.training_summary import describe_round
-
-    return f"{describe_round(None if model is None else model.round)}, CID {cid}"
+    """Name a model's CID, and its round if the home has a record of it. That of an in-memory swarm has none."""
+    return f"CID {cid}" if model is None or model.round is None else f"round {model.round}, CID {cid}"
 
 
 def _explain_why_not_final(model: "ExportedModel", kind: str, home: Path) -> Iterator[str]:

@@ -11,8 +11,9 @@ import click
 import trio
 
 from swarmp2p.cli.console import echo
-from swarmp2p.cli.home_chain import add_home_hint, probe_members, stores_chain, use_chain
+from swarmp2p.cli.home_chain import probe_members, stores_chain, use_chain
 from swarmp2p.core.errors import ChainUnreachable, SwarmError, WrongChain
+from swarmp2p.peer.hosting.chain_hint import add_home_hint
 
 if TYPE_CHECKING:
     from swarmp2p.cli.recorded_contract import RecordedContract

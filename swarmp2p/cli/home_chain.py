@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import wraps
 from importlib import import_module
 from pathlib import Path
@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 from swarmp2p.cli.options import CommandT
 from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR
-from swarmp2p.core.errors import ChainUnreachable, SwarmError
+from swarmp2p.core.errors import ChainUnreachable
+from swarmp2p.peer.hosting.chain_hint import add_home_hint
 
 if TYPE_CHECKING:
     from swarmp2p.control.terms.manifest import Manifest
 
 CHAIN_PROBE_TIMEOUT = 4.0
 """Seconds to wait for each member that provides the blockchain, if the local record can answer instead."""
-_WRONG_URL_HINT_TEXT = "its URL is correct"
 
 
 def stores_chain(home: Path, manifest: Path) -> bool:
@@ -54,37 +54,6 @@ def needs_chain(command: CommandT, /) -> CommandT:
             return command(*args, manifest=manifest, home=home, **kwargs)
 
     return cast("CommandT", wrapper)
-
-
-def add_home_hint(error: ChainUnreachable, home: Path, manifest: Path) -> ChainUnreachable:
-    """Replace the advice to check a URL that the user never chose by what has to run, and return the error."""
-    with suppress(SwarmError, OSError):  # A damaged home must not hide the error.
-        if _WRONG_URL_HINT_TEXT in error.hint and (hint := _describe_chain_host(home, manifest)):
-            error.hint = hint
-    return error
-
-
-def _describe_chain_host(home: Path, manifest: Path) -> str | None:
-    from swarmp2p.control.terms.manifest_file import load_manifest
-    from swarmp2p.peer.hosting.home_description import describe_home
-    from swarmp2p.peer.hosting.stored_role import Role
-
-    description = describe_home(home, manifest)
-    nodes = load_manifest(manifest).rpc
-    own_node = f"http://{description.settings.local_chain_address}"
-    if description.role is Role.MANUAL or not all(node == own_node or node.startswith("/") for node in nodes):
-        return None
-    if description.hosts_chain:
-        return f"Start your program or `swarmp2p run`, which runs the blockchain that is stored in {home}."
-    if description.settings.genesis:
-        return (
-            "The members' peers run this blockchain together, so start your program or `swarmp2p run`, and ask the "
-            "others to do the same."
-        )
-    return (
-        "Ask the founder to start its program or `swarmp2p observe`, because the blockchain is available only while "
-        "the founder's peer runs."
-    )
 
 
 async def probe_members(manifest: "Manifest", *, probes_nodes: bool = False) -> None:

@@ -593,6 +593,13 @@ class BlockingSwarmPeer:
             return peer.export_held(path, which)
         return self._run_in_trio(lambda: peer.export(path, which))
 
+    def _export_shared(self, path: Path, which: str) -> Path:
+        """Write a merged model for a caller that adds the personal layers, and so needs no warning about them."""
+        peer = self._peer
+        if self._thread.ended.done():
+            return peer._export_held(path, which, is_for_user=False)
+        return self._run_in_trio(lambda: peer._fetch_and_export(path, which, is_for_user=False))
+
 
 def _wait_for_future(future: Future[ResultT], timeout: float | None = None, *, cancellable: bool) -> ResultT:
     """Block until `future` completes, and return its result.

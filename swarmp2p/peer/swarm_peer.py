@@ -880,7 +880,8 @@ class SwarmPeer:
         tensors in models. Those tensors are left out. The CID also differs if the model has tied tensors, which the
         swarm stores once and the file has under all their names.
 
-        A warning is logged if the model is clearly worse on this member's validation data than the other of the two.
+        A warning is logged if the model is clearly worse on this member's validation data than the other of the two, or
+        if the file lacks this member's personal layers.
 
         Args:
             path: The destination file, which is replaced atomically.
@@ -895,14 +896,14 @@ class SwarmPeer:
         """
         if self._bridge is not None and self._bridge.is_closed:
             return await asyncio.to_thread(self.export_held, path, which)
-        return await self._fetch_and_export(path, which)
+        return await self._fetch_and_export(path, which, is_for_user=True)
 
     @runs_in_peer_thread
-    async def _fetch_and_export(self, path: str | Path, which: str) -> Path:
+    async def _fetch_and_export(self, path: str | Path, which: str, *, is_for_user: bool) -> Path:
         model = self._models.current(parse_model_kind(which))
         destination = validate_model_output_path(path)
         await self._models.fetch(model)
-        await trio.to_thread.run_sync(self._models.export, destination, model)
+        await trio.to_thread.run_sync(self._models.export, destination, model, is_for_user)
         return destination
 
     def export_held(self, path: str | Path, which: str = "best") -> Path:
@@ -919,8 +920,11 @@ class SwarmPeer:
             ConfigError: If `which` is invalid, or `path` is not writable or holds a key or a manifest.
             ContentUnavailable: If the model is not stored locally.
         """
+        return self._export_held(path, which, is_for_user=True)
+
+    def _export_held(self, path: str | Path, which: str, *, is_for_user: bool) -> Path:
         model = self._models.current(parse_model_kind(which))
-        return self._models.export(validate_model_output_path(path), model).path
+        return self._models.export(validate_model_output_path(path), model, is_for_user).path
 
     def models(
         self, which: Literal["latest", "best"] = "latest", *, framework: ArrayFramework | None = None

@@ -215,7 +215,7 @@ class MemberNodeServices:
         ctx.models.first_model_file = self._folder / INITIAL_MODEL_FILE
         if learner is not None:
             learner.get_progress = lambda: read_swarm_progress(ctx)
-            learner.export = lambda which, path: peer.export_held(path, which)
+            learner.export = lambda which, path: peer._export_held(path, which, is_for_user=False)
         if self.study_run is None:
             self._offer_operator(ctx)
             self.start_services(ctx, nursery)

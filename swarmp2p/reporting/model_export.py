@@ -32,6 +32,8 @@ from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
 from swarmp2p.ml.merge.registry import rule_from_id
+from swarmp2p.ml.personal_layers import NO_MISSING_LAYERS, MissingLayers
+from swarmp2p.peer.files.personal_weights import find_missing_layers
 from swarmp2p.peer.files.roster_file import read_earlier_training
 from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
@@ -71,6 +73,7 @@ class ExportedModel:
         is_best_judged: Whether validation has chosen the swarm's best model, or None if the home does not know.
         best_note: The explanation if too few members have validated.
         warning: The explanation if the swarm's other model is clearly better on the member's validation data.
+        missing_layers: The member's personal layers, which the file lacks.
     """
 
     cid: str
@@ -84,6 +87,7 @@ class ExportedModel:
     is_best_judged: bool | None = None
     best_note: str = ""
     warning: str = ""
+    missing_layers: MissingLayers = NO_MISSING_LAYERS
 
     @property
     def is_final(self) -> bool:
@@ -297,12 +301,14 @@ def _export_from(home: Path, source: _Source, kind: ModelKind, destination: Path
             warning = explain_worse_saved_model(source.folder, digest)
             if models.describe(kind, digest) is None and _wait_until_recorded(home, source.manifest, models, digest):
                 models = _HomeModels(home, source)
+            is_latest = digest == models.find_current("latest")
             model = ExportedModel(
                 cid_text(digest, size),
                 models.describe(kind, digest),
                 has_stopped,
                 terms=source.manifest,
                 warning=warning,
+                missing_layers=find_missing_layers(home, source.contract, digest, is_latest=is_latest),
             )
             if digest != current:
                 model = replace(model, missing_cid=cid_text(current, size), missing=models.describe(kind, current))

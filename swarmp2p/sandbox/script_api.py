@@ -36,6 +36,7 @@ from swarmp2p.ml.merge.tensors import (
     write_weights,
     write_weights_with_framework_metadata,
 )
+from swarmp2p.ml.personal_layers import MissingLayers, list_personal_layers
 from swarmp2p.ml.privacy import ledger
 from swarmp2p.ml.tabular.data_dictionary import loaded_data_dictionary_paths
 from swarmp2p.peer.events import Result, Round
@@ -301,6 +302,7 @@ class ScriptSidePeerProxy:
         self._weights_kind: ArrayFramework | Path | None = None
         self._warn = make_deduplicating_warner()
         self.result: Result | None = None
+        self._personal_layers: tuple[str, ...] = ()
         if use_finder := self._capabilities.use_personal_weights_finder:
             use_finder(self._find_exported_personal_weights)
 
@@ -405,7 +407,9 @@ class ScriptSidePeerProxy:
                     model if isinstance(self._weights_kind, Path) else read_weights(model, self._weights_kind)
                 )
             case messages.WritePersonalWeights() if save := self._capabilities.save_personal_weights:
-                return messages.PersonalWeightsWritten(save(connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE))
+                if has_weights := save(connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE):
+                    self._personal_layers = list_personal_layers(connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE)
+                return messages.PersonalWeightsWritten(has_weights)
             case messages.LoadPersonalWeights():
                 return self._load_personal_weights()
             case messages.ResetTrainingState() if reset := self._capabilities.reset_training_state:
@@ -433,6 +437,7 @@ class ScriptSidePeerProxy:
         try:
             if load := self._capabilities.load_personal_weights:
                 load(self._context.connection.input_dir / PERSONAL_WEIGHTS_FILE)
+                self._personal_layers = list_personal_layers(self._context.connection.input_dir / PERSONAL_WEIGHTS_FILE)
         except (MalformedModel, SchemaMismatch) as error:
             return messages.PersonalWeightsLoaded(error.args[0])
         return messages.PersonalWeightsLoaded("")
@@ -479,6 +484,15 @@ class ScriptSidePeerProxy:
 
     def export(self, path: str | Path, which: str = "best") -> Path:
         """Write the `"best"` or the `"latest"` model as a safetensors file, and return its path."""
+        destination = self._export_shared(path, which)
+        hint = (
+            "In a swarm, the peer keeps them in personal/ in its home. A PyTorch callback includes them in a .pt file."
+        )
+        if warning := MissingLayers(self._personal_layers, hint).describe(path):
+            self._warn(warning)
+        return destination
+
+    def _export_shared(self, path: str | Path, which: str) -> Path:
         kind = parse_model_kind(which)
         connection, destination = self._context.connection, validate_model_output_path(lasting_output_path(path))
         connection.request(messages.ExportModel("best" if kind == "best" else "head"), messages.Done)

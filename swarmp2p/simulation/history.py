@@ -15,6 +15,7 @@ from swarmp2p.ml.detail_summary import describe_bad_calibration
 from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
 from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata
+from swarmp2p.ml.personal_layers import MissingLayers
 from swarmp2p.peer.files.model_comparison import ModelComparison
 from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind
 from swarmp2p.simulation.data import Metrics
@@ -154,6 +155,7 @@ class History:
     """Whether enough members validated to choose `best`. Otherwise, it is the last merged model."""
     model_comparisons: Mapping[str, ModelComparison] = field(default_factory=dict)
     """By member name, the scores of `best` and `final` where one is clearly worse. `model_warning` words them."""
+    _personal_layers: tuple[str, ...] = field(default=(), init=False)
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
@@ -167,7 +169,7 @@ class History:
 
     @property
     def best_metric(self) -> float | None:
-        """The primary metric of the best model, or None if there is none."""
+        """The primary (first) metric of the best model, or None if there is none. It may not be the metric `best_by`."""
         return self.rounds[self.best_round - 1].metric if self.rounds else None
 
     def model_warning(self, which: ModelKind = "best") -> str:
@@ -181,6 +183,8 @@ class History:
     def save(self, path: str | Path, which: ModelKind = "latest") -> None:
         """Write a model as a safetensors file, and log its `model_warning`, if it has one.
 
+        A simulation does not keep the members' personal layers, so a warning is logged if they have any.
+
         Args:
             path: The file to write.
             which: The "latest" model, which is `final`, or the "best" one.
@@ -188,12 +192,18 @@ class History:
         Raises:
             ConfigError: If `which` is invalid, `path` is not writable, or it holds a key or a manifest.
         """
+        self._write(path, which, subject=path)
+
+    def _write(self, path: str | Path, which: ModelKind, *, subject: str | Path) -> None:
         weights = WeightsWithMetadata(self.best if parse_model_kind(which) == "best" else self.final)
         weights.metadata |= {
             key: text for key, text in self.model_metadata.items() if key in MODEL_DESCRIPTION_METADATA_KEYS
         }
         write_weights_with_framework_metadata(weights, path)
         if warning := self.model_warning(which):
+            _log.warning("%s", warning)
+        hint = "A simulation does not keep them. A real swarm does, and so does run_memory_swarm(folder=…)."
+        if warning := MissingLayers(self._personal_layers, hint).describe(subject):
             _log.warning("%s", warning)
 
     def to_json(self, path: str | Path | None = None) -> str:

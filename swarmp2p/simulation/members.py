@@ -28,6 +28,7 @@ from swarmp2p.ml.merge.tensors import (
 from swarmp2p.ml.merge.training_methods import TrainingMethod, require_general_method
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
+from swarmp2p.ml.personal_layers import list_personal_layers
 from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.ml.update_guard import UpdateGuard
@@ -78,6 +79,8 @@ class MemberModelEvaluation:
     """Whether the learner selects its own model, and therefore votes for every merged one."""
     first_metric: str | None = None
     """The name of the first metric that the member's `evaluate` returned, even if its value is not in `metrics`."""
+    personal_layers: tuple[str, ...] = ()
+    """The names of the tensors that the member trains but does not share."""
 
 
 def summarize_evaluations(evaluations: Sequence[MemberModelEvaluation]) -> Mapping[str, Any]:
@@ -129,6 +132,7 @@ class SimulatedMember:
         self._make, self._samples, self._keep = make, samples, keep
         self._rng = IsolatedRng(seed)
         self._learner: Learner | None = None
+        self._personal_layers: tuple[str, ...] | None = None
         self._weights_kind: ArrayFramework | Path | None = None
         """The form in which `get_weights` returns weights. `set_weights` receives the same form."""
         self._weights, self._update, self._residual, self._spare = (
@@ -226,7 +230,18 @@ class SimulatedMember:
             _extract_site_results("the test set of `evaluate`", overall),
             LearnerCapabilities(learner).manages_rounds,
             first_metric_name(local),
+            self._find_personal_layers(learner),
         )
+
+    def _find_personal_layers(self, learner: Learner) -> tuple[str, ...]:
+        """Return the names of the learner's personal layers. Once it has written any weights, it is not asked again."""
+        save = LearnerCapabilities(learner).save_personal_weights
+        if self._personal_layers is None and save is not None:
+            path = self._weights.with_suffix(".personal")
+            if save(path):
+                self._personal_layers = list_personal_layers(path)
+                path.unlink()
+        return self._personal_layers or ()
 
     def load(self, learner: Learner, model: Path, terms: ModelMergeSettings) -> None:
         """Load a model file into the learner, in the form that its `get_weights` returns."""

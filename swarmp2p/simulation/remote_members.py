@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from operator import methodcaller
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import cloudpickle
@@ -99,9 +100,22 @@ class RemoteLearner:
         """Return the names of the tensors that the learner does not train, or None."""
         return self._call(lambda learner: names() if (names := LearnerCapabilities(learner).untrained) else None)
 
+    def save_personal_weights(self, path: Path) -> bool:
+        """Write a local copy of the learner's personal weights, and return whether there are any."""
+        if content := self._call(_read_personal_weights):
+            path.write_bytes(content)
+        return bool(content)
+
     def run_evaluator(self) -> Any:
         """Run the simulation's global evaluator on the learner."""
         return self._worker.request("run_evaluator", self._key)
+
+
+def _read_personal_weights(learner: Learner) -> bytes:
+    save = LearnerCapabilities(learner).save_personal_weights
+    with TemporaryDirectory(prefix="swarmp2p-") as folder:
+        path = Path(folder) / "personal.safetensors"
+        return path.read_bytes() if save is not None and save(path) else b""
 
 
 class _RemoteMember(SimulatedMember):

@@ -273,6 +273,7 @@ class _SwarmTraining:
             history.best = history.final
             history.best_round = round_.number
             history.best_by = self.selector.metric_name
+        history._personal_layers = tuple({name for each in self.last_evaluations for name in each.personal_layers})
         history.model_comparisons = self.selector.compare_models(round_.number)
 
     def _read_weights(self, model: Path) -> Mapping[str, Any]:

@@ -127,3 +127,33 @@ def test_export_rejects_unsupported_models_wrong_weights_and_missing_packages(
     with pytest.raises(ConfigError, match=r"not installed: onnxscript. Install with: .* 'swarmp2p\[onnx\]'$"):
         export_onnx(torch.nn.Linear(2, 2), None, path, example)
     assert not path.exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "frozen", "missing"),
+    [
+        ({}, None, None),
+        ({"share": "trainable"}, "seen", None),
+        ({"share": ["!told.*"]}, None, "(told.bias, told.weight)"),
+        ({"share": ["!told.*"]}, "", "(told.bias, told.weight)"),
+        ({"method": "fedbn"}, None, "(seen.1.bias, seen.1.running_mean, seen.1.running_var and 1 more)"),
+    ],
+)
+def test_only_trained_tensors_that_come_from_the_module_cause_a_warning(tmp_path, caplog, options, frozen, missing):
+    model = trained(1)
+    if frozen:
+        model.get_submodule(frozen).requires_grad_(False)
+    save_initial_model(model, tmp_path / "best.safetensors", **options)
+    if frozen == "":
+        model.requires_grad_(False)
+    caplog.clear()
+    onnx._copy_for_inference(model, tmp_path / "best.safetensors")
+    assert [missing in text for text in caplog.messages] == ([True] if missing else [])
+
+
+def test_a_complete_state_dict_replaces_all_tensors(tmp_path):
+    torch.save(trained(1).state_dict(), tmp_path / "best.pt")
+    loaded = onnx._copy_for_inference(trained(2), tmp_path / "best.pt")
+    torch.testing.assert_close(loaded.state_dict(), trained(1).state_dict())
+    with pytest.raises(SchemaMismatch, match=r"best\.pt"):
+        onnx._copy_for_inference(Texts(), tmp_path / "best.pt")

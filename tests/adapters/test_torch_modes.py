@@ -130,3 +130,13 @@ def test_an_evaluation_is_undone_through_each_layers_own_train_method() -> None:
         wrapped.eval()
     assert evaluated_layers(wrapped) == {"module.0.0"}
     assert not layer.is_merged
+
+
+def test_the_model_of_a_callback_is_evaluated_in_evaluation_mode() -> None:
+    model = classifier()
+    model[1].eval()
+    with TorchModel(model).evaluating():
+        model(INPUTS)
+        assert not any(layer.training for layer in model.modules())
+    assert model[0][1].num_batches_tracked == 0
+    assert evaluated_layers(model) == {"1"}

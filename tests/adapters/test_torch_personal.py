@@ -1,11 +1,16 @@
 """A member's home keeps the tensors that it trains but does not share."""
 
+import re
+
 import pytest
 import torch
 import trio
+from click.testing import CliRunner
 from safetensors.torch import load_file
 
-from swarmp2p import LearnerFailed, SwarmCallback, TorchLearner, load_weights
+from swarmp2p import LearnerFailed, SwarmCallback, TorchLearner, load_weights, simulate
+from swarmp2p.adapters.torch_trainer import BaseTrainerSwarmCallback
+from swarmp2p.cli.export import export_command
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
 from tests.cli.released_homes import ARCHIVES
 
@@ -165,7 +170,7 @@ def test_ditto_takes_back_a_personal_model_that_it_has_saved(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_callback_restores_and_saves_each_model_with_the_layers_that_were_scored_with_it(tmp_path):
+def test_a_callback_restores_and_saves_each_model_with_the_layers_that_were_scored_with_it(tmp_path, caplog):
     evaluate = Worsening()
     model = evaluate.learner().model
     optimizer = torch.optim.SGD(model[3].parameters(), 0.05)
@@ -180,3 +185,82 @@ def test_a_callback_restores_and_saves_each_model_with_the_layers_that_were_scor
     for which, body in (("best", 1), ("latest", 3)):
         saved = torch.load(callback.save(tmp_path / "model.pt", which))
         assert saved["3.weight"].tolist() == evaluate.heads[body][0]
+    assert not list_warnings(caplog)
+    for _ in range(2):
+        callback.save(tmp_path / "model.safetensors")
+    (warning,) = list_warnings(caplog)
+    assert load_named_file(warning)["3.weight"].tolist() == evaluate.heads[1][0]
+
+
+def list_warnings(caplog):
+    return [text for text in caplog.messages if "not a complete model" in text]
+
+
+def load_named_file(warning):
+    return load_file(re.search(r"Load (\S+) after it", warning)[1])
+
+
+@pytest.mark.integration
+def test_the_loop_of_a_trainer_saves_a_complete_state_dict(tmp_path):
+    evaluate = Worsening()
+    model = evaluate.learner().model
+    optimizer = torch.optim.SGD(model[3].parameters(), 0.05)
+    create = {"invite": [], "rounds": 2, "sync_interval": 1, "metric": "loss", "listen": "127.0.0.1:0"}
+    options = {"home": tmp_path / "home", "create": create, "weight": 8, "evaluate": evaluate}
+    callback = BaseTrainerSwarmCallback(None, None, ["!3.*"], options)
+    stopped = callback._join_swarm(model, [optimizer], None, None, lambda: None)
+    while not stopped:
+        model(BATCHES[0]).square().mean().backward()
+        optimizer.step()
+        stopped = callback._after_optimizer_step(None, None)
+    callback._finish_training()
+    saved = torch.load(callback.loop.save(tmp_path / "model.pt"))
+    assert saved.keys() == model.state_dict().keys()
+    assert saved["3.weight"].tolist() == evaluate.heads[1][0] != model[3].weight.tolist()
+
+
+SHARING = KINDS | {"all": {}, "frozen": {"share": "trainable"}}
+INCOMPLETE = ("head", "fedbn")
+
+
+@pytest.mark.parametrize("kind", SHARING)
+async def test_every_way_to_a_model_gives_all_of_it_or_names_the_rest(autojump_clock, tmp_path, caplog, kind):
+    scored = []
+
+    def evaluate():
+        scored.append({name: tensor.clone() for name, tensor in learner.model.state_dict().items()})
+        return len(scored)
+
+    learner = make_learner(evaluate=evaluate, **SHARING[kind])
+    home, out = tmp_path / "north", tmp_path / "out.safetensors"
+    results = []
+
+    def note(which, weights, warnings):
+        results.append((which, {name: tensor.clone() for name, tensor in weights.items()}, warnings))
+        caplog.clear()
+
+    async with (
+        open_memory_swarm(learner, ["north"], rounds=3, sync_interval=3, metric="loss", folder=tmp_path) as swarm,
+        swarm.peer("north", learner) as peer,
+    ):
+        await peer.run()
+        for which in ("best", "latest"):
+            note(which, load_file(await peer.export(tmp_path / f"{which}.safetensors", which)), list_warnings(caplog))
+    for which, flags in (("best", []), ("latest", ["--latest"])):
+        load_weights(home, which)
+        note(which, load_weights(home, which), list_warnings(caplog))
+        output = CliRunner().invoke(export_command, ["--home", str(home), "--out", str(out), *flags]).output
+        assert "unknown round" not in output
+        note(which, load_file(out), [line for line in output.splitlines() if "not a complete model" in line])
+    for which, weights, warnings in results:
+        assert len(warnings) == (kind in INCOMPLETE)
+        if warnings:
+            expected = scored[0] if which == "best" else learner.model.state_dict()
+            torch.testing.assert_close(weights | load_named_file(warnings[0]), dict(expected))
+
+
+@pytest.mark.parametrize("kind", SHARING)
+def test_a_simulation_says_that_its_saved_model_lacks_personal_layers(tmp_path, caplog, kind):
+    history = simulate(lambda: make_learner(**SHARING[kind]), members=2, rounds=1)
+    history.save(tmp_path / "best.safetensors", "best")
+    assert len(list_warnings(caplog)) == (kind in INCOMPLETE)

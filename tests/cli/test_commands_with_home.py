@@ -17,10 +17,12 @@ from safetensors.numpy import save_file
 
 from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer
+from swarmp2p.adapters.web3_contracts import open_contracts
 from swarmp2p.cli import home_chain
 from swarmp2p.cli.recorded_contract import RecordedContract
 from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.core.errors import ChainUnreachable
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.peer.hosting import local_chain
 from swarmp2p.reporting import state as dashboard
@@ -270,3 +272,10 @@ def test_the_unfinished_homes_of_earlier_releases_answer(tmp_path, run, archive,
         status = run("status", "--home", folder / founder, "--json").json
         assert status["source"] == "chain"
         assert status["merged_rounds"] >= done.json["merged_rounds"]
+
+
+def test_open_contracts_tells_the_founder_to_start_its_program(tmp_path):
+    with BlockingSwarmPeer.create(home=tmp_path, learner=Overshooting(), members=2, rounds=1, **LOCAL):
+        pass
+    with pytest.raises(ChainUnreachable, match="Start your program"):
+        open_contracts(tmp_path, timeout=0.5)

@@ -181,3 +181,33 @@ def test_a_script_saves_the_latest_model_as_an_app_does(tmp_path: Path) -> None:
         script.write('callback.save("last.safetensors", "latest")\n')
     assert swarmp2p(project, "simulate", "--members=1", "--rounds=2", "--no-sandbox", "--export=final") == 0
     np.testing.assert_equal(load_file(project / "simulated/0/last.safetensors"), load_file(project / "final"))
+
+
+PERSONAL_SCRIPT = """
+import torch
+from swarmp2p import SwarmCallback
+
+model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+scores = iter(range(100))
+with SwarmCallback(model=model, share=["!1.*"], weight=1, evaluate=lambda: {"loss": next(scores)}) as callback:
+    while not callback.stopped:
+        optimizer.zero_grad()
+        model(torch.ones(1)).square().backward()
+        optimizer.step()
+        callback.on_batch_end()
+callback.save("best.pt")
+callback.save("last.pt", "latest")
+callback.save("last.safetensors", "latest")
+"""
+
+
+@pytest.mark.integration
+def test_a_simulated_script_is_told_which_models_lack_personal_layers(tmp_path, capfd, caplog):
+    assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
+    (tmp_path / "project/program/train.py").write_text(PERSONAL_SCRIPT)
+    assert swarmp2p(tmp_path / "project", "simulate", "--members=1", "--rounds=2", "--no-sandbox") == 0
+    output = "".join(capfd.readouterr()) + caplog.text
+    assert "The best model, of round 1, is not a complete model" in output
+    assert "last.safetensors is not a complete model" in output
+    assert "last.pt is not" not in output

@@ -191,9 +191,8 @@ def test_isolation_warning_repeats_with_exponential_backoff(caplog: pytest.LogCa
         SimpleNamespace(status=lambda: now[0], connected=lambda: now[0].connected),
         SimpleNamespace(me=address(0)),
     )
-    alone = IsolationMonitor(
-        cast("Context", SimpleNamespace(host=host, store=store, view=collecting(2), clock=lambda: T0))
-    )
+    context = SimpleNamespace(host=host, store=store, view=collecting(2), clock=lambda: T0, name_of=lambda _: "south")
+    alone = IsolationMonitor(cast("Context", context))
     told = [second for second in range(200) if (alone.check(second), bool(alone.reasons)) == (True, True)]
     assert told == [*range(10, 200)]
     assert [record.getMessage().rpartition(" (")[2] for record in caplog.records] == [
@@ -206,6 +205,7 @@ def test_isolation_warning_repeats_with_exponential_backoff(caplog: pytest.LogCa
     assert not alone.check(201), "it may come back in a moment"
     assert alone.check(211)
     assert alone.reasons[0].startswith("Lost the connection to all other members")
+    assert caplog.messages[-1].startswith("Lost the connection to all other members: south (")
 
 
 @pytest.mark.integration

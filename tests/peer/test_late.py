@@ -1,13 +1,14 @@
 """Warnings for members whose updates repeatedly miss the merge."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import LocalState, SubmissionQuorumReachedTime
 from swarmp2p.core.progress import BUSY_PHASES, WorkPhase
-from swarmp2p.peer.status.round_log import MissedRoundTracker
+from swarmp2p.peer.status.round_log import MissedRoundTracker, _is_hindered
 from tests.core.builders import T0, a_store, collecting, member, merging
 
 
@@ -59,3 +60,9 @@ def test_repeatedly_excluded_update_causes_a_warning() -> None:
         "This member's update was left out of 2 rounds in a row because the other members could not download it in time"
     ]
     assert not warnings_for([replace(view, included=0b1111) for view in views], a_store())
+
+
+@pytest.mark.parametrize("connected", [set(), {b"another member"}])
+def test_a_member_without_connections_is_hindered_and_not_slow(connected):
+    context = SimpleNamespace(host=SimpleNamespace(connected=lambda: connected), view=merging(), store=a_store())
+    assert _is_hindered(context, None) == (not connected)

@@ -68,10 +68,10 @@ def test_summary_gives_the_objection_to_an_excluded_update(reason: UpdateObjecti
     assert (f"0x{address(1).hex()}" in said) == (reason is UpdateObjectionReason.UNAVAILABLE)
 
 
-def test_an_exclusion_without_known_objections_is_not_attributed_only_to_a_group_or_a_vote():
+def test_an_exclusion_without_known_objections_is_given_no_cause():
     store = a_store()
     in_round(merging(), store)
-    assert "objections that did not reach this peer" in round_summary(store, included=0b1110)
+    assert round_summary(store, included=0b1110).endswith("excluded, and this peer has received no objection to it")
 
 
 def test_summary_gives_the_cause_of_a_late_update() -> None:

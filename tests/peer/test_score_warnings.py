@@ -63,13 +63,13 @@ def test_harder_data_is_no_collapse(caplog):
 def test_a_loss_without_a_name_is_reported_once(losses, caplog):
     watch(ACCURACY, losses)
     (warning,) = caplog.messages
-    assert "maximize=False" in warning
+    assert "metric='loss'" in warning
 
 
 def test_a_loss_without_a_name_is_reported_although_it_rose_once(caplog):
     watch(ACCURACY, [0.7, 0.72, 0.5, 0.4, 0.3, 0.25], best_round=2)
     (warning,) = caplog.messages
-    assert "maximize=False" in warning
+    assert "metric='loss'" in warning
 
 
 def test_one_members_decline_is_not_reported_while_the_swarm_improves(caplog):
@@ -88,4 +88,4 @@ def test_a_maximized_loss_is_reported_at_once(caplog):
 )
 def test_an_accuracy_that_a_new_projects_draft_calls_a_loss_is_reported_once(scores, warnings, caplog):
     watch(LOSS, scores, is_project=True)
-    assert caplog.text.count("maximize=True") == warnings
+    assert caplog.text.count("metric='accuracy'") == warnings

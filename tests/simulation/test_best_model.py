@@ -103,7 +103,7 @@ def test_the_test_set_has_no_part_in_the_choice(caplog):
 @pytest.mark.parametrize(
     ("score", "options", "named"),
     [
-        (lambda n: 1 / n, {}, "maximize=False"),
+        (lambda n: 1 / n, {}, "metric='loss'"),
         (lambda n: {"objective": n}, {}, "maximize=False"),
         (lambda n: {"loss": 1 / n}, {"metric": "los", "maximize": False}, "one of: loss"),
     ],

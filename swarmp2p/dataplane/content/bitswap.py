@@ -548,6 +548,6 @@ class BitswapFetcher:
         if remaining:
             details = " ".join(reasons.values()) or "No IPFS node is connected."
             raise ContentUnavailable(
-                f"Could not download {remaining} chunks of the file {target.object.hex()} from IPFS. {details}",
+                f"Could not download {remaining} of the chunks of the file {target.object.hex()} from IPFS. {details}",
                 "Retry the download.",
             )

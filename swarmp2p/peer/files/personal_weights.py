@@ -11,7 +11,7 @@ therefore has those with which a merged model was scored, for as long as it is o
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from swarmp2p.common.files import fsync_directory, link_or_copy
@@ -20,6 +20,7 @@ from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.errors import LearnerFailed, MalformedModel, SchemaMismatch
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.ml.personal_layers import NO_MISSING_LAYERS, MissingLayers, list_personal_layers
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)
@@ -48,6 +49,12 @@ class PersonalWeightsFile:
             LearnerFailed: If the file is damaged or does not fit the learner. It is left as it is.
         """
         _restore_first(self._paths, learner)
+
+    def return_to(self, earlier: Path, learner: LearnerCapabilities) -> None:
+        """Continue the training from the tensors in `earlier`, also after a restart. Call this in the learner's thread."""
+        _restore_first([earlier], learner)
+        self.stage(learner)
+        self.commit()
 
     def stage(self, learner: LearnerCapabilities) -> None:
         """Write the tensors that go with the update that is being created. Call this in the learner's thread."""
@@ -162,6 +169,32 @@ class ScoredPersonalWeights:
 
     def _path_of(self, model: Digest, contract: str) -> Path:
         return self._scored / f"{contract}-{model.hex()}.safetensors"
+
+
+def find_missing_layers(
+    home: Path, contract: Address, model: Digest, *, is_latest: bool, roster: Roster | None = None
+) -> MissingLayers:
+    """Return the personal layers that a merged model lacks at this member, with the file that has them.
+
+    A model that `is_latest` goes with the layers from which training continues. Any other goes with those that scored it.
+    """
+    folder = home / PERSONAL_WEIGHTS_FOLDER
+    latest = [folder / f"{each}.safetensors" for each in _list_contracts(contract, roster)]
+    best = latest[0].with_suffix(_BEST_SUFFIX)
+    scored = sorted(folder.glob(f"scored/*-{model.hex()}.safetensors"))
+    with suppress(OSError):
+        if any(map(best.samefile, scored)):  # The link keeps its name when the best model changes.
+            scored.insert(0, best)
+    matching = [*latest, *scored] if is_latest else scored
+    for path in (*matching, best, *latest):
+        with suppress(OSError, MalformedModel):  # The file may not exist, or a running peer has just replaced it.
+            hint = (
+                f"Load {path} after it."
+                if path in matching
+                else f"This member has no layers that were scored with this model. Those in {path} may fit it poorly."
+            )
+            return MissingLayers(list_personal_layers(path), hint)
+    return NO_MISSING_LAYERS
 
 
 def _list_contracts(contract: Address, roster: Roster | None) -> list[str]:

@@ -32,6 +32,7 @@ from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, re
 from swarmp2p.ml.merge.weights_description import with_saved_description
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
 from swarmp2p.peer.files.model_comparison import explain_worse_model
+from swarmp2p.peer.files.personal_weights import find_missing_layers
 
 _log = logging.getLogger(__name__)
 
@@ -42,6 +43,8 @@ FLUSH_INTERVAL = 30.0
 _SWARM_FILE = "swarm.json"
 _warned: set[tuple[Path, ModelKind]] = set()
 """The models of which `load_weights` has warned. An app may load one again after every round."""
+_warned_incomplete: set[tuple[Path, ModelKind]] = set()
+"""The models of which `load_weights` has warned that they lack personal layers."""
 
 
 def parse_model_kind(which: str) -> ModelKind:
@@ -188,6 +191,16 @@ def _warn_once_if_worse(home: Path, kind: ModelKind, used: Digest) -> None:
         _log.warning("%s", warning)
 
 
+def _warn_once_if_incomplete(home: Path, served: ServedModels, kind: ModelKind, used: Digest) -> None:
+    if (served.folder, kind) in _warned_incomplete:
+        return
+    is_latest = kind == "latest" or used == read_latest_merge(served.folder, served.swarm.contract).digest
+    missing = find_missing_layers(home, served.swarm.contract, used, is_latest=is_latest)
+    if warning := missing.describe("The result of load_weights()"):
+        _warned_incomplete.add((served.folder, kind))
+        _log.warning("%s", warning)
+
+
 @simplify_user_facing_errors()
 def load_weights(
     home: str | Path,
@@ -198,7 +211,8 @@ def load_weights(
 ) -> dict[str, Any]:
     """Read a merged model from a member's home directory, without a network. A peer may be running there.
 
-    A warning is logged if the model is clearly worse on the member's validation data than the other of the two.
+    A warning is logged if the model is clearly worse on the member's validation data than the other of the two, or if
+    it lacks the member's personal layers.
 
     Args:
         home: The member's home directory, or the `.safetensors` file of an exported model.
@@ -233,6 +247,7 @@ def load_weights(
             try:
                 if path.name.endswith((digest := hash_file(path).digest).hex()):
                     _warn_once_if_worse(found.folder, kind, digest)
+                    _warn_once_if_incomplete(expand_user(home), found, kind, digest)
                     return read_model(path, rule_from_id(found.swarm.rule), framework)
             except (OSError, RuntimeError, SwarmError):  # PyTorch reports a missing file as a RuntimeError.
                 if path.exists():

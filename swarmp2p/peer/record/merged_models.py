@@ -20,6 +20,7 @@ from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, MergedModel
 from swarmp2p.peer.files.model_comparison import explain_worse_model
+from swarmp2p.peer.files.personal_weights import find_missing_layers
 from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
     Merge,
@@ -49,6 +50,8 @@ class MergedModels:
 
     def __init__(self, context: Context, is_over: Callable[[], bool]) -> None:
         self.is_over = is_over
+        self._incomplete: set[str | Path] = set()
+        """The subjects of the warnings about missing personal layers so far."""
         self.use(context)
 
     def use(self, context: Context) -> None:
@@ -108,10 +111,11 @@ class MergedModels:
             self._ctx.site.home.path, self.current("latest").digest, self.current("best").digest, used
         )
 
-    def export(self, destination: Path, model: ModelVersion) -> BestModel:
+    def export(self, destination: Path, model: ModelVersion, is_for_user: bool = True) -> BestModel:
         """Write a stored model atomically, without the merge rule's state, and with tied tensors under all their names.
 
-        This call blocks, and also works after the peer is closed.
+        This call blocks, and also works after the peer is closed. Unless the file `is_for_user`, the caller adds the
+        personal layers or warns of their absence.
         """
         content = self._ctx.content
         copy_unchanged = partial(content.export, model.digest, destination)
@@ -119,13 +123,29 @@ class MergedModels:
         if (warning := self.explain_worse_model(model.digest)) and warning != self._last_warning:
             self._last_warning = warning
             _log.warning("%s", warning)
+        if is_for_user:
+            self.warn_once_if_incomplete(destination, model)
         return BestModel(self.cid(model), self._number(model), destination)
+
+    def warn_once_if_incomplete(self, subject: str | Path, model: ModelVersion) -> None:
+        """Warn if `subject`, which holds a merged model, lacks this member's personal layers. This call blocks."""
+        if subject in self._incomplete:
+            return
+        site = self._ctx.site
+        is_latest = model.digest == self.current("latest").digest
+        missing = find_missing_layers(
+            site.home.path, self._manifest.contract, model.digest, is_latest=is_latest, roster=site.roster.current
+        )
+        if warning := missing.describe(subject):
+            self._incomplete.add(subject)
+            _log.warning("%s", warning)
 
     def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:
         """Read a stored model into memory. This call blocks."""
         if framework is None and isinstance(form := self._ctx.site.learner.weights_form, str):
             framework = form
         weights = read_model(self._ctx.content.path(model.digest), self._rule, framework)
+        self.warn_once_if_incomplete("The result of models()", model)
         return MergedModel(self.cid(model), self._number(model), weights)
 
     # For `load_weights`

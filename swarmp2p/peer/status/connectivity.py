@@ -19,6 +19,7 @@ from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.interface import NetworkStatus, Target
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.status.round_log import replace_addresses
 from swarmp2p.peer.status.status_text import LogReminderSchedule
 
 _log = logging.getLogger(__name__)
@@ -128,9 +129,8 @@ class IsolationMonitor:
         elapsed = self._reminder.check(bool(reasons) or None, now)
         self.reasons = reasons if self.reasons or elapsed is not None else ()
         if elapsed is not None:
-            _log.warning(
-                "%s (still trying to connect to other members after %s)", " ".join(reasons), format_duration(elapsed)
-            )
+            text = replace_addresses(ctx, " ".join(reasons))
+            _log.warning("%s (still trying to connect to other members after %s)", text, format_duration(elapsed))
         return bool(self.reasons)
 
 

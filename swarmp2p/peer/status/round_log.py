@@ -91,7 +91,7 @@ def _late_update_warning(count: int, store: LocalState, seconds: Mapping[WorkPha
     phase = max(seconds, key=seconds.__getitem__)
     return (
         f"{summary}, but this member spent {format_duration(seconds[phase])} {phase.name.lower()}. {_REMEDIES[phase]}, or "
-        f"a longer timing.grace in the next swarm. With a launcher, the cause can also be a job that waits in the queue"
+        f"a longer timing.grace in the next swarm"
     )
 
 
@@ -213,10 +213,7 @@ def _explain_update_exclusion(
         return f"{format_members(view, objectors)} could not download the update in time"
     if _members_objecting_to_update(view, current, index, UpdateObjectionReason.INVALID):
         return "other members found invalid values in the update, such as NaN"
-    return (
-        "the update was excluded together with another member's, or by a vote, "
-        "or because of objections that did not reach this peer"
-    )
+    return "the update was excluded, and this peer has received no objection to it"
 
 
 def _explain_skipped_submission(view: View, store: LocalState) -> str:
@@ -251,9 +248,15 @@ def _members_objecting_to_update(
     return bitmap_of(member.index for member in members if member is not None)
 
 
-def _replace_addresses(ctx: Context, text: str) -> str:
+def replace_addresses(ctx: Context, text: str) -> str:
     """Return `text` with the members' names in place of their addresses."""
     return re.sub(r"\b0x([0-9a-f]{40})\b", lambda found: ctx.name_of(bytes.fromhex(found[1])), text)
+
+
+def _is_hindered(ctx: Context, error: SwarmError | None) -> bool:
+    """Return whether a problem that is reported separately keeps this member from submitting, whatever its speed."""
+    has_own_error = not isinstance(error, ContentUnavailable | None)
+    return has_own_error or not ctx.host.connected() or bool(_explain_skipped_submission(ctx.view, ctx.store))
 
 
 async def log_round_outcomes(
@@ -269,9 +272,9 @@ async def log_round_outcomes(
         error = current_error()
         merges = ctx.summarize().rounds
         if summary := rounds.check(ctx.view, ctx.store, merges, str(error or "")):
-            _log.log(logging.WARNING if rounds.should_warn else logging.INFO, "%s", _replace_addresses(ctx, summary))
+            _log.log(logging.WARNING if rounds.should_warn else logging.INFO, "%s", replace_addresses(ctx, summary))
         if newly_suspended := ctx.view.out & ~suspended:
-            names = _replace_addresses(ctx, format_members(ctx.view, newly_suspended))
+            names = replace_addresses(ctx, format_members(ctx.view, newly_suspended))
             _log.warning(
                 "Secure aggregation failed in round %d, so the next rounds do not wait for %s",
                 merges + 1,
@@ -280,9 +283,7 @@ async def log_round_outcomes(
         suspended = ctx.view.out
         warnings = [expiry.check(ctx.view.member(ctx.store.me), ctx.clock())]
         if ctx.may_train:
-            hindered = not isinstance(error, ContentUnavailable | None) or bool(
-                _explain_skipped_submission(ctx.view, ctx.store)
-            )
+            hindered = _is_hindered(ctx, error)
             warnings.append(missed_rounds.check(ctx.view, ctx.store, timer.seconds, ctx.clock(), hindered))
         for warning in filter(None, warnings):
             _log.warning("%s", warning)

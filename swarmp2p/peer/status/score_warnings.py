@@ -135,16 +135,18 @@ class ScoreMonitor:
         if declines == len(steps) or (declines == len(steps) - 1 and has_fallen_far):
             self._may_be_reversed = False
             self._doubted_best_round = best_round
+            name = "loss" if self._metric.maximize else "accuracy"  # These names imply their direction.
             _log.warning(
-                "The metric on %s keeps getting worse, from %.3g to %.3g, so an early model may remain the best. The "
-                "swarm calls it %r, and takes %s values as better. If that is wrong, start a new swarm with the "
-                "metric's name in `metric` and with maximize=%s, or set name and direction under [metric] in the draft.",
+                "The metric on %s keeps %s, from %.3g to %.3g. The swarm calls it %r, and takes %s values as better, so "
+                "an early model may remain the best. If that is wrong, start a new swarm with metric=%r, or set name and "
+                "direction under [metric] in the draft.",
                 self._subject,
+                "falling" if self._metric.maximize else "rising",
                 self._first,
                 score,
                 self._metric.name,
                 "higher" if self._metric.maximize else "lower",
-                not self._metric.maximize,
+                name,
             )
 
 

@@ -232,7 +232,7 @@ async def test_chunks_of_a_partial_file_are_served_to_other_peers(make: Make, nu
     target = got.target(0, leaf_list, file.digest)
     await onward.fetch_chunks(target, 3, 5)
     assert got.read_chunk(4) == DATA[4 * CHUNK_SIZE : 5 * CHUNK_SIZE]
-    with pytest.raises(ContentUnavailable, match=f"1 chunks of the file {file.digest.hex()}.*0x{OTHER.hex()}"):
+    with pytest.raises(ContentUnavailable, match=f"1 chunk of the file {file.digest.hex()}.*0x{OTHER.hex()}"):
         await onward.fetch_chunks(target, 5, 6)
 
 
@@ -432,7 +432,7 @@ async def test_chunk_corrupted_on_disk_is_not_served_and_is_refetched(make: Make
     mine = make("mine")
     peers = {ORIGIN: ContentServer(rotten).serve}
     fetcher = Fetcher(mine, Memory(nursery, peers), limits=QUICK)
-    with pytest.raises(ContentUnavailable, match="1 chunks"):
+    with pytest.raises(ContentUnavailable, match="1 chunk of"):
         await fetcher.fetch_file(file.digest, file.size)
     assert fetcher.banned_peers() == set()
     assert not rotten.has(file.digest)
@@ -449,7 +449,7 @@ async def test_source_is_not_banned_for_disk_corruption_after_verification(make:
     corrupt_chunk_on_disk(rotten, file.digest, 3)
     mine = make("mine")
     fetcher = Fetcher(mine, Memory(nursery, {OTHER: ContentServer(rotten).serve}), limits=QUICK)
-    with pytest.raises(ContentUnavailable, match="1 chunks"):
+    with pytest.raises(ContentUnavailable, match="1 chunk of"):
         await fetcher.fetch_file(file.digest, file.size)
     assert fetcher.banned_peers() == set()
     assert not rotten.has(file.digest)

@@ -599,9 +599,8 @@ class Fetcher:
         if store_errors:
             raise store_errors[0]
         if not scheduler.finished:
-            raise self._unavailable_error(
-                f"{scheduler.remaining} chunks of the file {scheduler.target.object.hex()}", outcomes
-            )
+            chunks = "1 chunk" if scheduler.remaining == 1 else f"{scheduler.remaining} chunks"
+            raise self._unavailable_error(f"{chunks} of the file {scheduler.target.object.hex()}", outcomes)
 
     def _patience(self, scheduler: ChunkDownloadScheduler, prefer: Sequence[Address]) -> float:
         """Return for how long the first source stays the only one if chunks keep arriving, however slowly."""
