@@ -115,9 +115,9 @@ class BaseTrainerSwarmCallback:
         self._loop: TrainingLoop | None = None
         self._unstarted_loop = UnstartedLoop()
         self._replicas: DataParallelReplicaGroup | None = None
+        """The replica group, if several processes train the model together."""
         self._final_personal: tuple[TorchModel, dict[str, torch.Tensor]] | None = None
         """The model and its personal layers, if the swarm had stopped before this run began."""
-        """The replica group, if several processes train the model together."""
 
     @property
     def loop(self) -> TrainingLoop:

@@ -81,7 +81,7 @@ class ModelLine:
         self._position = LinePosition.load(ctx.site.home.path)
         self.state = LineState(ctx)
         self.personal_weights = PersonalWeightsFile(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
-        """The personal layers, which outlast a rollback."""
+        """The personal layers. When a line ends, they return to those of the new head, if this member still has them."""
         # A learner that has already trained has them in memory.
         self._is_restored = not ctx.site.trains or ctx.site.learner.has_earlier_training
         if (use_finder := ctx.site.learner.capabilities.use_personal_weights_finder) and not ctx.is_nested:
@@ -155,6 +155,8 @@ class ModelLine:
             if ctx.store.update is None:
                 ctx.site.home.journal.forget_update()
             ctx.site.learner.reset_training_state()
+            if (scored := ctx.scored_personal_weights.find(ctx.view.head)) is not None:
+                self.personal_weights.return_to(scored, ctx.site.learner.capabilities)
 
         async with ctx.files.own_update_lock:  # An update that is being published is about to replace the residual.
             pass

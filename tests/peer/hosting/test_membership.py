@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import trio
+from safetensors.numpy import load_file, save_file
 
 from swarmp2p import ConfigError, ContentUnavailable, InvitationRefused, NotAMember
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
@@ -234,6 +235,44 @@ async def test_a_rollback_returns_to_the_best_model_once_even_after_another_vote
         await fleet.merge(3)
         assert fleet.view.ballot == 2
         assert fleet.learners["press"].value[0] > 0
+
+
+class PersonalStepper(Stepper):
+    """A learner whose best model is that of round 2. Its personal weight counts its rounds of training."""
+
+    def __init__(self):
+        super().__init__()
+        self.own = np.zeros(1, np.float32)
+        self.starts = []
+
+    def train(self, interval):
+        self.starts.append((self.value[0], self.own[0]))
+        self.own = self.own + 1
+        super().train(interval)
+
+    def evaluate(self):
+        return -abs(float(self.value[0]) - 2)
+
+    def save_personal_weights(self, path):
+        save_file({"own": self.own}, path)
+        return True
+
+    def load_personal_weights(self, path):
+        self.own = load_file(path)["own"]
+
+
+async def test_a_rollback_returns_to_the_personal_layers_of_the_best_model(tmp_path, virtual_time):
+    async with open_fleet(tmp_path, founder_trains=False, members=2) as fleet:
+        for name in "press", "lathe":
+            fleet.learners[name] = PersonalStepper()
+            await fleet.join(name)
+        await fleet.merge(5)
+        fleet.founder.roll_back()
+        await fleet.until(lambda: fleet.founder.orders()[-1].state == "done")
+        await fleet.merge(2)
+    starts = fleet.learners["press"].starts
+    assert starts.count((2, 2)) == 2
+    assert all(shared == personal for shared, personal in starts)
 
 
 async def test_further_rounds_need_each_sites_own_approval(tmp_path, virtual_time):
