@@ -108,6 +108,7 @@ def test_four_sites_go_through_a_declined_question_a_departure_and_a_second_fit(
         opened = north.start("open", "--again", "south", "west")
         opened.until("accept --again")
         assert "does not offer this site a new fit" in east("accept", "--again", code=1)
+        assert re.search("(?s)terms differ.*Nothing was signed", south("accept", "--again", "--yes", code=1))
         for accepting in [site.start("accept", "--again", given="y\n") for site in (south, west)]:
             accepting.ends()
         for run in [site.start("run") for site in (south, west)]:

@@ -50,7 +50,7 @@ def test_a_new_folder_learns_its_table(case: str, stack: ExitStack, tmp_path: Pa
     framework, task = case.split("-")
     site, truth = study(stack, tmp_path, framework, task), patients(task, 200, seed=1).outcome
     metric = tomllib.loads((site.folder / "draft.toml").read_text())["metric"]
-    assert (metric["name"], metric["direction"]) == ("RMSE" if task == "regression" else "loss", "minimize")
+    assert (metric["name"], metric["direction"]) == ("loss", "minimize")
     assert "hospital" not in (site.folder / "program/data.toml").read_text()
     last = rounds_of(site("simulate", *BY_HOSPITAL, "--json", "--export", "best_model.safetensors"))[-1]
     assert (last["included"], next(iter(last["metrics"]))) == (3, metric["name"])
@@ -74,7 +74,8 @@ def test_other_templates_refuse_a_table(framework: str, tmp_path: Path) -> None:
 
 def test_the_label_can_be_chosen_and_needs_predictors(tmp_path: Path) -> None:
     patients("binary").to_csv(path := tmp_path / "patients.csv", index=False)
-    assert '"RMSE"' in (made(tmp_path / "age", "numpy", "--data", path, "--label", "age") / "draft.toml").read_text()
+    folder = made(tmp_path / "age", "numpy", "--data", path, "--label", "age")
+    assert 'patients.pop("age")' in (folder / "program/train.py").read_text()
     patients("binary")[["hospital", "outcome"]].to_csv(path, index=False)
     with pytest.raises(ConfigError, match="no usable columns from which to predict"):
         made(tmp_path / "study", "numpy", "--data", path)

@@ -153,7 +153,7 @@ def cli(verbose: int) -> None:
     \b
     To start a swarm:
       swarmp2p new heart --data FILE       Create a project from your table
-      swarmp2p simulate                    Simulate ten members on this machine
+      swarmp2p simulate                    Simulate a swarm on this machine
       swarmp2p open south north            Invite two partners, then start training
 
     \b

@@ -281,7 +281,8 @@ def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[
     "--again",
     is_flag=True,
     help="Review and join the next fit of a table's model, which the founder has begun with `swarmp2p open --again`. Run it "
-    "in the project folder. The earlier fit moves to fits/.",
+    "in the project folder. The earlier fit moves to fits/. If the terms differ from its terms, --yes needs the review's "
+    "code.",
 )
 @options.network_options
 @options.result_sharing_options

@@ -238,7 +238,8 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
 @click.option(
     "--members",
     type=options.IntegerRange(1),
-    help="Number of simulated members.  [default: 10, or the number that --partition defines]",
+    help="Number of simulated members.  [default: 10, 3 for statistics and the default table model, or the number that "
+    "--partition defines]",
 )
 @click.option("--rounds", type=options.IntegerRange(1), default=50, help="Number of training rounds.")
 @click.option(

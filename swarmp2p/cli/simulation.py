@@ -19,10 +19,12 @@ from swarmp2p.common.platform_support import usable_cpu_count
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     DATA_DICTIONARY_FILE,
+    DRAFT_MANIFEST_FILE,
     PEER_HOME_DIR,
     TRAINING_SCRIPT_DIR,
     ProjectDir,
 )
+from swarmp2p.common.table_program import MASKED_SITE_COUNTS, uses_default_model
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.errors import ConfigError
 
@@ -75,6 +77,7 @@ def _run_simulation(
         simulate = prepare()
         restore_gc_frequency()
         from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
+        from swarmp2p.ml.boosting.omissions import Omissions
         from swarmp2p.reporting.fitted_model import FittedModel
         from swarmp2p.simulation.settings import SimulationSettings
 
@@ -114,6 +117,12 @@ def _run_simulation(
     if COEFFICIENTS_TENSOR in history.final:
         for warning in FittedModel.from_tensors(dict(history.final), history.model_metadata).warnings:
             echo(f"Warning: {warning}", err=True)
+        if is_script and Omissions.read(dict(history.final)).values.any():
+            echo(
+                "Each simulated site has only a part of your table, and leaves out its small groups. Real sites may have "
+                "enough patients, or can consent to use them. See docs/guides/training/boosting.md.",
+                err=True,
+            )
     if request.csv_file is not None:
         write_csv(history.to_csv(), request.csv_file)
     if request.figure is not None:
@@ -176,8 +185,11 @@ def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patie
     from swarmp2p.simulation.partitions import DEFAULT_MEMBER_COUNT
 
     terms = load_project_swarm_settings(folder)
+    needs_count = settings["members"] is None and not (settings["partition"] or "").startswith("by_column")
+    if needs_count and _suits_few_sites(folder, is_founded=terms.founded):
+        settings["members"] = MASKED_SITE_COUNTS.start
     settings["draft"] = project_draft_for_simulation(folder, terms, settings["members"])
-    if settings["members"] is None and not (settings["partition"] or "").startswith("by_column"):
+    if needs_count and settings["members"] is None:
         settings["members"] = settings["draft"].value("members", DEFAULT_MEMBER_COUNT)
     settings.setdefault("processes", usable_cpu_count())
     is_author = not (
@@ -198,6 +210,20 @@ def _prepare_script_simulation(settings: dict[str, Any], unconfined: bool, patie
         unconfined = True
     runner = make_script_runner(folder, folder / PEER_HOME_DIR, unconfined, patience)
     return partial(simulate_swarm_with_script, runner, terms)
+
+
+def _suits_few_sites(folder: ProjectDir, *, is_founded: bool) -> bool:
+    """Return whether a project trains the default table model, and its draft has no setting for a certain size.
+
+    Divided among many sites, one site's table is full of small groups, which that model leaves out.
+    """
+    from swarmp2p.control.terms.draft import Draft
+    from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+    from swarmp2p.simulation.settings import SIZE_KEYS
+
+    if not uses_default_model(TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files):
+        return False
+    return is_founded or not Draft.read(folder / DRAFT_MANIFEST_FILE, "").states(*SIZE_KEYS)
 
 
 def _has_terminal() -> bool:

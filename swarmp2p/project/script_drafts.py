@@ -115,8 +115,9 @@ def _build_tabular_data_project_files(
             f"The label column {drafted.label!r} in {data} has only one class.",
             "Use a table with at least two classes, or choose another column with --label.",
         )
-    # Unlike the AUC, the log loss exists at a site that lacks a class. Unlike accuracy, it rewards calibrated risks.
-    draft = _rename_metric(_read_project_template_file(DRAFT_MANIFEST_FILE), "loss" if classes else "RMSE")
+    # The metric is "loss" for every task, so that only data.toml states the task. Unlike the AUC, the log loss exists at
+    # a site that lacks a class. Unlike accuracy, it rewards calibrated risks.
+    draft = _read_project_template_file(DRAFT_MANIFEST_FILE)
     texts = {
         f"{TRAINING_SCRIPT_DIR}/{TRAINING_SCRIPT_FILE}": _read_project_template_file(f"table_{framework}.py").replace(
             '"LABEL"', toml_string(drafted.label)
@@ -128,10 +129,14 @@ def _build_tabular_data_project_files(
         "README.md": _read_project_template_file("README.md").replace("on made-up data", "on your table"),
     }
     task = f"classification with {len(classes)} classes" if classes else "regression"
+    codes_hint = (
+        f' If its numbers are codes for classes, replace its `unit` in {DATA_DICTIONARY_FILE} with type = "string" and '
+        "a list of `categories`."
+    )
     return texts, (
         *drafted.notes,
-        f"The model predicts the column {drafted.label!r} ({task}). To predict another column, create a new "
-        f"project with --label.",
+        f"The model predicts the column {drafted.label!r} ({task}).{'' if classes else codes_hint} To predict another "
+        "column, create a new project with --label.",
         f"{DATA_DIR}/{data.name} is a link to your table. Review the column definitions in "
         f"{TRAINING_SCRIPT_DIR}/{DATA_DICTIONARY_FILE}, because your partners will receive that file.",
     )

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, ProjectDir
+from swarmp2p.common.table_program import has_fixed_fit
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.script_data import find_project_table
@@ -28,13 +29,18 @@ def warn_if_table_changed(folder: ProjectDir, home: Path, program: TrainingScrip
         if not has_trained or not record.exists():
             write_atomically(record, digest)
         elif record.read_bytes() != digest:
-            is_stable = any(b"split_patients(" in code for name, code in program.files.items() if name.endswith(".py"))
-            _log.warning(
-                "%s has changed since this site began to train. %s",
-                path,
-                "Added, removed and reordered rows leave the other patients' split as it was. Without a patient "
-                "identifier, an edited row counts as a new patient, and can move from training to test."
-                if is_stable
-                else "The script does not use `split_patients`, so rows that it has trained on may now be test rows, "
-                "which makes the metrics too good. Restore the earlier table, or create a new project for this one.",
-            )
+            _log.warning("%s has changed since this site began to train. %s", path, _describe_consequence(program))
+
+
+def _describe_consequence(program: TrainingScriptBundle) -> str:
+    if not any(b"split_patients(" in code for name, code in program.files.items() if name.endswith(".py")):
+        return (
+            "The script does not use `split_patients`, so rows that it has trained on may now be test rows, "
+            "which makes the metrics too good. Restore the earlier table, or create a new project for this one."
+        )
+    if has_fixed_fit(program.files):
+        return "This fit does not learn from the changes, but its test results now come from the changed table."
+    return (
+        "Added, removed and reordered rows leave the other patients' split as it was. Without a patient "
+        "identifier, an edited row counts as a new patient, and can move from training to test."
+    )

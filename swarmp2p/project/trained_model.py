@@ -285,8 +285,9 @@ def load_model(
     if not path.is_file():
         raise ConfigError(
             f"Model file not found: {path}.",
-            f"`swarmp2p run` writes {BEST_MODEL_FILE} when training ends. To use another model, such as the "
-            f"{BASELINE_MODEL_FILE} from `swarmp2p run --local-only`, pass it with --model.",
+            f"`swarmp2p run` writes {BEST_MODEL_FILE} when training is complete, so a fit that did not finish has none. "
+            f"To use another model, such as the {BASELINE_MODEL_FILE} from `swarmp2p run --local-only`, pass it "
+            "with --model.",
         )
     if terms.founded and programs.read_state().active_change is not None:
         _log.warning(

@@ -19,7 +19,8 @@ from typing import Any, NamedTuple
 from swarmp2p.common.experiment_names import EXPERIMENTS_FOLDER
 from swarmp2p.common.files import fsync_directory, fsync_file, translate_disk_full_errors
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, SAVED_MODELS_FOLDER
-from swarmp2p.common.project_dir import BUILTIN_BLOCKCHAIN_DIR, MANIFEST_FILE
+from swarmp2p.common.project_dir import BEST_MODEL_FILE, BUILTIN_BLOCKCHAIN_DIR, MANIFEST_FILE, STATEFUL_BEST_MODEL_FILE
+from swarmp2p.common.study_run import STUDY_RUN_FILE
 from swarmp2p.control.audit.record import Record, load_own_record, record_path
 from swarmp2p.control.audit.record_file import RecordMissing
 from swarmp2p.control.terms.document_store import has_ballot_to_continue
@@ -202,7 +203,15 @@ class _HomeModels:
         """Yield the files that may hold the model `current`, followed by those of earlier models of its kind."""
         yield from (item for items in self._saved.values() for item in items if item[0] == current)
         yield current, self._home / CONTENT_STORE_FOLDER / "objects" / current.hex()
+        if _is_finished_study_run(self._home) and current == self._recorded("best"):
+            # Up to release 0.5.0, such a run kept no saved models.
+            yield current, self._home / STATEFUL_BEST_MODEL_FILE
+            yield current, self._home.parent / BEST_MODEL_FILE
         yield from (item for item in self._saved[kind] if item[0] != current and not self._is_withdrawn(item[0]))
+
+
+def _is_finished_study_run(home: Path) -> bool:
+    return (home / STUDY_RUN_FILE).exists() and not (home / CONTENT_STORE_FOLDER).exists()
 
 
 def _read_record(home: Path, manifest: Manifest) -> Record | None:
@@ -314,6 +323,8 @@ def _export_from(home: Path, source: _Source, kind: ModelKind, destination: Path
                 model = replace(model, missing_cid=cid_text(current, size), missing=models.describe(kind, current))
             return _add_provenance(model, models)
     hint = "Start the peer while another member is running, or export the model at another member."
+    if _is_finished_study_run(home):
+        hint = "A study's finished run keeps only its best model. Export that one, here or at another site."
     if any(path.exists() for _, path in files):
         raise ContentCorrupt(f"The {kind} model in {home} is damaged.", hint)
     raise ContentUnavailable(f"The swarm's {kind} model is not stored in {home}.", hint)

@@ -1,6 +1,7 @@
 """The default model for tables with mistyped cells, gaps, repeated patients and late sites, and once it is saved."""
 
 import runpy
+import tomllib
 from unittest.mock import patch
 
 import numpy as np
@@ -12,6 +13,7 @@ import swarmp2p
 from swarmp2p import ConfigError, SchemaMismatch, load_model, load_weights, swarm_scaler
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.adapters.boosting import BoostingLearner
+from swarmp2p.cli import simulation
 from swarmp2p.cli.local import new_command
 from swarmp2p.common.project_dir import BEST_MODEL_FILE
 from swarmp2p.core.errors import MalformedModel
@@ -307,3 +309,30 @@ def test_a_failed_fit_is_marked_in_the_model_the_report_and_the_predictions(fail
     assert failure in caplog.text
     predicted = load_model(project, tmp_path / "model.safetensors").predict(tmp_path / "patients.csv")
     assert predicted.warning.str.contains(failure).all()
+
+
+@pytest.mark.parametrize("are_codes", [False, True])
+def test_the_drafted_metric_is_reported_whatever_type_the_label_gets(tmp_path, are_codes, capsys):
+    x, _ = patients()
+    project = make_project(tmp_path, x.assign(diagnosis=np.arange(len(x)) % 12 + 1))
+    assert "codes for classes" in " ".join("".join(capsys.readouterr()).split())
+    if are_codes:
+        dictionary = project / "program/data.toml"
+        codes = f'"diagnosis", type = "string", categories = {[*map(str, range(1, 13))]}'
+        dictionary.write_text(dictionary.read_text().replace('"diagnosis", unit = ""', codes))
+    script = run_script(project)
+    finish([script["model"]])
+    assert bool(script["model"].classes_) == are_codes
+    assert tomllib.loads((project / "draft.toml").read_text())["metric"]["name"] in script["evaluate"]()
+
+
+@pytest.mark.parametrize(("setting", "given", "members"), [("", None, 3), ("", 5, 5), ("min_updates = 6", None, 10)])
+def test_a_table_is_simulated_with_three_masked_sites_by_default(tmp_path, monkeypatch, setting, given, members):
+    x, y = patients()
+    monkeypatch.chdir(project := make_project(tmp_path, x.assign(died=y)))
+    with (project / "draft.toml").open("a") as draft:
+        draft.write(setting)
+    settings = {"members": given, "partition": None}
+    simulation._prepare_script_simulation(settings, True, 1)
+    assert settings["members"] == members
+    assert "masked" in settings["draft"].value("rule")

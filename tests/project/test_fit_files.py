@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -11,6 +12,7 @@ import trio
 
 from interop.compatibility.test_released_tables import unpack
 from interop.released.make_table_project import MASKED_ARCHIVES
+from interop.support.cli_runner import edit
 from swarmp2p import ConfigError, load_model
 from swarmp2p.cli import run
 from swarmp2p.common.earlier_fits import count_earlier_fits
@@ -19,15 +21,20 @@ from swarmp2p.common.table_program import has_fixed_fit
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import PeerUnreachable
+from swarmp2p.ml.boosting.model import Stage
 from swarmp2p.ml.disclosure.questions import Answer, Question
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_store import TicketStore
 from swarmp2p.project import program_vote
-from swarmp2p.project.fits import next_fit
+from swarmp2p.project.default_script import is_default_script
+from swarmp2p.project.fits import next_fit, progress
 from swarmp2p.project.fits.decisions import Decisions, NodeOperator, OpenQuestion
 from swarmp2p.project.fits.next_fit import begin_next_fit_as_founder, begin_next_fit_as_partner, finish_interrupted_move
-from swarmp2p.project.founding.accept import read_stored_invitation_ticket
+from swarmp2p.project.founding.accept import _SwarmJoinSession, read_stored_invitation_ticket
 from swarmp2p.project.program_versions import TrainingScriptStore
+from swarmp2p.project.reviews.approval import ApprovalPrompter
+from swarmp2p.project.table_changes import warn_if_table_changed
+from swarmp2p.sandbox.script_data import find_project_table
 from tests.cli.in_process import swarmp2p
 from tests.cli.released_homes import extract
 
@@ -117,11 +124,57 @@ def partner(founder):
     return ProjectDir(founder.path.parents[1] / "partner/heart")
 
 
-def test_only_a_partner_that_runs_again_hears_of_the_next_fit(founder, partner, monkeypatch, capsys):
+@pytest.mark.parametrize("stage", [Stage.LINEAR, Stage.FINISHED])
+def test_a_site_that_runs_again_hears_of_the_next_fit(founder, partner, stage, monkeypatch, capsys):
     monkeypatch.setattr(run, "run_peer_for_home", lambda *_: None)
-    for site, is_told in ((founder, False), (partner, True)):
+    monkeypatch.setattr(progress, "read_saved_stage", lambda *_: stage)
+    for site in (founder, partner):
         assert swarmp2p(site.path, "run", "--no-sandbox") == 0
-        assert ("swarmp2p accept --again" in "".join(capsys.readouterr())) == is_told
+        output = " ".join("".join(capsys.readouterr()).split())
+        assert ("swarmp2p accept --again" in output) == (site is partner or stage is Stage.FINISHED)
+        assert ("does not learn from new patients" in output) == (stage is Stage.FINISHED)
+
+
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_a_changed_table_is_said_to_have_no_effect_on_a_fixed_fit(founder, is_fixed, caplog):
+    if is_fixed:
+        edit(founder / "program/train.py", "# Needs swarmp2p 0.5", "# Needs swarmp2p 0.6")
+    program = TrainingScriptBundle.read(founder / "program")
+    for has_trained in (False, True):
+        warn_if_table_changed(founder, founder / "me", program, has_trained=has_trained)
+    assert "has changed" not in caplog.text
+    with find_project_table(founder).open("a") as table:
+        table.write("\n")
+    warn_if_table_changed(founder, founder / "me", program, has_trained=True)
+    assert ("does not learn" in caplog.text, "split as it was" in caplog.text) == (is_fixed, not is_fixed)
+
+
+def test_the_default_script_of_0_5_0_is_recognized(founder):
+    assert is_default_script((founder / "program/train.py").read_bytes())
+
+
+@pytest.mark.parametrize(("yes", "code"), [(True, None), (True, "CODE"), (False, None)])
+@pytest.mark.parametrize("change", ["nothing", "masks", "key"])
+def test_plain_yes_approves_only_the_terms_of_the_earlier_fit(partner, change, yes, code):
+    terms = load_manifest(partner / "swarm.toml")
+    names = dict(zip(terms.founders, ("north", "south", "east"), strict=True))
+    next_fit._put_fit_aside(partner, Mock(path=partner / "me"))
+    terms = replace(terms, genesis=bytes(32))
+    if change == "masks":
+        terms = replace(terms, rule="weighted_mean/1")
+    elif change == "key":
+        terms = replace(terms, founders=(*terms.founders[:2], EAST))
+        names[EAST] = "east"
+    printed = []
+    session = Mock(_folder=partner, _reviewer=ApprovalPrompter(printed.append, Mock(), yes, code))
+    is_refused = change != "nothing" and yes and code is None
+    with pytest.raises(ConfigError, match="--yes CODE") if is_refused else nullcontext():
+        _SwarmJoinSession._present_changes_since_earlier_fit(
+            session, Mock(terms=terms, names=names), Mock(code="CODE"), partner / "REVIEW.md"
+        )
+    assert bool(printed) == (change != "nothing")
+    assert ("no secure aggregation" in "".join(printed)) == (change == "masks")
+    assert ("east (new)" in "".join(printed)) == (change == "key")
 
 
 def test_an_unreachable_founder_has_not_refused(partner, monkeypatch):

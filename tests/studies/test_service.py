@@ -7,6 +7,9 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
+from interop.released.make_studies import extract_archive
+from interop.support.cli_runner import run_in_process
+from swarmp2p import load_weights
 from swarmp2p.common.ports import free_ports
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.core.errors import HomeLocked, MessageRefused
@@ -26,11 +29,14 @@ from swarmp2p.studies.documents import (
     site_id,
 )
 from swarmp2p.studies.proposals.study_file import build_study
+from swarmp2p.studies.results.run_folder import RunFolder
 from swarmp2p.studies.runs.participation import _open_chain
 from swarmp2p.studies.service import PortSettings, serve
+from swarmp2p.studies.site import Site
 from swarmp2p.studies.state import find_attempt, list_studies
 from swarmp2p.studies.store import MAX_PENDING_PROPOSALS_PER_SITE, DocumentStore
 from swarmp2p.studies.transport.network import SiteDialer
+from tests.cli.released_homes import ARCHIVES
 from tests.studies.site_folders import (
     IDS,
     KEYS,
@@ -237,3 +243,16 @@ async def test_a_withdrawal_cuts_a_node_off_from_the_local_validator(sites, monk
             decline_study(study, "")
             await node.send_all(b"2")
             assert await node.receive_some() == b""
+
+
+@pytest.mark.parametrize("is_settled_now", [False, True])
+def test_a_finished_run_exports_its_best_model(tmp_path, is_settled_now):
+    extract_archive(ARCHIVES / "studies/0f84657a.tar.xz", tmp_path)
+    store = DocumentStore(Site.open(tmp_path / "south/heart"))
+    run = next(run for study in list_studies(store) for run in study.runs if run.finished)
+    best = run.directory / "best_model.safetensors"
+    if is_settled_now:
+        RunFolder(run.finished).settle(verified=True)
+        assert load_weights(run.directory / "me", "best").keys() == load_weights(best).keys()
+    run_in_process(run.directory, "export")
+    assert (run.directory / "model.safetensors").read_bytes() == best.read_bytes()

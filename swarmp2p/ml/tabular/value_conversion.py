@@ -369,12 +369,14 @@ class ColumnConverter:
         are_others = has_all_categories and sum(counts) < known_count
         if definition.other_values and (are_others or are_unknown_categories_rare(counts, known_count + sum(counts))):
             words = ", ".join(map(repr, shown[:6])) + (", …" if shown[6:] else "")
-            message = (
-                "%s, %s: %d cells contain unexpected values and are treated as %r, as configured by "
-                "`otherValues` in data.toml. The values are: %s.%s"
-            )
+            message = "%s, %s: %s treated as %r, as configured by `otherValues` in data.toml. The values are: %s.%s"
             hint = f" {limits_hint}" if limits_hint else ""
-            log.warning(message, self._path, definition.name, sum(counts), definition.other_values, words, hint)
+            subject = (
+                "1 cell contains an unexpected value and is"
+                if sum(counts) == 1
+                else f"{sum(counts)} cells contain unexpected values and are"
+            )
+            log.warning(message, self._path, definition.name, subject, definition.other_values, words, hint)
             return None
         (first, (row, _)), missing_hint = next(iter(cells.items())), _missing_value_hint(column, shown[0])
         problem, hint = "is not a number", f"Correct the cell. Alternatively, {missing_hint}."

@@ -142,6 +142,8 @@ class _FinalEvaluation:
         """The best model, once the reports on the last model have had time to decide which one that is."""
         self._best_cases: ClassificationResults | None = None
         """The best model's predictions for this member's cases."""
+        self._is_analysis = False
+        """Whether the learner merges sums and has no test results. To it, one site's sums are not a model."""
         self._requested_from: set[Address] = set()
         """The members whose shared models have been requested."""
         self._pending_shared_models = 0
@@ -350,6 +352,8 @@ class _FinalEvaluation:
 
         A model with the digest `merged` is evaluated with the personal layers with which it was scored.
         """
+        if self._is_analysis:
+            return None
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
 
         def evaluate_in_thread(
@@ -380,6 +384,8 @@ class _FinalEvaluation:
             )
 
         numbers, cases, details = await ctx.site.learner.call(evaluate_in_thread)
+        if merged is not None:  # The best model comes before all local ones.
+            self._is_analysis = ctx.site.learner.capabilities.shares_statistics and not numbers
         if numbers:
             self._table.record(tested, numbers, cases, self._best_cases if tested.trained_by else None, details)
         if cases is not None and not ctx.site.disclosure.sums_only and not self._table.keeps_shared_results:

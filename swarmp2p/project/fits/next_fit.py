@@ -4,9 +4,10 @@ Each fit is a swarm of its own. A site moves the earlier one's files to `fits/N/
 commands then found the next swarm as they did the first, so every site reviews and signs the new list of partners.
 """
 
+import difflib
 import os
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,7 @@ import trio
 from swarmp2p.common.earlier_fits import EARLIER_FITS_FILE, FITS_DIR, count_earlier_fits
 from swarmp2p.common.home import KEY_FILE, Home
 from swarmp2p.common.liveness import running_since
-from swarmp2p.common.member_names import names_file, with_names
+from swarmp2p.common.member_names import names_file, read_names, with_names
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     BASELINE_MODEL_FILE,
@@ -41,7 +42,9 @@ from swarmp2p.common.table_program import RELEASE_0_5_COMMENT, uses_default_mode
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+from swarmp2p.control.terms.summary import review as describe_terms
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
+from swarmp2p.core.types import Address
 from swarmp2p.ml.boosting.model import Stage
 from swarmp2p.peer.hosting.experiments import forget_transactions
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket
@@ -109,6 +112,31 @@ def begin_next_fit_as_partner(folder: ProjectDir, ticket: InvitationTicket) -> s
             return message
         earlier = f"{FITS_DIR}/{count_earlier_fits(home.path)}/{TRAINING_SCRIPT_DIR}"
         return f"{message}\nThe founder has changed the script or the columns. The earlier files are in {earlier}."
+
+
+def describe_changed_terms(folder: ProjectDir, terms: Manifest, names: Mapping[Address, str]) -> str:
+    """Return the lines in which a swarm's summary differs from that of the site's previous fit, or an empty string."""
+    if not (count := count_earlier_fits(folder / PEER_HOME_DIR)):
+        return ""
+    path = folder / FITS_DIR / str(count) / MANIFEST_FILE
+    if not path.exists():
+        return f"The terms may differ from those of the earlier fit, whose {MANIFEST_FILE} is missing."
+    earlier = load_manifest(path)
+    # The first line identifies the swarm, and each fit has an untrained model of its own.
+    _, *before = describe_terms(earlier, {**read_names(names_file(path)), **names})
+    before = [line.replace(str(earlier.genesis_cid), str(terms.genesis_cid)) for line in before]
+    _, *after = describe_terms(
+        terms, {owner: name if owner in earlier.founders else f"{name} (new)" for owner, name in names.items()}
+    )
+    changes = [line for line in difflib.unified_diff(before, after, n=0) if line.startswith(("- ", "+ "))]
+    if not changes:
+        return ""
+    lines = ["These terms differ between the earlier fit (-) and this one (+):", *changes]
+    if earlier.masked and not terms.masked:
+        lines.append(
+            "Warning: Unlike the earlier fit, this one has no secure aggregation. Members see your site's own sums."
+        )
+    return "\n".join(lines)
 
 
 def finish_interrupted_move(folder: ProjectDir) -> None:

@@ -41,15 +41,18 @@ def describe_next_fit(folder: Path, partners: str = "") -> str:
 
 
 def describe_resumed_fit(folder: Path, home: Path, terms: Manifest) -> str:
-    """Return a hint for a partner that starts its node in a fit that has begun, or else an empty string.
+    """Return a hint for a site that starts its node in a complete fit, or a partner in one that has begun, or else "".
 
-    The node cannot learn that the founder has begun another fit. It would only wait for the earlier fit's blockchain.
+    A partner cannot learn that the founder has begun another fit. It would only wait for the earlier fit's blockchain.
     """
+    stage = read_saved_stage(home, terms.contract)
+    if stage is Stage.FINISHED:
+        return f"This fit is complete, and does not learn from new patients. {describe_next_fit(folder)}"
     is_partner = (home / ACCEPTED_MEMBERSHIP_OFFER_FILE).exists()
-    if not is_partner or has_studies(folder) or (stage := read_saved_stage(home, terms.contract)) is None:
+    if not is_partner or has_studies(folder) or stage is None:
         return ""
-    state = "This fit is complete." if stage is Stage.FINISHED else "This node resumes its fit."
-    return f"{state} If the founder has begun another one, stop this node and run `swarmp2p accept --again`."
+    hint = "If the founder has begun another one, stop this node and run `swarmp2p accept --again`."
+    return f"This node resumes its fit. {hint}"
 
 
 def refuse_reopening_of_complete_fit(folder: Path, home: Path, terms: Manifest) -> None:

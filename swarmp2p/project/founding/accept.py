@@ -63,6 +63,7 @@ from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_ROUTE, Membershi
 from swarmp2p.project.diagnostics.event_log import record_command, record_event
 from swarmp2p.project.diagnostics.known_messages import find_known_phrases
 from swarmp2p.project.diagnostics.program_checks import can_check_before_approval, require_runnable_script
+from swarmp2p.project.fits.next_fit import describe_changed_terms
 from swarmp2p.project.founding.partner_ticket_server import SWARM_PURPOSE_FILE_STEM, find_swarm_purpose_file
 from swarmp2p.project.founding.proposal_download import MembershipProposalDownloader, VerifiedMembershipProposal
 from swarmp2p.project.program_versions import ScriptChangeSignatureTally, TrainingScriptStore
@@ -369,6 +370,7 @@ class _SwarmJoinSession:
         ):  # The folder shows this review, so it gets the files that the review describes.
             proposal = proposal.install(self._folder, self._home.path)
         self._print_summary(proposal, review, path)
+        self._present_changes_since_earlier_fit(proposal, review, path)
         terms, model = proposal.terms, proposal.files[INITIAL_MODEL_FILE]
 
         def check() -> None:
@@ -465,6 +467,20 @@ class _SwarmJoinSession:
             f"Review code: {review.code}\n",
         ]
         self._reviewer.say("\n".join(lines))
+
+    def _present_changes_since_earlier_fit(
+        self, proposal: VerifiedMembershipProposal, review: ReviewDocument, path: Path
+    ) -> None:
+        """Print the terms that differ from the previous fit's. Only a person or the review's code can approve them."""
+        if not (changes := describe_changed_terms(self._folder, proposal.terms, proposal.names)):
+            return
+        self._reviewer.say(f"{changes}\n")
+        if self._reviewer.unattended and self._reviewer.code is None:
+            raise ReviewDocumentChangedError(
+                "--yes alone approves only the same terms as in the earlier fit. Nothing was signed.",
+                f"Read the changes above and {os.path.relpath(path)}. To approve them, run this command again with "
+                f"`--yes {review.code}`, or without --yes to be prompted.",
+            )
 
     # Signing
 

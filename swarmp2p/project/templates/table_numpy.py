@@ -75,7 +75,8 @@ class Model:
         if len(test_rows) < self.scalers["y."].min_count:
             return None
         error = predicted - y[test_rows, 0]
-        return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
+        rmse = np.sqrt(np.mean(error**2))
+        return {"loss": rmse, "RMSE": rmse, "MAE": np.mean(np.abs(error))}
 
     def get_weights(self) -> dict[str, Any]:
         weights = {name: array.copy() for name, array in self.arrays.items()}

@@ -35,7 +35,8 @@ def evaluate() -> Mapping[str, float] | None:
     if len(test_rows) < model.min_count:
         return None
     error = model.predict(x_test) - y_test
-    return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
+    rmse = np.sqrt(np.mean(error**2))
+    return {"loss": rmse, "RMSE": rmse, "MAE": np.mean(np.abs(error))}
 
 
 # YOUR MODEL: a logistic or linear regression on all members' rows, with up to `max_trees` boosted trees on top.

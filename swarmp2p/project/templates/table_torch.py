@@ -61,7 +61,8 @@ def evaluate() -> Mapping[str, float] | None:
     if target_scaler and len(test_rows) < target_scaler.scaler.min_count:
         return None
     error = predicted - y[test_rows, 0].numpy()
-    return {"RMSE": np.sqrt(np.mean(error**2)), "MAE": np.mean(np.abs(error))}
+    rmse = np.sqrt(np.mean(error**2))
+    return {"loss": rmse, "RMSE": rmse, "MAE": np.mean(np.abs(error))}
 
 
 with SwarmCallback(

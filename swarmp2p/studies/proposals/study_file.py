@@ -133,7 +133,12 @@ def resolve_sites(store: DocumentStore, names: Sequence[str] | str) -> tuple[Sit
     """Return the IDs of a study's sites, beginning with this site's."""
     sites = tuple(dict.fromkeys([store.site.id, *find_sites(store, names)]))
     if len(sites) < 2:
-        raise ConfigError("A study needs at least one site besides this one.", f"Add one to `sites` in {STUDY_FILE}.")
+        raise ConfigError(
+            "A study needs at least one site besides this one.",
+            f"Add one to `sites` in {STUDY_FILE}."
+            if len(find_sites(store, ALL_SITES)) > 1
+            else "The consortium has no other site yet. `swarmp2p study` lists any admission that awaits approval.",
+        )
     return sites
 
 

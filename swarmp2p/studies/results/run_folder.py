@@ -38,7 +38,7 @@ from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases
-from swarmp2p.peer.files.saved_models import exported_schema
+from swarmp2p.peer.files.saved_models import SavedModels, exported_schema
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner, render_manifest_toml_for_script
 from swarmp2p.sandbox.file_trees import remove_tree
@@ -217,10 +217,23 @@ class RunFolder:
         self.discard_working_files()
         for model in (self.path / INITIAL_MODEL_FILE, *self.home.glob(f"sites/*/{LOCAL_MODEL_FILE}")):
             model.unlink(missing_ok=True)
+        if verified:
+            self._save_best_model_in_home()
         if (self.path / MANIFEST_FILE).exists():  # Without a node's address, commands read the record.
             manifest = replace(deployed_manifest(self.attempt), rpc=())
             write_file_readable_by_others(self.path / MANIFEST_FILE, render(manifest))
         self._write_note(self.path, settled=True, verified=verified)
+
+    def _save_best_model_in_home(self) -> None:
+        """Link the kept model to the place where `swarmp2p export` and `load_weights` look in every home."""
+        record = self.record()
+        if record is None or (kept := self.find_model(record.best)) is None:
+            return
+        manifest = deployed_manifest(self.attempt)
+        saved = SavedModels(self.home, manifest.contract, rule_from_id(manifest.rule), keeps_fallback=False)
+        saved.save("best", record.best, kept)
+        if record.best == record.lineage[-1]:
+            saved.save("latest", record.best, kept)
 
 
 def has_results(run: RunState) -> bool:

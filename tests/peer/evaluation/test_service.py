@@ -412,3 +412,26 @@ async def test_invalid_evaluation_options_are_rejected(
         ):
             async with swarm.peer("alice", Site(1), **options):
                 pass
+
+
+@pytest.mark.parametrize("has_results", [False, True])
+async def test_only_a_learner_with_test_results_gets_one_sites_sums(tmp_path: Path, has_results: bool) -> None:
+    loaded = set()
+
+    class Sums(Site):
+        shares_statistics = True
+
+        def get_weights(self) -> Any:
+            return {"mean": np.full(3, self.number, np.float32)}
+
+        def set_weights(self, weights: Mapping[str, Any]) -> None:
+            super().set_weights(weights)
+            loaded.add(float(weights["mean"][0]))
+
+        def evaluate(self) -> Any:
+            return super().evaluate() if has_results else None
+
+    options = {"share_results": "numbers", "share_local_model": True}
+    async with open_quick_swarm(FIRST, NAMES[:2], rounds=2, folder=tmp_path) as swarm:
+        await run(swarm, {"alice": Sums(1.0), "bob": Sums(2.0)}, alice=options, bob=options)
+    assert loaded - {0.0} == ({1.0, 1.5, 2.0} if has_results else {1.5})
