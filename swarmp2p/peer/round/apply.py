@@ -463,7 +463,9 @@ class ModelLoader:
             finding = line.best_score.record(head, metric, view.best)
             if stored is not None and finding.gain is None:  # The earlier run knew more.
                 return stored
-            improved = finding.is_better
+            # Until a first model is judged, the head counts as the best. Denying it would make the contract name its
+            # parent instead, which nobody has chosen or kept.
+            improved = finding.is_better or (view.best == head and view.head_round > 1 and not view.judged_round)
             self._scores.share(finding.gain, finding.loss, is_record=finding.is_record)
             comparison = line.best_score.compare(head, view.best, is_final=self._may_be_last(head))
             await self._save_comparison(line.monitor.add_doubt(comparison, view.best_round))
