@@ -49,10 +49,10 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     "blockchain on this machine]"
 )
 @click.option(
-    "--validators",
-    is_flag=True,
+    "--validators/--no-validators",
+    default=None,
     help="Run the blockchain on this machine and on the devices with a --seat, so that the fleet survives the loss of "
-    "any one of four or more.",
+    "any one of four or more. With --no-validators, a new --experiment leaves the validators for an embedded blockchain.",
 )
 @click.option(
     "--seat",
@@ -60,7 +60,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
     multiple=True,
     metavar="DEVICE",
     help="This device runs a validator. One that has already joined also needs `swarmp2p run --allow-validator`. May be "
-    "repeated.  [default: the first three devices of a new fleet with --validators, or all devices of one that moves]",
+    "repeated.  [default: new devices until there are four seats, or all devices of a fleet that moves]",
 )
 @click.option(
     "--days",
@@ -131,7 +131,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 @exit_for_restart_on_error()
 def fleet_command(
     names: tuple[str, ...], devices: int | None, home: Path, listen: tuple[str, ...], announce: tuple[str, ...],
-    rpc: tuple[str, ...], validators: bool, revoke: tuple[str, ...], extend: float | None, stop: bool,
+    rpc: tuple[str, ...], validators: bool | None, revoke: tuple[str, ...], extend: float | None, stop: bool,
     relay: tuple[str, ...] = (), mdns: bool = False, replace: tuple[str, ...] = (), rollback: bool = False,
     more_rounds: int | None = None, members: bool = False, experiment: str | None = None, start_from: str | None = None,
     recover: bool = False, **ticket_options: Any,

@@ -6,7 +6,7 @@ them the initial model, and connects them to the blockchain and to each other.
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import trio
@@ -38,8 +38,7 @@ from swarmp2p.peer.hosting.home_description import is_usual_manifest
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.node_settings import NodeSettings, open_or_create_home
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
-from swarmp2p.peer.hosting.ticket_planning import DEFAULT_SEATS
-from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
+from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 from swarmp2p.peer.status.status_text import list_first_names
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from swarmp2p.project.founding.open import EMBEDDED_CHAIN_WARNING
@@ -54,7 +53,7 @@ class FleetNodeOptions:
     listen: Sequence[str] = ()
     announce: Sequence[str] = ()
     rpc: Sequence[str] = ()
-    validators: bool = False
+    validators: bool | None = None
     relay: Sequence[str] = ()
     experiment: str | None = None
     mdns: bool = False
@@ -105,9 +104,9 @@ def plan_fleet(
             rounds = _review_draft(folder / DRAFT_MANIFEST_FILE, current, home)
         is_new = not has_experiment(home, folder / MANIFEST_FILE, options.experiment)
     stored = NodeSettings.load(home)
-    has_validators = options.validators or (bool(stored.genesis) and not is_first and not (is_new and options.rpc))
-    if has_validators and not (request.seats or TicketStore(home).all()):
-        request = replace(request, seats=request.names[: DEFAULT_SEATS - 1])
+    has_validators = options.validators
+    if has_validators is None:
+        has_validators = bool(stored.genesis) and not is_first and not (is_new and options.rpc)
     tickets = FleetTickets(folder, home, report)
     planned = tickets.plan(request, has_validators=has_validators)
     arguments = CreateKeywords(
@@ -116,8 +115,8 @@ def plan_fleet(
         recover=options.recover,
     )  # fmt: skip
     tickets.offer_seats(request.seats)
-    if options.validators:
-        arguments["validators"] = True
+    if options.validators is not None:
+        arguments["validators"] = options.validators
     if rounds is not None:
         arguments["rounds"] = rounds
     if options.rpc:
@@ -243,7 +242,7 @@ class FleetNodeServices:
                 )
             self._report(
                 f"The seats of the validators are for {join_with_and(seats)}. The fleet survives the loss of this machine "
-                f"once {MIN_VALIDATORS} are running, if another of them accepts connections."
+                f"once {MIN_VALIDATORS} are running, if they have a relay or another of them accepts connections."
             )
 
     def on_merged(self, round_: Round, best: CID) -> None:

@@ -133,9 +133,13 @@ class FleetOrders:
             if request.action not in (CONTINUE, ROLLBACK) or not self._has_next_part():
                 raise SwarmWaiting(
                     "The order is stored, but the fleet's blockchain does not answer.",
-                    f"{_START_NODE_HINT}, which passes the order on, and writes any new ticket.",
+                    f"{_START_NODE_HINT}, which passes the order on{' and writes the new ticket' * bool(request.replace)}.",
                 ) from None
             pending = []  # The founder restarts its chain for a handover.
+        if cancelled := [order for order in pending if order.state == "cancelled"]:
+            raise ConfigError(
+                " ".join(map(str, cancelled)), "The founder's log and `swarmp2p status` show what happened instead."
+            )
         if pending:
             raise SwarmWaiting(
                 " ".join(map(str, pending)),

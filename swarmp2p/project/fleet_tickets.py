@@ -17,7 +17,7 @@ from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
 from swarmp2p.peer.hosting.node_settings import NodeSettings
-from swarmp2p.peer.hosting.ticket_planning import format_ticket, plan_ticket
+from swarmp2p.peer.hosting.ticket_planning import format_ticket, lacks_seats, plan_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
 
 TICKET_FILES_DIR = "tickets"
@@ -71,8 +71,11 @@ class FleetTickets:
                 f"Device names must be unique, ignoring case, and none can be {defaults.name!r}.",
                 "Use a different name for each device.",
             )
+        # The founder can choose the seats. Devices that are added with --days get none, because a seat never expires.
+        gives_default_seats = has_validators and not request.seats and not (request.days and tickets)
         for name in dict.fromkeys([*(name for name in request.names if name not in tickets), *request.renew]):
-            seat = name in request.seats or (name in tickets and tickets[name].seat)
+            default = tickets[name].seat if name in tickets else gives_default_seats and lacks_seats(tickets.values())
+            seat = name in request.seats or default
             tickets[name] = plan_ticket(
                 tickets, name, has_validators, seat=seat, days=None if seat else request.days,
                 max_weight=request.max_weight, ticket_days=request.ticket_days,

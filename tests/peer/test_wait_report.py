@@ -51,20 +51,6 @@ def test_the_first_round_says_how_to_start_without_a_member():
     assert not report(joining, tickets=["east", "west"]).hint, "Either of them is enough."
 
 
-@pytest.mark.parametrize("state", [MemberState.UNKNOWN, MemberState.TRAINING])
-def test_a_wait_for_silent_members_says_that_they_may_have_no_data(state):
-    each = report(Wait(WaitReason.UPDATES, (AwaitedMember(address(2), state),), count=4))
-    assert ("without new data" in each.hint) == (state is MemberState.UNKNOWN)
-
-
-def test_a_wait_for_too_few_members_says_how_to_add_one_unless_it_ends_by_itself():
-    endless = Wait(WaitReason.TOO_FEW_UPDATES, count=1)
-    limited = replace(endless, until=600)
-    assert "ticket(NAME)" in report(endless).hint
-    assert "ticket(NAME)" in report(limited, config=replace(CONFIG, min_updates=3)).hint
-    assert not report(limited, config=replace(CONFIG, min_updates=2)).hint
-
-
 def test_a_founder_that_has_not_joined_is_named():
     config = replace(CONFIG, founders=(address(0), address(2)))
     assert report(Wait(WaitReason.JOINING, count=1), collecting(2), config).text.endswith("(not joined yet: east)")

@@ -152,6 +152,27 @@ def test_revoked_devices_do_not_count_toward_the_limit(tmp_path):
         tickets.plan(TicketRequest(renew=["lathe"]))
 
 
+def test_new_devices_get_seats_until_there_are_four(tmp_path):
+    def add(*names, **options):
+        planned = tickets.plan(TicketRequest(names, **options), has_validators=True)
+        tickets.store(planned)
+        return [name for name, issued in planned.items() if issued.seat]
+
+    with Home.open(tmp_path / "home") as home:
+        tickets = FleetTickets(tmp_path, home.path, lambda _: None)
+    assert add("a", "b") == ["a", "b"]
+    assert add("guest", days=3) == ["a", "b"]
+    assert add("c", "d") == ["a", "b", "c"]
+    assert add("e", "f", seats=["f"]) == ["a", "b", "c", "f"]
+
+
+@pytest.mark.parametrize("validators", [None, False])
+def test_a_fleet_passes_on_the_choice_against_validators(folder, validators):
+    options = FleetNodeOptions(validators=validators)
+    arguments, _ = plan_fleet(folder, folder / "home", TicketRequest(["a"]), options, print)
+    assert arguments.get("validators") is validators
+
+
 def test_an_offer_of_a_seat_says_what_the_device_has_to_do(tmp_path):
     with Home.open(tmp_path / "home") as home:
         records = FounderRecords(home.path, home.key)

@@ -236,7 +236,8 @@ def load_own_swarm(manifest: Path, home: Path, founder: bytes) -> Manifest | Non
     if terms.founders != (founder,) or describe_home(home, manifest).role is not Role.FOUNDER:
         raise ConfigError(
             f"The swarm in {manifest} was not created with the home directory {home}.",
-            "A member that has joined resumes by joining again. To create a swarm, use a new directory.",
+            "To resume it, pass the home directory that created it. A member that has joined resumes by joining again. "
+            "To create another swarm, use a new directory.",
         )
     return terms
 

@@ -13,6 +13,7 @@ from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.roster_facts import (
     CONTINUE,
     RETURN,
+    ROLLBACK,
     STOP,
     UNBOUND,
     Completion,
@@ -163,7 +164,11 @@ class FounderDuties:
             took_effect = view.round > order.round
         else:
             took_effect = view.ballot > order.ballot and await self._was_discarded(order, view.head_round)
-        if took_effect or (order.action != CONTINUE and view.phase is Phase.STOPPED):
+        # Members keep only the best model, so they could never vote for one that a newer model has replaced.
+        is_overtaken = order.action == ROLLBACK and view.best_round > order.arg
+        if is_overtaken and not took_effect:
+            _log.warning("The swarm was not rolled back, because a newer model has become the best one")
+        if took_effect or is_overtaken or (order.action != CONTINUE and view.phase is Phase.STOPPED):
             return [Completion(str(order.id), took_effect)]
         # Another vote has used the ballot. After a restore, the members may know that the order has ended long ago.
         if order.ballot != view.ballot and (order.ballot == UNBOUND or self._exchange.has_caught_up):

@@ -58,7 +58,7 @@ def plan_ticket(
             )
     seat = options.get("seat")
     if seat is None:
-        seat = old.seat if old else has_validators and _count_seats(existing.values()) < DEFAULT_SEATS
+        seat = old.seat if old else has_validators and lacks_seats(existing.values())
     require_true_or_false("seat", seat)
     if seat:
         _require_free_seat([item for item in existing.values() if item is not old], has_validators, options.get("days"))
@@ -73,9 +73,10 @@ def plan_ticket(
     )
 
 
-def _count_seats(tickets: Iterable[IssuedInvitationTicket]) -> int:
-    """Count the founder's seat, and those that the holders of `tickets` have taken or can still take."""
-    return 1 + sum(item.seat and not item.is_revoked and (item.used or not item.has_expired) for item in tickets)
+def lacks_seats(tickets: Iterable[IssuedInvitationTicket]) -> bool:
+    """Return whether the founder, and the holders of `tickets` who have or can still take a seat, are too few."""
+    seats = 1 + sum(item.seat and not item.is_revoked and (item.used or not item.has_expired) for item in tickets)
+    return seats < DEFAULT_SEATS
 
 
 def _require_free_seat(others: Iterable[IssuedInvitationTicket], has_validators: bool, days: float | None) -> None:

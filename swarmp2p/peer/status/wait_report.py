@@ -161,9 +161,6 @@ def report_wait(
 def _find_hint(wait: Wait, view: View, config: Config, tickets: int) -> str:
     if wait.reason is WaitReason.MERGERS:
         return "Restart enough of them without `merge = false`."
-    if wait.reason is WaitReason.UPDATES and any(member.state is MemberState.UNKNOWN for member in wait.members):
-        # In a swarm with a deadline, members send no notices, so nobody else knows why they do not train.
-        return f"Members without new data sit out, and a merge needs {config.min_updates} or more updates."
     if wait.reason is WaitReason.TOO_FEW_UPDATES:
         if wait.until is not None and view.count >= config.min_updates:  # The round then continues with fewer.
             return ""

@@ -275,6 +275,35 @@ async def test_a_rollback_returns_to_the_personal_layers_of_the_best_model(tmp_p
     assert all(shared == personal for shared, personal in starts)
 
 
+async def test_an_order_to_roll_back_ends_when_a_newer_model_becomes_the_best(tmp_path, virtual_time, caplog):
+    async with open_fleet(tmp_path, "press", "lathe", founder_trains=False) as fleet:
+        for step in (-1.0, 10.0):
+            for name in "press", "lathe":
+                fleet.learners[name].step = step
+            if step > 0:
+                fleet.blocks_votes = True
+                fleet.founder.roll_back()
+            await fleet.merge(3)
+        await fleet.until(lambda: fleet.founder.orders()[-1].state != "pending")
+        assert fleet.founder.orders()[-1].state == "cancelled"
+    assert "a newer model has become the best" in caplog.text
+
+
+async def test_a_first_judgment_in_mid_run_keeps_a_best_model_that_members_have(tmp_path, virtual_time):
+    async with open_fleet(tmp_path, members=3) as fleet:
+        fleet.learners[FOUNDER].step = -1.0
+        for name in "press", "lathe":
+            fleet.learners[name] = Stepper(-1.0)
+            fleet.learners[name].evaluate = lambda: None
+            await fleet.join(name)
+        await fleet.merge(4)
+        assert not fleet.view.judged_round
+        del fleet.learners["press"].evaluate
+        await fleet.stop("lathe")
+        await fleet.until(lambda: fleet.view.judged_round)
+        assert fleet.view.best_round == fleet.view.judged_round
+
+
 async def test_further_rounds_need_each_sites_own_approval(tmp_path, virtual_time):
     asked = []
 
