@@ -366,7 +366,7 @@ def accept_command(
     if data is not None:
         project.link_data(data, may_replace=not accept.has_joined_swarm(project.path))
     if accept.has_joined_swarm(project.path):
-        echo(f"You have already joined this swarm. {_describe_next_step(project, unconfined)}")
+        echo(_describe_joined_project(project, unconfined))
         return
     if decline:
         accept.decline_invitation_ticket(project, parsed_ticket)
@@ -386,7 +386,7 @@ def accept_command(
 
 
 def _begin_next_fit(directory: Path, ticket: "InvitationTicket | None", *, declines: bool) -> None:
-    """Put the fit in `directory` aside. `ticket` is needed only if the founder's address has changed."""
+    """Put the fit in `directory` aside. `ticket` is needed only if the founder has issued another one."""
     from swarmp2p.project.fits.next_fit import begin_next_fit_as_partner
     from swarmp2p.project.founding import accept
 
@@ -405,6 +405,17 @@ def _begin_next_fit(directory: Path, ticket: "InvitationTicket | None", *, decli
         raise click.UsageError("--again and --decline cannot be used together. Ask the founder to leave your site out.")
     with unwrapped():
         echo(begin_next_fit_as_partner(ProjectDir.require(directory), ticket or stored))
+
+
+def _describe_joined_project(project: ProjectDir, unconfined: bool) -> str:
+    """Say how a site that has joined goes on. Its ticket may be for the next fit, as after it has skipped one."""
+    from swarmp2p.control.terms.manifest_file import load_manifest
+    from swarmp2p.reporting.fit_stage import read_saved_stage
+
+    text = f"You have already joined this swarm. {_describe_next_step(project, unconfined)}"
+    if read_saved_stage(project / PEER_HOME_DIR, load_manifest(project / MANIFEST_FILE).contract) is None:
+        return text
+    return f"{text}\nIf the ticket is for another fit, run `swarmp2p accept --again` in {project.path} instead."
 
 
 def _describe_next_step(project: ProjectDir, unconfined: bool) -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.common.earlier_fits import FITS_DIR, count_earlier_fits
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import (
     BASELINE_MODEL_FILE,
@@ -283,6 +284,11 @@ def load_model(
     require_package_extra_installed("tables", "pandas")
     path = project / BEST_MODEL_FILE if model is None else Path(model).expanduser().absolute()
     if not path.is_file():
+        if model is None and (count := count_earlier_fits(runner.home)):
+            raise ConfigError(
+                "The current fit has no model, because it has not finished.",
+                f"Complete it with `swarmp2p run`, or use the folder of the earlier fit, {FITS_DIR}/{count}.",
+            )
         raise ConfigError(
             f"Model file not found: {path}.",
             f"`swarmp2p run` writes {BEST_MODEL_FILE} when training is complete, so a fit that did not finish has none. "

@@ -154,14 +154,16 @@ def test_the_default_script_of_0_5_0_is_recognized(founder):
 
 
 @pytest.mark.parametrize(("yes", "code"), [(True, None), (True, "CODE"), (False, None)])
-@pytest.mark.parametrize("change", ["nothing", "masks", "key"])
+@pytest.mark.parametrize("change", ["nothing", "masks", "key", "script"])
 def test_plain_yes_approves_only_the_terms_of_the_earlier_fit(partner, change, yes, code):
     terms = load_manifest(partner / "swarm.toml")
     names = dict(zip(terms.founders, ("north", "south", "east"), strict=True))
     next_fit._put_fit_aside(partner, Mock(path=partner / "me"))
-    terms = replace(terms, genesis=bytes(32))
+    terms = replace(terms, genesis=bytes(32), size=terms.size + 8)
     if change == "masks":
         terms = replace(terms, rule="weighted_mean/1")
+    elif change == "script":
+        terms = replace(terms, program=TrainingScriptBundle({"train.py": b""}).cid)
     elif change == "key":
         terms = replace(terms, founders=(*terms.founders[:2], EAST))
         names[EAST] = "east"
@@ -175,6 +177,7 @@ def test_plain_yes_approves_only_the_terms_of_the_earlier_fit(partner, change, y
     assert bool(printed) == (change != "nothing")
     assert ("no secure aggregation" in "".join(printed)) == (change == "masks")
     assert ("east (new)" in "".join(printed)) == (change == "key")
+    assert ("fits/1/program" in "".join(printed)) == (change == "script")
 
 
 def test_an_unreachable_founder_has_not_refused(partner, monkeypatch):
@@ -187,14 +190,18 @@ def test_an_unreachable_founder_has_not_refused(partner, monkeypatch):
     assert "does not offer" not in str(raised.value)
 
 
-@pytest.mark.parametrize("is_changed", [False, True])
-def test_a_partner_hears_of_a_changed_script(partner, monkeypatch, is_changed):
-    async def offer(*_):
-        terms = load_manifest(partner / "swarm.toml")
-        return replace(terms, program=TrainingScriptBundle({"train.py": b""}).cid) if is_changed else terms
+def test_a_ticket_of_a_later_fit_leads_to_the_command_that_uses_it(partner, capsys):
+    stored = read_stored_invitation_ticket(partner.path)
+    later = replace(stored, secret=bytes(len(stored.secret)))
+    assert swarmp2p(partner.path, "accept", str(later)) == 0
+    assert "accept --again" in capsys.readouterr().out
+    assert read_stored_invitation_ticket(partner.path).secret == later.secret
 
-    monkeypatch.setattr(next_fit, "_require_new_offer", offer)
-    assert ("fits/1/program" in begin_next_fit_as_partner(partner, None)) == is_changed
+
+def test_a_pending_fit_points_to_the_model_of_the_earlier_one(founder):
+    next_fit._put_fit_aside(founder, Mock(path=founder / "me"))
+    with pytest.raises(ConfigError, match="fits/1"):
+        load_model(founder.path)
 
 
 def test_staying_out_names_its_consequence():

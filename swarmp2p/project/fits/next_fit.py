@@ -105,13 +105,8 @@ def begin_next_fit_as_partner(folder: ProjectDir, ticket: InvitationTicket) -> s
     """Put the current fit aside if the founder offers another one, with the errors of `begin_next_fit_as_founder`."""
     _require_table_project(folder, folder / PEER_HOME_DIR)
     with Home.open(folder / PEER_HOME_DIR, create=False) as home:
-        offered = trio.run(_require_new_offer, folder, home, ticket)
-        approved = TrainingScriptStore(home.path).active_digest(load_manifest(folder / MANIFEST_FILE))
-        message = _put_fit_aside(folder, home)
-        if offered.program is None or bytes(offered.program.raw_digest) == approved:
-            return message
-        earlier = f"{FITS_DIR}/{count_earlier_fits(home.path)}/{TRAINING_SCRIPT_DIR}"
-        return f"{message}\nThe founder has changed the script or the columns. The earlier files are in {earlier}."
+        trio.run(_require_new_offer, folder, home, ticket)
+        return _put_fit_aside(folder, home)
 
 
 def describe_changed_terms(folder: ProjectDir, terms: Manifest, names: Mapping[Address, str]) -> str:
@@ -123,8 +118,8 @@ def describe_changed_terms(folder: ProjectDir, terms: Manifest, names: Mapping[A
         return f"The terms may differ from those of the earlier fit, whose {MANIFEST_FILE} is missing."
     earlier = load_manifest(path)
     # The first line identifies the swarm, and each fit has an untrained model of its own.
+    earlier = replace(earlier, genesis=terms.genesis, size=terms.size)
     _, *before = describe_terms(earlier, {**read_names(names_file(path)), **names})
-    before = [line.replace(str(earlier.genesis_cid), str(terms.genesis_cid)) for line in before]
     _, *after = describe_terms(
         terms, {owner: name if owner in earlier.founders else f"{name} (new)" for owner, name in names.items()}
     )
@@ -132,6 +127,11 @@ def describe_changed_terms(folder: ProjectDir, terms: Manifest, names: Mapping[A
     if not changes:
         return ""
     lines = ["These terms differ between the earlier fit (-) and this one (+):", *changes]
+    if earlier.program != terms.program:
+        lines.append(
+            f"The founder has changed the script or the columns. The earlier files are in {FITS_DIR}/{count}/"
+            f"{TRAINING_SCRIPT_DIR}."
+        )
     if earlier.masked and not terms.masked:
         lines.append(
             "Warning: Unlike the earlier fit, this one has no secure aggregation. Members see your site's own sums."
@@ -166,7 +166,7 @@ def _require_table_project(folder: ProjectDir, home: Path) -> None:
         raise ConfigError("This site's node is still running.", "Stop it with Ctrl-C, then run this command again.")
 
 
-async def _require_new_offer(folder: ProjectDir, home: Home, ticket: InvitationTicket) -> Manifest:
+async def _require_new_offer(folder: ProjectDir, home: Home, ticket: InvitationTicket) -> None:
     problem = "The founder does not offer this site a new fit, so nothing was changed."
     hint = "Run this command while the founder's `swarmp2p open --again` is running, with your site among its partners."
     try:
@@ -175,12 +175,12 @@ async def _require_new_offer(folder: ProjectDir, home: Home, ticket: InvitationT
     except PeerUnreachable as error:
         raise ConfigError(f"{error.args[0]} Nothing was changed.", f"{error.hint} {hint}".strip()) from None
     except ConfigError as error:
+        hint += " If it has printed a ticket for your site, run `swarmp2p accept --again TICKET`."
         raise ConfigError(f"{problem} {error.args[0]}", hint) from None
     offered = parse_manifest(offer.terms, OFFERED_TERMS_NAME)
     current = load_manifest(folder / MANIFEST_FILE)
     if offered.founded and (offered.chain_id, offered.contract) == (current.chain_id, current.contract):
         raise ConfigError(problem, hint)
-    return offered
 
 
 def _put_fit_aside(folder: ProjectDir, home: Home) -> str:
