@@ -228,10 +228,12 @@ class SwarmCallback(MultiRankTrainingLoop):
         if self._private_training is not None:  # Before `make_private`, the weights are still the swarm's merged model.
             self._private_training.note_update()
 
-    def _follow_remaining_rounds(self, end_mode: PostTrainingParticipationMode) -> None:
+    def _follow_remaining_rounds(
+        self, end_mode: PostTrainingParticipationMode, *, is_budget_spent: bool = False
+    ) -> None:
         if self._budget is not None:
             self._require_private()
-        super()._follow_remaining_rounds(end_mode)
+        super()._follow_remaining_rounds(end_mode, is_budget_spent=is_budget_spent)
 
     def _steps_until_merge(self) -> int:
         """Return the number of steps until the next merge, or 0 if the swarm has stopped."""
@@ -258,7 +260,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         if self._budget is None:
             return super().on_batch_end(timeout)
         if self._require_private().account.is_spent and not self.stopped:
-            self._follow_remaining_rounds(self._end_mode or "inactive")
+            self._follow_remaining_rounds(self._end_mode or "inactive", is_budget_spent=True)
             return True
         return not self.stopped and super().on_batch_end(timeout)
 

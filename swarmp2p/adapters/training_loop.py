@@ -780,7 +780,9 @@ class TrainingLoop:
         if self.result is not None:
             self._load_merged_model("best" if best or self._restore_best else "head")
 
-    def _follow_remaining_rounds(self, end_mode: PostTrainingParticipationMode) -> None:
+    def _follow_remaining_rounds(
+        self, end_mode: PostTrainingParticipationMode, *, is_budget_spent: bool = False
+    ) -> None:
         """Stop submitting newly trained weights, even if the user's loop continues, and answer the local peer's
         requests until the swarm stops.
 
@@ -791,7 +793,7 @@ class TrainingLoop:
         if not (self._has_trained or self._may_end_early or learner.finished):
             _log.warning(_NO_BATCHES_TRAINED_WARNING, "it contributes almost nothing to the aggregated model")
             end_mode = "inactive"
-        elif not learner.finished:
+        elif not (learner.finished or is_budget_spent):  # A spent budget has a warning of its own.
             self._log_early_finish(end_mode)
         if not (self._may_end_early and learner.finished):
             learner.end_training(end_mode, self._interval_batches)

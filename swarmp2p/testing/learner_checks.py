@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Unpack
 
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
@@ -10,8 +11,10 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
+from swarmp2p.ml.privacy.ledger import scratch_ledger_folder
 from swarmp2p.peer.hosting.keywords import CreateKeywords, DraftWithDefaults
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.learner import Learner, LearnerThread
@@ -32,7 +35,8 @@ def check_learner(
 
     Real peers merge one round in memory, restart with new learners, and merge another. As in any swarm, they call each
     learner from a worker thread. The check then verifies that `set_weights` replaces every tensor that `get_weights`
-    returns, unless the learner has `shares_statistics` or `manages_rounds`.
+    returns, unless the learner has `shares_statistics` or `manages_rounds`. It discards the models, and spends none of a
+    dataset's privacy budget.
 
     Args:
         make: A function that returns a new learner for a member's number, which starts at 0. It is called again for
@@ -65,6 +69,8 @@ def check_learner(
 
     async def check() -> None:
         async with AsyncExitStack() as stack:
+            # The check discards its models, so it must not use up a dataset's real privacy budget.
+            scratch_ledger_folder.set(Path(stack.enter_context(TemporaryDirectory(prefix="swarmp2p-"))))
             with failing_as_assertion("The learner cannot found a swarm"):
                 swarm = await stack.enter_async_context(open_memory_swarm(make(0), names, **arguments))
             learner, *_ = await check_rounds(swarm.peer, names, make, timeout)
@@ -110,4 +116,6 @@ def _differing_tensors(one: Path, other: Path, schema: ModelFileSchema) -> list[
             return file.read(tensor.stop - tensor.start)
 
     tensors = {path: read_schema(path).by_name() for path in (one, other)}
-    return [name for name in schema.by_name() if read(one, name) != read(other, name)]
+    # The tensors of `auto` also describe the training so far, such as whether the optimizer has momentum.
+    names = [name for name in schema.by_name() if name not in AUTO_TENSORS]
+    return [name for name in names if read(one, name) != read(other, name)]

@@ -7,7 +7,7 @@ import xgboost
 from sklearn.linear_model import SGDClassifier
 from sklearn.naive_bayes import GaussianNB
 
-from swarmp2p import TorchLearner
+from swarmp2p import PrivacyBudget, TorchLearner
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn import SklearnLearner
@@ -69,3 +69,28 @@ def survival_learner(number):
 )
 def test_a_ready_made_learner_passes(make):
     check_learner(make, sync_interval=1)
+
+
+def linear_learner(number, **options):
+    model = torch.nn.Linear(3, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def step(x, y):
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+    dataset = torch.utils.data.TensorDataset(*map(torch.from_numpy, rows(number)))
+    return TorchLearner(model, torch.utils.data.DataLoader(dataset, 20), step, optimizer=optimizer, **options)
+
+
+def test_auto_passes_with_an_optimizer_without_momentum():
+    check_learner(lambda number: linear_learner(number, method="auto"), sync_interval=2)
+
+
+def test_the_check_spends_no_real_privacy_budget(tmp_path):
+    def make(number):
+        return linear_learner(number, privacy=PrivacyBudget(f"ward-{number}", epsilon=8, folder=tmp_path))
+
+    check_learner(make, sync_interval=2)
+    assert not [*tmp_path.iterdir()]

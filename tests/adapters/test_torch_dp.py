@@ -197,7 +197,7 @@ class Member:
                         break
 
 
-def test_member_keeps_merging_after_its_budget_is_spent(tmp_path: Path, chain_url: str) -> None:
+def test_member_keeps_merging_after_its_budget_is_spent(tmp_path, chain_url, caplog):
     first = network_with_buffer().state_dict()
     with local_swarm(first, ["alice", "bob"], rounds=4, sync_interval=5, folder=tmp_path, rpc=chain_url) as swarm:
         alice, bob = Member(swarm, "alice", epsilon=6.0), Member(swarm, "bob", epsilon=100.0)
@@ -208,6 +208,8 @@ def test_member_keeps_merging_after_its_budget_is_spent(tmp_path: Path, chain_ur
             assert member.callback.result.reason == "max_rounds"
         assert bob.steps == 20
         assert 0 < alice.steps < 20
+        assert "is exhausted" in caplog.text
+        assert "keep the training loop running" not in caplog.text
         assert all(torch.equal(value, alice.model.state_dict()[name]) for name, value in bob.model.state_dict().items())
         assert float(bob.model[3].seen) == 0, "nobody gave away what it had counted"
         shown = [
