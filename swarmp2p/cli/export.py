@@ -18,8 +18,8 @@ from swarmp2p.cli.swarm_selection import is_project, require_existing_home
 from swarmp2p.common.experiment_names import list_earlier_model_sources
 from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
+from swarmp2p.common.program_kinds import kind_in
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
-from swarmp2p.common.statistics_program import EXACT_COUNTS_WARNING, is_statistics_project
 from swarmp2p.core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -96,9 +96,8 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         roles = KnownRoles.read(home, terms.contract)
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
     model_warnings = [*model_warnings, *filter(None, [model.warning, model.missing_layers.describe(out)])]
-    is_statistics = any(map(is_statistics_project, (manifest.parent, home.parent)))
-    if is_statistics:
-        model_warnings.append(EXACT_COUNTS_WARNING)
+    program = kind_in(home.parent if (home.parent / TRAINING_SCRIPT_DIR).is_dir() else manifest.parent)
+    model_warnings += filter(None, [program.model_warning])
     body = {
         "file": str(out),
         "which": kind,
@@ -122,7 +121,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         as_json,
         body,
         f"Wrote {subject} to {out}: {_describe_model(model.merged, model.cid)}.",
-        *([model.best_note] if model.best_note and not (latest or is_statistics) else []),
+        *([model.best_note] if model.best_note and program.has_best_model and not latest else []),
         *(f"  {each}" for each in contributions),
         *filter(None, [describe_uncounted_merges(model.tally)]),
     )

@@ -9,7 +9,7 @@ from typing import Any
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.job_status import read_job_status
 from swarmp2p.common.member_names import names_file, read_names
-from swarmp2p.common.statistics_program import is_statistics_project
+from swarmp2p.common.program_kinds import kind_in
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.signed_document import format_timestamp
 from swarmp2p.control.terms.summary import describe_privacy_budget, describe_update_visibility
@@ -71,7 +71,7 @@ class StatusReport:
         self._peer = self._last_peer_status if self.is_peer_running else {}
         self._wait = RoundWait.read(home, manifest_file, terms, view, self._names, self._peer)
         self._fit = FitProgress.read(manifest_file.parent, expand_user(home), terms, view, self._names)
-        self._is_statistics = is_statistics_project(manifest_file.parent)
+        self._has_best_model = kind_in(manifest_file.parent).has_best_model
         self.health = read_chain_health(expand_user(home))
 
     def to_json(self) -> dict[str, Any]:
@@ -143,7 +143,7 @@ class StatusReport:
         if summary.is_best_judged and not is_untrained:
             yield f"best model   {status['best']}{_describe_origin(summary.best)}"
         # A table's fit chooses its best model itself, and analyses have none.
-        if summary.rounds and self._fit.stage is None and not self._is_statistics:
+        if summary.rounds and self._fit.stage is None and self._has_best_model:
             yield summary.explain_missing_judgment()
         if status["round_seconds"]:
             yield describe_round_seconds(status["round_seconds"])

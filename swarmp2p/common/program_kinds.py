@@ -10,6 +10,8 @@ from typing import Any
 from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.statistics_program import (
     ANALYSIS_FILE,
+    EXACT_COUNTS_WARNING,
+    OTHER_ANALYSES_HINT,
     is_statistics_project,
     runs_statistics,
     statistics_merge_rule,
@@ -25,6 +27,12 @@ class Script:
     """The file in `program/` that its author edits."""
     prefers_shared_chain = True
     """Whether a study uses its sites' validators by default."""
+    has_best_model = True
+    """Whether the members choose one of the merged models as the best."""
+    model_warning = ""
+    """What a site must know before it passes the model's file on."""
+    change_hint = ""
+    """How to run a changed program, if a vote cannot change it in the same swarm."""
 
     def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
         """Return the defaults that depend on the number of sites and on whether the draft declines masks, by section."""
@@ -66,6 +74,9 @@ class Statistics(Script):
 
     main_file = ANALYSIS_FILE
     prefers_shared_chain = False  # Every round needs all sites anyway, and more sites would see their sample counts.
+    has_best_model = False
+    model_warning = EXACT_COUNTS_WARNING
+    change_hint = OTHER_ANALYSES_HINT  # The analyses determine the shapes of the swarm's model.
 
     def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
         """Wait for all sites, and use secure aggregation if there are enough of them."""

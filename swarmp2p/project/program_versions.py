@@ -19,6 +19,7 @@ import trio
 from swarmp2p import timeouts
 from swarmp2p.common.identity import keccak256, recover_address
 from swarmp2p.common.locks import locked
+from swarmp2p.common.program_kinds import kind_of
 from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_DIR,
     TRAINING_SCRIPT_VERSIONS_DIR,
@@ -26,7 +27,6 @@ from swarmp2p.common.project_dir import (
     read_saved_command_state,
     save_command_state,
 )
-from swarmp2p.common.statistics_program import OTHER_ANALYSES_HINT, runs_statistics
 from swarmp2p.control.terms.ballot import MAX_PROPOSAL_LIFETIME_SECONDS, votes_needed
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.manifest import Manifest
@@ -280,9 +280,10 @@ class TrainingScriptStore:
             )
         if any(change.body.files == in_project.digest for change in self.read_state().changes.values()):
             return stored
-        alternative = "Alternatively, propose your changes to all members with `swarmp2p vote program`."
-        if runs_statistics(stored.files):
-            alternative = OTHER_ANALYSES_HINT
+        alternative = (
+            kind_of(stored.files).change_hint
+            or "Alternatively, propose your changes to all members with `swarmp2p vote program`."
+        )
         raise ConfigError(
             f"{TRAINING_SCRIPT_DIR}/ differs from the training script that the members approved: "
             f"{', '.join(in_project.differences(stored)):.500}.",

@@ -16,6 +16,7 @@ from swarmp2p.common.home import Home
 from swarmp2p.common.identity import Key
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.member_names import names_file, read_names
+from swarmp2p.common.program_kinds import kind_of
 from swarmp2p.common.project_dir import (
     COMPLIANCE_REVIEW_FILE,
     INITIAL_MODEL_FILE,
@@ -23,7 +24,6 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_DIR,
     format_status_message_with_hints,
 )
-from swarmp2p.common.statistics_program import OTHER_ANALYSES_HINT, runs_statistics
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
@@ -149,10 +149,9 @@ class ScriptChangeVoteCommand:
         try:
             await self._check_program(new)
         except ConfigError as error:
-            if not runs_statistics(old.files):
+            if not (hint := kind_of(old.files).change_hint):
                 raise
-            # The analyses determine the shapes of the swarm's model, so most changes to them can never pass.
-            raise ConfigError(error.args[0], f"{error.hint} {OTHER_ANALYSES_HINT}".strip()) from None
+            raise ConfigError(error.args[0], f"{error.hint} {hint}".strip()) from None
         tally, state = await self._read_tally(), self._programs.read_state()
         open_ = tally.open_changes(state)
         existing = next((change for change in open_ if change.body.files == new.digest), None)

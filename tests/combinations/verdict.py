@@ -79,6 +79,7 @@ def list_due_warnings(case):
         f"^Round {bad_round}: .* far larger than usual|^Clipped the updates": case.event == "rollback",
         "withholds its update to the initial model": case.is_endless and case.sites == "unscaled",
         "continues from its best model": case.event == "more_rounds",
+        "lacks the personal layers": case.method == "fedbn",
     }
     return [pattern for pattern, is_due in is_due_by_pattern.items() if is_due]
 
@@ -88,5 +89,7 @@ def check_warnings(case, warnings):
         others = [text for text in warnings if "may train poorly" not in text]
         assert others != warnings, "Nothing has warned that the rule does not suit sparse updates"
         warnings = others
+    if case.method == "fedbn":
+        assert any("lacks the personal layers" in text for text in warnings), "An incomplete export passed as a model"
     false = {text for text in warnings if not any(re.search(pattern, text) for pattern in list_due_warnings(case))}
     assert not false, f"A healthy swarm has logged warnings: {sorted(false)}"

@@ -18,6 +18,7 @@ from swarmp2p.common.earlier_fits import EARLIER_FITS_FILE, FITS_DIR, count_earl
 from swarmp2p.common.home import KEY_FILE, Home
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.member_names import names_file, read_names, with_names
+from swarmp2p.common.program_kinds import kind_of
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
     BASELINE_MODEL_FILE,
@@ -36,7 +37,6 @@ from swarmp2p.common.project_dir import (
     save_command_state,
     write_file_readable_by_others,
 )
-from swarmp2p.common.statistics_program import OTHER_ANALYSES_HINT, runs_statistics
 from swarmp2p.common.study_run import has_studies
 from swarmp2p.common.table_program import RELEASE_0_5_COMMENT, uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
@@ -151,9 +151,7 @@ def _require_table_project(folder: ProjectDir, home: Path) -> None:
     if not uses_default_model(files):
         raise ConfigError(
             "--again applies only to the default model for tables.",
-            OTHER_ANALYSES_HINT
-            if runs_statistics(files)
-            else "To train another model further, use `swarmp2p vote reopen`.",
+            kind_of(files).change_hint or "To train another model further, use `swarmp2p vote reopen`.",
         )
     if home != (folder / PEER_HOME_DIR).resolve():
         raise ConfigError(f"--again needs the project's own home directory, {PEER_HOME_DIR}/.", "Omit --home.")
