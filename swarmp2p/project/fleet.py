@@ -125,12 +125,14 @@ def plan_fleet(
         arguments["relay"] = options.relay
     if is_new and (options.start_from is None or (folder / DRAFT_MANIFEST_FILE).exists()):
         arguments["draft"] = folder / DRAFT_MANIFEST_FILE
-    if is_new:
-        devices = sum(not issued.is_revoked for issued in planned.values())
-        initial = _count_initial_devices(folder / DRAFT_MANIFEST_FILE if "draft" in arguments else None, devices)
+    devices = sum(not issued.is_revoked for issued in planned.values())
+    if is_new and options.start_from is None:
+        arguments["members"] = _count_initial_devices(folder / DRAFT_MANIFEST_FILE, devices)
+    elif is_new and current is not None:
         # A fleet that has grown since its trial needs the protections of its new size.
-        if options.start_from is None or (current is not None and initial > current.initial_members):
-            arguments["members"] = initial
+        has_grown = _majority_of(devices) > current.initial_members
+        if has_grown and not Draft.read(arguments.get("draft")).states("members"):
+            arguments["members"] = _majority_of(devices)
     return arguments, FleetNodeServices(folder, tickets, planned, report)
 
 
@@ -181,11 +183,15 @@ def add_tickets_to_running_fleet(
     tickets.write_files(load_manifest(folder / MANIFEST_FILE).name, key, addresses)
 
 
-def _count_initial_devices(draft: Path | None, devices: int) -> int:
+def _majority_of(devices: int) -> int:
+    """Return the default size of the first round, which has no timeout and must not wait for a device that never comes."""
+    return devices // 2 + 1
+
+
+def _count_initial_devices(draft: Path, devices: int) -> int:
     """Return the number of devices for which the first round waits."""
     hint = "Write one with the swarm's name, purpose, initial model and rounds, as in examples/node/draft.toml."
-    majority = devices // 2 + 1  # The first round has no timeout, so it must not wait for a device that never comes.
-    initial: int = majority if draft is None else Draft.read(draft, hint).value("members", majority)
+    initial: int = Draft.read(draft, hint).value("members", _majority_of(devices))
     if initial > devices:
         raise ConfigError(
             f"The first round would wait for {initial} devices, but the fleet has only {devices}.",

@@ -196,6 +196,11 @@ def test_a_fleet_that_starts_from_its_trial_counts_its_devices_again(folder, cha
         (folder / "draft.toml").unlink()
     assert "members" not in plan(3, experiment="production", start_from="default")
     assert plan(10, experiment="production", start_from="default")["members"] == 6
+    if has_draft:  # The draft's own number applies, and a move lowers it if devices have gone since.
+        with (folder / "draft.toml").open("a") as draft:
+            draft.write("[members]\ninitial = 4\n")
+        for devices in (3, 10):
+            assert "members" not in plan(devices, experiment="production", start_from="default")
 
 
 @pytest.mark.integration
