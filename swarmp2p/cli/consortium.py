@@ -408,7 +408,7 @@ def _begin_next_fit(directory: Path, ticket: "InvitationTicket | None", *, decli
 
 
 def _describe_joined_project(project: ProjectDir, unconfined: bool) -> str:
-    """Say how a site that has joined goes on. Its ticket may be for the next fit, as after it has skipped one."""
+    """Return the next step for a site that has joined. If it has skipped a fit, its ticket may be for the next one."""
     from swarmp2p.control.terms.manifest_file import load_manifest
     from swarmp2p.reporting.fit_stage import read_saved_stage
 

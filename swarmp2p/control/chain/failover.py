@@ -47,7 +47,7 @@ _HINTS_BY_ERROR_TEXT = {
     TLS_CLIENT_AUTH_REQUIRED_MESSAGE: "Specify the peer's home directory with --home, or create a key with "
     "`swarmp2p key new`.",
     WRONG_PEER_MESSAGE: "Another key answers at this address. If the founder has moved, start again with its current "
-    "ticket. If it has started anew with another home directory, ask for a new ticket, and join with a new home.",
+    "ticket. If it has started over with another home directory, ask for a new ticket, and join with a new home.",
     "could not connect to the relay": "Check that the swarm's relay is running, and that this machine can reach it.",
     MEMBERS_ONLY_ERROR_TEXT: "Specify a member's home directory with --home, or join the swarm with `swarmp2p "
     "join --invitation`. A membership that has expired or was revoked is refused too.",
