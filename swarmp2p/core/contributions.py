@@ -4,7 +4,7 @@ All figures come from the contract's events, so the members agree on them. Only 
 can be its own claim. The contract does not know the sites that never joined, so their names depend on the local home.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias
@@ -75,7 +75,10 @@ class Contribution:
     merge_share: float
     """Its fraction of a merge's total weight, averaged over all merges."""
     data_share: float | None
-    """Its fraction of the members' largest declared weights, or None if it has never submitted an update."""
+    """Its fraction of the members' largest declared weights, or None if it has never submitted an update.
+
+    A replaced device and its replacement divide one such fraction by the lengths of their memberships.
+    """
     role: TrainingRole
     """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent" and "few_steps"."""
     since_round: int | None
@@ -157,7 +160,8 @@ def list_contributions(
         owner: names.get(bytes.fromhex(owner)) or names.get(bytes.fromhex(member.key)) or f"0x{owner}"
         for owner, member in tally.members.items()
     }
-    total_weight = _total_weight(tally, name_by_owner)
+    data_weights = _count_data(tally, name_by_owner)
+    total_weight = sum(data_weights.values())
     is_weighted_by_data = any(member.weight > 1 for member in tally.members.values())
     may_withhold = is_endless and tally.merges <= MAX_WITHHELD_MERGES
     contributions = []
@@ -174,7 +178,7 @@ def list_contributions(
                 merges=member.merges,
                 possible_merges=member.possible_merges,
                 merge_share=shares / max(1, tally.merges),
-                data_share=member.weight / total_weight if member.weight else None,
+                data_share=data_weights[text] / total_weight if member.weight else None,
                 role=role,
                 since_round=since,
                 is_mostly_missing=is_expected and missed > member.merges and missed >= MIN_MERGES_FOR_WARNING,
@@ -259,17 +263,26 @@ def _list_absent_sites(
     return rows + [build_row(f"unknown site {number}", "") for number in range(1, unexplained + 1)]
 
 
-def _total_weight(tally: MergeTally, name_by_owner: Mapping[str, str]) -> int:
-    """Add up the sites' data. A former member and its replacement have the same name, and count once."""
-    present: Counter[str] = Counter()
-    former: Counter[str] = Counter()
+def _count_data(tally: MergeTally, name_by_owner: Mapping[str, str]) -> dict[str, float]:
+    """Return the amount of data by owner.
+
+    A former member and its replacement have the same name and the same data. That counts once, and is divided between them
+    by the lengths of their memberships, as their shares of the merges are.
+    """
+    sites: defaultdict[str, dict[str, MemberTally]] = defaultdict(dict)
     for owner, member in tally.members.items():
-        name = name_by_owner[owner]
-        if member.has_left:
-            former[name] = max(former[name], member.weight)
-        else:
-            present[name] += member.weight
-    return (present | former).total()
+        if member.weight:
+            sites[name_by_owner[owner]][owner] = member
+    amounts: dict[str, float] = {}
+    for members in sites.values():
+        former = [member.weight for member in members.values() if member.has_left]
+        present = sum(member.weight for member in members.values() if not member.has_left)
+        amount = max([present, *former])
+        parts = {owner: member.weight for owner, member in members.items()}
+        if former:
+            parts = {owner: weight * max(1, members[owner].possible_merges) for owner, weight in parts.items()}
+        amounts |= {owner: amount * part / sum(parts.values()) for owner, part in parts.items()}
+    return amounts
 
 
 def _find_role(

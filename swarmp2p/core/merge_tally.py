@@ -22,7 +22,10 @@ class MemberTally:
     expected_from: int = 0
     """The first round that the member could train for from its start."""
     weight: int = 0
-    """The largest declared weight, because a member that has finished or whose update was limited declares less."""
+    """The largest weight that it declared in the counted rounds, or else its first one.
+
+    A member that has finished, or whose update was limited, declares less than it has.
+    """
     merges: int = 0
     possible_merges: int = 0
     weighted_shares: float = 0.0
@@ -124,7 +127,7 @@ class MergeTally:
             case events.Updated():
                 owner = self._owner_of(event.address)
                 member = self.members.setdefault(owner, MemberTally(event.address.hex()))
-                member.weight = max(member.weight, event.weight)
+                member.weight = member.weight or event.weight
                 self.updates.append((owner, event.index, event.weight, event.digest.hex()))
             case events.Merged():
                 self._number_merge(event.round)
@@ -144,6 +147,8 @@ class MergeTally:
     def _count_merge(self, merge: events.Merged) -> None:
         self.merges += 1
         self.head_round = merge.round
+        for owner, _, weight, _ in self.updates:
+            self.members[owner].weight = max(self.members[owner].weight, weight)
         included = {
             owner: (weight, digest) for owner, index, weight, digest in self.updates if merge.included >> index & 1
         }

@@ -80,7 +80,16 @@ def test_the_data_of_a_replaced_device_counts_once():
     tally = tally_events(history.events, history.head)
     names = {b"a": "north", b"b": "south", b"c": "south"}
     rows = list_contributions(tally, {}, names, rule="weighted_mean/1", is_paced=False)
-    assert [(row.merge_share, row.data_share) for row in rows] == [(0.25, 0.25), (0.375, 0.75), (0.375, 0.75)]
+    assert [(row.merge_share, row.data_share) for row in rows] == [(0.25, 0.25), (0.375, 0.375), (0.375, 0.375)]
+
+
+def test_later_updates_do_not_change_the_shares_of_a_model():
+    history = History(*"ab")
+    history.merge(2, a=100, b=300)
+    history.merge(a=700, b=300)
+    history.events.append(events.Updated(history.round, b"a", 0, b"trained", 2700, ValidationReportFlag(0)))
+    assert [row.data_share for row in history.count()] == [0.7, 0.3]
+    assert [row.data_share for row in history.count(model=2)] == [0.25, 0.75]
 
 
 def test_all_rules_that_ignore_weights_are_known():
