@@ -52,6 +52,32 @@ def test_noise_and_overfitting_are_not_reported(metric, scores, caplog):
     assert caplog.messages == []
 
 
+def watch_outvoted_member(metric, scores, rescored=None):
+    """Every model becomes the best. `rescored` has the best model's new scores by round, after a change of data."""
+    monitor = ScoreMonitor(metric)
+    for round_, score in enumerate(scores[1:], 2):
+        monitor.add(round_, score, round_ - 1, (rescored or {}).get(round_, scores[round_ - 2]))
+
+
+@pytest.mark.parametrize(
+    ("metric", "scores", "figures"),
+    [
+        (LOSS, [0.7, 0.5, 0.3, 0.2, 0.1, 0.08, 0.1, 0.12, 0.2, 0.4, 0.8, 0.8], "is 0.2, against 0.08"),
+        (ACCURACY, [0.5, 0.7, 0.8, 0.9, 0.9, 0.9, 0.8, 0.7, 0.6, 0.6, 0.6], "is 0.6, against 0.9"),
+    ],
+)
+def test_an_outvoted_member_hears_that_the_best_model_has_become_far_worse(metric, scores, figures, caplog):
+    watch_outvoted_member(metric, scores)
+    (warning,) = caplog.messages
+    assert figures in warning
+
+
+def test_the_best_model_may_be_worse_than_the_first_ones_or_on_harder_data(caplog):
+    watch_outvoted_member(ACCURACY, [1.0, 1.0, 0.9, 0.8, 0.7, 0.7, 0.7, 0.7, 0.7])
+    watch_outvoted_member(ACCURACY, [0.5, 0.7, 0.8, 0.9, 0.9, 0.9, 0.9, 0.5, 0.5, 0.5], rescored={8: 0.45})
+    assert caplog.messages == []
+
+
 def test_harder_data_is_no_collapse(caplog):
     watch(ACCURACY, [0.9, 0.94, 0.95, 0.4], best=0.45)
     assert caplog.messages == []

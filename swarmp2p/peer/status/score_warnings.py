@@ -52,6 +52,11 @@ class ScoreMonitor:
         """Whether the direction is a default, and the swarm's best model is one of the first two seen."""
         self._doubted_best_round: int | None = None
         """The round of the best model when this monitor warned that the direction may be reversed."""
+        self._scores_by_round: dict[int, float | None] = {}
+        """The scores of the best and of the latest model, as of the previous round."""
+        self._peak: float | None = None
+        """The best score that any of the swarm's best models has had on this member's current data."""
+        self._has_warned_of_best = False
         if warning := describe_reversed_direction(metric.name, maximize=metric.maximize):
             _log.warning("%s", warning)
 
@@ -82,6 +87,8 @@ class ScoreMonitor:
         if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
             self._warn_of_collapse(round_, score, suspects)
             self._may_be_reversed = False
+        self._check_best_model(best_round, best)
+        self._scores_by_round = {best_round: best, round_: score}
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
         self._check_direction(round_, score, best_round)
@@ -120,6 +127,31 @@ class ScoreMonitor:
             score,
             cause,
         )
+
+    def _check_best_model(self, best_round: int, best: float | None) -> None:
+        """Warn if the others have outvoted this member until the best model is far worse here than an earlier one was.
+
+        The first models do not count, because one that has not yet learned the other sites' classes can suit a biased site.
+        """
+        if self._has_warned_of_best:
+            return
+        earlier_score = self._scores_by_round.get(best_round)
+        if self._peak is not None and earlier_score is not None and self._is_far_worse(earlier_score, self._peak):
+            _log.warning(
+                "The members have chosen a best model that is far worse on %s than an earlier one: its %s is %.3g, "
+                "against %.3g. Check whether this site's data has changed, and whether another site's labels or units "
+                "differ from yours. See docs/concepts/best-model.md#when-the-two-models-differ",
+                self._subject,
+                self._metric.name,
+                earlier_score,
+                self._peak,
+            )
+            self._has_warned_of_best = True
+        has_same_data = best == earlier_score
+        if best is None or len(self._scores) < REMEMBERED_SCORES:
+            self._peak = None
+        elif self._peak is None or not has_same_data or self._gain(best, self._peak) > 0:
+            self._peak = best
 
     def _check_direction(self, round_: int, score: float, best_round: int) -> None:
         if self._first is None:
