@@ -18,7 +18,7 @@ from swarmp2p.cli.swarm_selection import is_project, require_existing_home
 from swarmp2p.common.experiment_names import list_earlier_model_sources
 from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
-from swarmp2p.common.program_kinds import kind_in
+from swarmp2p.common.program_kinds import kind_of_model
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.core.errors import ConfigError
 
@@ -66,7 +66,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     from swarmp2p.core.contributions import Contribution, describe_shortfall
     from swarmp2p.core.training_summary import describe_uncounted_merges
     from swarmp2p.ml.boosting.model import Stage
-    from swarmp2p.ml.merge.tensors import validate_model_output_path
+    from swarmp2p.ml.merge.tensors import read_schema, validate_model_output_path
     from swarmp2p.peer.files.role_file import KnownRoles
     from swarmp2p.peer.files.roster_file import read_roster_names
     from swarmp2p.peer.hosting.invitees import read_invitees
@@ -96,7 +96,7 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         roles = KnownRoles.read(home, terms.contract)
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
     model_warnings = [*model_warnings, *filter(None, [model.warning, model.missing_layers.describe(out)])]
-    program = kind_in(home.parent if (home.parent / TRAINING_SCRIPT_DIR).is_dir() else manifest.parent)
+    program = kind_of_model(() if out_dir else read_schema(expand_user(out)).by_name())
     model_warnings += filter(None, [program.model_warning])
     body = {
         "file": str(out),

@@ -3,7 +3,7 @@
 Higher layers have their own part of each kind, also in a `program_kinds.py`. See docs/concepts/architecture.md.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from swarmp2p.common.statistics_program import (
     ANALYSIS_FILE,
     EXACT_COUNTS_WARNING,
     OTHER_ANALYSES_HINT,
+    holds_statistics,
     is_statistics_project,
     runs_statistics,
     statistics_merge_rule,
@@ -112,6 +113,11 @@ def kind_of(files: Mapping[str, bytes]) -> Script:
     if runs_statistics(files):
         return Statistics()
     return TableModel() if trains_on_all_rows(files) else Script()
+
+
+def kind_of_model(tensor_names: Collection[str]) -> Script:
+    """Return the kind of program that a model's file needs to be understood, wherever that file has been copied."""
+    return Statistics() if holds_statistics(tensor_names) else Script()
 
 
 def kind_in(folder: Path) -> Script:

@@ -1,6 +1,6 @@
 """The files and swarm settings that identify a program of built-in analyses (docs/guides/results/statistics.md)."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
@@ -32,6 +32,11 @@ def is_builtin_statistics(files: Mapping[str, bytes]) -> bool:
         files.keys() == {TRAINING_SCRIPT_FILE, ANALYSIS_FILE, DATA_DICTIONARY_FILE}
         and files[TRAINING_SCRIPT_FILE] == BUILTIN_SCRIPT.encode()
     )
+
+
+def holds_statistics(tensor_names: Collection[str]) -> bool:
+    """Return whether a model with these tensors consists of the sums of built-in analyses, and their checksum."""
+    return "check" in tensor_names and any("state." in name for name in tensor_names)
 
 
 def runs_statistics(files: Mapping[str, bytes]) -> bool:

@@ -161,6 +161,12 @@ def test_statistics_have_neither_shares_nor_a_best_model(tmp_path, run, command)
     assert ("holds exact counts" in done.err) == (command == "export")
 
 
+def test_statistics_are_recognized_outside_their_project(tmp_path, run):
+    project = extract("statistics_projects", tmp_path / "sites") / "south/heart"
+    shutil.rmtree(project / "program")
+    assert "holds exact counts" in run("export", cwd=project).err
+
+
 def test_the_footer_of_the_report_has_the_same_round_as_the_export(tmp_path, run):
     project = extract("masked_table_projects", tmp_path / "sites") / "founder/heart"
     end = re.search(r"ends in round \d+ \(the contract", run("report", "--offline", cwd=project).err)[0]
