@@ -48,7 +48,7 @@ class Service:
     weights: dict[str, FloatArray] = field(default_factory=initial_model)
     """The model that answers requests. The learner has its own weights, which change during training."""
     round: int | None = 0
-    """The round that merged the served model, 0 for the untrained model, or None for the one from the last run."""
+    """The round that merged the served model, 0 for the untrained model, or None if it is unknown."""
     peer: SwarmPeer | None = None
     error: str | None = None
 
@@ -58,7 +58,7 @@ class Service:
             async with open_peer(await asyncio.to_thread(MachineState)) as self.peer:
                 async for merged in self.peer.models():
                     self.weights = merged.weights
-                    self.round = merged.round
+                    self.round = merged.training_round
         except Exception as error:
             _log.exception("Training has failed")
             self.error = str(error)

@@ -570,7 +570,8 @@ async def report_best_models(output: PlainTextRunOutput, models: AsyncIterator["
     while True:
         try:
             async for best in models:
-                output.emit("best", round=best.round, model=str(best.cid), path=str(best.path))
+                numbers = {} if best.training_round == best.round else {"training_round": best.training_round}
+                output.emit("best", round=best.round, model=str(best.cid), path=str(best.path), **numbers)
             return
         except (ContentUnavailable, QuotaExceeded, OSError) as error:
             _log.warning("Could not write the best model: %s (retrying)", error)

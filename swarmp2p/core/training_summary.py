@@ -94,7 +94,7 @@ class TrainingSummary:
             merges = self._tally.count_merges_until(contract_round)
             has_merged = merges > self._tally.count_merges_until(contract_round - 1)
             return self._earlier.merges + merges if has_merged else None
-        if view.ballot:  # The head need not be the last merge after a vote.
+        if view.ballot and contract_round < view.round - 1:  # A vote may have discarded merges after that round.
             return None
         if contract_round == view.head_round:
             return self.rounds

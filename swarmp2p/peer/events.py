@@ -79,6 +79,7 @@ class Round(_CidReprMixin, _JsonMixin):
         return f"merged model {earlier + self.merged_rounds}{limit}, from {self.included} updates{metrics_text}"
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class BestModel(_CidReprMixin, _JsonMixin):
     """The merged model that most members found best, and the file to which it was written."""
@@ -87,8 +88,11 @@ class BestModel(_CidReprMixin, _JsonMixin):
     round: int
     """The `Round.number` that merged the model, or 0 if it is from the experiment that `start_from` names."""
     path: Path
+    training_round: int | None = field(default=None, compare=False)
+    """The round as results and commands count it, from the start of the training. It is None if it is unknown."""
 
 
+@accepts_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class MergedModel(_CidReprMixin):
     """A merged model in memory."""
@@ -98,6 +102,8 @@ class MergedModel(_CidReprMixin):
     """The `Round.number` that merged the model, or 0 if it is from the experiment that `start_from` names."""
     weights: dict[str, Any] = field(compare=False)
     """NumPy arrays or PyTorch tensors by name, which the caller may keep and change."""
+    training_round: int | None = field(default=None, compare=False)
+    """The round as results and commands count it, from the start of the training. It is None if it is unknown."""
 
     def __repr__(self) -> str:
         return f"MergedModel(cid={self.cid}, round={self.round})"

@@ -67,7 +67,7 @@ def test_to_dict_gives_cids_and_paths_as_strings(records):
         "rounds": 1,
         "without_final_model": [],
     }
-    assert best.to_dict() == {"cid": head, "round": 1, "path": str(best.path)}
+    assert best.to_dict() == {"cid": head, "round": 1, "path": str(best.path), "training_round": 1}
 
 
 @pytest.mark.parametrize("has_response_model", [False, True])

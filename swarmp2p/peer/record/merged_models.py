@@ -94,6 +94,12 @@ class MergedModels:
                     return earlier.round
         return experiment.origin.earlier_rounds + model.round
 
+    def _training_round(self, model: ModelVersion) -> int | None:
+        summary = self._ctx.summarize()
+        if not model.round and model.digest == summary.best.digest:  # It may precede the contract's initial model.
+            return summary.best.round
+        return summary.round_of_model(model.round)
+
     def next_change_event(self) -> trio.Event:
         return self._ctx.next_change_event()
 
@@ -125,7 +131,7 @@ class MergedModels:
             _log.warning("%s", warning)
         if is_for_user:
             self.warn_once_if_incomplete(destination, model)
-        return BestModel(self.cid(model), self._number(model), destination)
+        return BestModel(self.cid(model), self._number(model), destination, self._training_round(model))
 
     def warn_once_if_incomplete(self, subject: str | Path, model: ModelVersion) -> None:
         """Warn if `subject`, which holds a merged model, lacks this member's personal layers. This call blocks."""
@@ -146,7 +152,7 @@ class MergedModels:
             framework = form
         weights = read_model(self._ctx.content.path(model.digest), self._rule, framework)
         self.warn_once_if_incomplete("The result of models()", model)
-        return MergedModel(self.cid(model), self._number(model), weights)
+        return MergedModel(self.cid(model), self._number(model), weights, self._training_round(model))
 
     # For `load_weights`
 

@@ -35,6 +35,8 @@ def test_members_follow_to_another_chain_and_keep_the_model(tmp_path, chain_url)
         founder = homes.create(CountingLearner(1, limit=3), on_message=messages.append, **move)
         homes.wait_for(3, "founder", "south")
         assert founder.status().merged_rounds == 1
+        merged = next(founder.models())
+        assert (merged.round, merged.training_round) == (1, 3)
         for _ in range(2):  # The old name keeps working.
             homes.join("absent", None, experiment="default").close()
             assert current_experiment(tmp_path / "absent") == "production"
@@ -59,7 +61,9 @@ def test_an_experiment_starts_from_the_best_model_with_another_rule_and_the_foun
         founder = homes.create(
             CountingLearner(1, limit=0), experiment="plain", start_from="default:best", rule="weighted_mean"
         )
-        first = next(founder.models()).weights
+        merged = next(founder.models())
+        assert merged.round == 0 < merged.training_round
+        first = merged.weights
         best = load_weights(tmp_path / "founder", "best", experiment="default")
         assert first.keys() == best.keys()
         assert (first["mean"] == best["mean"]).all()
