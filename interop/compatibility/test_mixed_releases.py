@@ -364,7 +364,7 @@ def earlier_python(request, find_code, tmp_path_factory):
 @pytest.mark.long
 @pytest.mark.needs("validator", "sandbox")
 @pytest.mark.parametrize("earlier", [("north", "east"), ("south", "west")], ids="+".join)
-@pytest.mark.parametrize("earlier_python", ["f080f565", "a5528a94", "028d8fb2"], indirect=True)
+@pytest.mark.parametrize("earlier_python", ["f080f565", "a5528a94", "028d8fb2", "6ea9773b"], indirect=True)
 def test_projects_of_two_releases_train_on_validators(tmp_path, earlier_python, earlier):
     """A block needs three of the four validators, and so both releases. North founds, and east and west have no open port."""
 

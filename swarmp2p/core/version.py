@@ -1,3 +1,3 @@
 """The version of swarmp2p. The build reads it from this file."""
 
-VERSION = "0.5.0"
+VERSION = "0.6.0"

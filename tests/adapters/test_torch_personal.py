@@ -11,6 +11,7 @@ from safetensors.torch import load_file
 from swarmp2p import LearnerFailed, SwarmCallback, TorchLearner, load_weights, simulate
 from swarmp2p.adapters.torch_trainer import BaseTrainerSwarmCallback
 from swarmp2p.cli.export import export_command
+from swarmp2p.peer.files.personal_weights import PersonalWeightsFile, ScoredPersonalWeights
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
 from tests.cli.released_homes import ARCHIVES
 
@@ -112,6 +113,22 @@ def test_the_first_version_of_the_format_still_opens():
     learner.load_personal_weights(path)
     assert torch.equal(learner.model[3].weight, saved["3.weight"])
     assert torch.equal(own_state(learner)["1.weight"], saved["swarmp2p.ditto/1.weight"])
+
+
+def test_the_first_layout_of_a_home_still_has_the_layers_of_each_model():
+    home = ARCHIVES / "personal/home-1"
+    (best,) = home.glob("personal/*.best.safetensors")
+    latest = best.with_name(best.name.replace(".best", ""))
+    contract = bytes.fromhex(latest.stem.removeprefix("0x"))
+    learner = make_learner(share=["!3.*"])
+    file = PersonalWeightsFile(home, contract)
+    for restore, path in ((file.restore, best), (file.restore_latest, latest)):
+        restore(learner)
+        assert torch.equal(learner.model[3].weight, load_file(path)["3.weight"])
+    scored = ScoredPersonalWeights(home, contract, None, bytes, lambda: None)
+    paths = sorted(home.glob("personal/scored/*"))
+    assert paths
+    assert [scored.find(bytes.fromhex(path.stem.partition("-")[2])) for path in paths] == paths
 
 
 class Worsening:

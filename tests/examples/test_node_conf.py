@@ -11,7 +11,7 @@ from examples.node.start import InvalidConfiguration, build_command, read_settin
 from tools.revisions import ROOT
 
 NODE = ROOT / "examples/node"
-RELEASES = ["51cb7b2", "bb232a8", "232e26ef", "0f84657a", "f080f565", "a5528a94", "028d8fb2"]
+RELEASES = ["51cb7b2", "bb232a8", "232e26ef", "0f84657a", "f080f565", "a5528a94", "028d8fb2", "6ea9773b"]
 EDITS = r"""
 export READINGS="$HOME/my data/a\b.csv"  # A comment with 'a quote
 NODE_HOME=~/node\ home

@@ -65,9 +65,10 @@ def test_a_running_and_an_absent_member_follow_the_founder(tmp_path, change):
 
 
 @pytest.mark.parametrize("earlier", ["relay founder", "south west"])
-def test_relays_tickets_and_members_of_0_4_0_work_with_current_ones(tmp_path, earlier):
+@pytest.mark.parametrize("commit", ["028d8fb2", "6ea9773b"], ids=["0.4.0", "0.5.0"])
+def test_relays_tickets_and_members_of_earlier_releases_work_with_current_ones(tmp_path, earlier, commit):
     with ExitStack() as stack:
-        code = stack.enter_context(checkout("028d8fb2"))
+        code = stack.enter_context(checkout(commit))
         internet = Internet(stack, tmp_path)
         relay = internet.add_public_host("relay")
         sites = [internet.add_host_behind_nat(name, "random ports") for name in ("founder", "south", "west")]
