@@ -338,7 +338,8 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
             self._options["create"] = self._access.create_with_defaults(metric=metric or "loss")
         elif metric is not None:
             raise ConfigError(
-                "`metric` was passed without `validation_data` to compute it on.", "Pass `validation_data` as well."
+                "`metric` was passed without `validation_data` to compute it on.",
+                "Pass `validation_data` to the callback too. It does not use that of `fit`.",
             )
 
     @cached_property

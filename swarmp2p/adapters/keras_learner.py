@@ -71,6 +71,15 @@ class KerasLearner(KerasModel):
     def weight(self, weight: int) -> None:
         self._fixed_weight = weight
 
+    def find_trained_model(self) -> object:
+        """Return the model. Peers and simulations call this."""
+        return self.model
+
+    def find_stateful_optimizer(self) -> object | None:
+        """Return the model's optimizer if it has state for any weight. Simulations call this."""
+        optimizer = self.model.optimizer
+        return optimizer if any(variable.shape for variable in optimizer.variables) else None
+
     def _require_samples(self) -> None:
         if not len(self._y):
             raise ConfigError(

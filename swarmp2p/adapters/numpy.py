@@ -31,6 +31,10 @@ class ArrayDictModel(LoopModel):
         )
         """The names of the arrays that training should change, which are all but the read-only ones."""
 
+    def find_trained_model(self) -> object:
+        """Return the dict of arrays. Peers and simulations call this."""
+        return self.weights
+
     def trained(self) -> None:
         """Do nothing. This method is deprecated, because the peer notices by itself that a learner has trained."""
         warn_deprecated("NumpyLearner.trained", "Remove the call.")

@@ -160,6 +160,17 @@ class FittedEstimatorAdapter(GeneralMethods, LoopModel):
         super().use_method(method)
         self.trains_plain_network = self.method.is_plain
 
+    def find_trained_model(self) -> object:
+        """Return the estimator. Peers and simulations call this."""
+        return self.estimator
+
+    def find_stateful_optimizer(self) -> object | None:
+        """Return the estimator if it keeps an optimizer or a schedule of learning rates. Simulations call this."""
+        has_state = (
+            hasattr(self.estimator, "_optimizer") or getattr(self.estimator, "learning_rate", None) != "constant"
+        )
+        return self.estimator if has_state else None
+
     def _create_auto_method(self) -> CarriedTensors:
         return create_auto_method(self.estimator, self._coefficient_arrays())
 
@@ -273,6 +284,7 @@ class SklearnLearner(FittedEstimatorAdapter):
             reported.
         method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
             docs/guides/training/non-iid-data.md).
+        send_small_groups: Whether this member consents to a scaler's statistics of fewer than ten rows.
 
     Raises:
         ConfigError: If the estimator cannot be merged, the classes are missing or incomplete, or the estimator was
@@ -295,6 +307,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         batch_size: int | None = None,
         evaluate: Callable[[], Any] | None = None,
         method: str = "fedavg",
+        send_small_groups: bool = False,
     ) -> None:
         classes = get_pandas_column_categories(y) if classes is None else classes
         self._given_rows = x if isinstance(x, list) or hasattr(x, "iloc") else None
@@ -302,7 +315,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         x, y = indexable(x if hasattr(x, "shape") else np.asarray(x), np.asarray(y))
         self._outer_estimator, self._target_scaler = estimator, None
         if isinstance(estimator, TransformedTargetRegressor):
-            self._target_scaler, estimator = SharedTargetScaler(estimator, y), estimator.regressor
+            self._target_scaler, estimator = SharedTargetScaler(estimator, y, send_small_groups), estimator.regressor
         steps = estimator.steps if isinstance(estimator, Pipeline) else [("", estimator)]
         estimator = steps[-1][1]
         require_averageable_estimator(estimator)
@@ -320,7 +333,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         self.weight = len(y)
         self._evaluate = require_callable("evaluate", evaluate)
         fit_arguments = {"classes": resolve_class_labels(estimator, y, classes)} if is_classifier(estimator) else {}
-        self._preprocessing = FederatedPreprocessingSteps(steps[:-1], x)
+        self._preprocessing = FederatedPreprocessingSteps(steps[:-1], x, send_small_groups)
         require_matching_feature_count(estimator, self._preprocessing.zero_row)
         if not hasattr(estimator, "n_features_in_"):
             _initialize_coefficients(estimator, self._preprocessing.zero_row, y, fit_arguments)

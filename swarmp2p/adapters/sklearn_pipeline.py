@@ -28,12 +28,13 @@ class FederatedPreprocessingSteps:
     Args:
         steps: The named steps, possibly none. They are fitted in place, so that the pipeline can predict.
         x: This member's training table.
+        send_small_groups: Whether this member consents to statistics of fewer than ten rows.
 
     Raises:
         ConfigError: If a step cannot be shared, or the table does not fit the steps.
     """
 
-    def __init__(self, steps: Sequence[tuple[str, Any]], x: Any) -> None:
+    def __init__(self, steps: Sequence[tuple[str, Any]], x: Any, send_small_groups: bool = False) -> None:
         self._steps = Pipeline(list(steps) or [("nothing", "passthrough")])
         encoders: dict[str, OneHotEncoder] = {}
         scaled: dict[str, Any] = {}
@@ -91,7 +92,9 @@ class FederatedPreprocessingSteps:
             encoded = sum(len(encoder.categories) for encoder in encoders.values())
             first_step.sparse_output_ = (width - len(self.categories) + encoded) / width < first_step.sparse_threshold
         self._scaling_steps = [_flatten_steps(fitted[name]) for name in scaled]
-        self._scaler = SwarmScaler(_concat_columns(x, list(scaled.values()))) if scaled else None
+        self._scaler = None
+        if scaled:
+            self._scaler = SwarmScaler(_concat_columns(x, list(scaled.values())), send_small_groups=send_small_groups)
         self._apply_statistics()
 
     def transform(self, x: Any) -> Any:
@@ -142,14 +145,14 @@ class SharedTargetScaler:
 
     PREFIX = "target."
 
-    def __init__(self, wrapper: TransformedTargetRegressor, y: NDArray[Any]) -> None:
+    def __init__(self, wrapper: TransformedTargetRegressor, y: NDArray[Any], send_small_groups: bool = False) -> None:
         if not isinstance(wrapper.transformer, StandardScaler):
             raise ConfigError(
                 "TransformedTargetRegressor is supported in a swarm only with transformer=StandardScaler().",
                 "Apply other transformations to y yourself.",
             )
         self._y = y[:, None] if y.ndim == 1 else y
-        self._steps = FederatedPreprocessingSteps([("scaler", wrapper.transformer)], self._y)
+        self._steps = FederatedPreprocessingSteps([("scaler", wrapper.transformer)], self._y, send_small_groups)
         # These are the attributes that the wrapper's `fit` would set.
         wrapper.regressor_, wrapper.transformer_, wrapper._training_dim = wrapper.regressor, wrapper.transformer, y.ndim
 

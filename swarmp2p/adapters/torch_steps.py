@@ -2,6 +2,7 @@
 
 import statistics
 import threading
+import weakref
 from collections import deque
 from functools import cache
 
@@ -14,15 +15,17 @@ MAX_OBSERVED_STEPS = 8
 
 class _ThreadSteps(threading.local):
     count = 0
+    last_optimizer: weakref.ref[torch.optim.Optimizer] | None = None
 
 
 _steps = _ThreadSteps()
 """The number of steps that any optimizer has taken in the current thread."""
 
 
-def _count_step(*_: object) -> None:
+def _count_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
     if not torch.compiler.is_compiling():  # A changing number would make the step compile again and again.
         _steps.count += 1
+        _steps.last_optimizer = weakref.ref(optimizer)
 
 
 @cache
@@ -42,6 +45,12 @@ class OptimizerStepObserver:
         self._gaps: deque[int] = deque(maxlen=MAX_OBSERVED_STEPS)
         self.batches_per_step: int | None = None
         """The usual number of batches per step, once it is known."""
+        self._optimizer: weakref.ref[torch.optim.Optimizer] | None = None
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer | None:
+        """The optimizer that took the loop's latest step, if any."""
+        return self._optimizer and self._optimizer()
 
     def after_batch(self) -> None:
         """Count a batch. Call this in the thread that has trained it."""
@@ -52,6 +61,7 @@ class OptimizerStepObserver:
             if has_stepped:
                 self._gaps.append(self._batches)
         if has_stepped:
+            self._optimizer = _steps.last_optimizer
             self._batches = 0
             # The end of a short epoch can make every second gap shorter, so an odd number of gaps could mislead.
             if len(self._gaps) >= MIN_OBSERVED_STEPS and len(self._gaps) % 2 == 0:

@@ -441,6 +441,20 @@ class TorchModel:
         """The number of batches over which the training accumulates gradients, or `None` until that has been observed."""
         return self._steps.batches_per_step
 
+    def find_trained_model(self) -> object:
+        """Return the module without its wrappers. Peers and simulations call this."""
+        return self._module
+
+    def find_stateful_optimizer(self) -> object | None:
+        """Return the optimizer if it has state, or the hooks of a training method. Simulations call this."""
+        optimizer = self._steps.optimizer
+        own = {*self._module.parameters()}
+        # If this member's last batches took no step, the optimizer is that of another member in the same thread.
+        if optimizer is None or all(own.isdisjoint(group["params"]) for group in optimizer.param_groups):
+            return None
+        has_state = any(value is not None for state in optimizer.state.values() for value in state.values())
+        return optimizer if has_state or not self.method.is_plain else None
+
     def reset_training_state(self) -> None:
         """Reset the module's optimizers and the training method. A peer calls this after a rollback."""
         reset_optimizers(self._module)

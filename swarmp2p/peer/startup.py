@@ -105,6 +105,7 @@ from swarmp2p.peer.state.site import Site
 from swarmp2p.peer.status.round_log import describe_membership_expiry
 from swarmp2p.peer.training.earlier_spending import find_recorded_budget, require_earlier_spending_recorded
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
+from swarmp2p.peer.training.model_ownership import claim_model
 from swarmp2p.peer.training.update_exposure import find_exposure
 
 _log = logging.getLogger(__name__)
@@ -288,6 +289,16 @@ async def open_context_from_resources(
     layers: OpenedPeerResources, options: PeerOptions, hooks: PeerHooks | None = None
 ) -> AsyncIterator[Context]:
     """Enroll if necessary, open the content store, and yield the peer's shared state."""
+    with claim_model(options.learner, layers.home.key.address) as claim:
+        async with _open_context(layers, options, hooks) as context:
+            claim.has_ended = lambda: context.view.phase is Phase.STOPPED
+            yield context
+
+
+@asynccontextmanager
+async def _open_context(
+    layers: OpenedPeerResources, options: PeerOptions, hooks: PeerHooks | None
+) -> AsyncIterator[Context]:
     manifest = layers.manifest
     await _check_before_enrolling(layers, options)
     is_public = are_models_public(manifest, options.max_ipfs_peers)

@@ -46,6 +46,7 @@ from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.weight_files import write_validated_weights
 from swarmp2p.peer.state.model_files import detect_weights_form
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
+from swarmp2p.peer.training.model_ownership import LocalStateOwners
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.simulation.data import (
     Metrics,
@@ -151,6 +152,8 @@ class SimulatedMember:
         self._oversized_updates = OversizedUpdateLog()
         self._drift: DriftDetector | None = None
         self._update_count = 0
+        self.state_owners = LocalStateOwners()
+        """The record that the members of one swarm have in common."""
 
     @contextmanager
     def learner(self) -> Iterator[Learner]:
@@ -279,6 +282,7 @@ class SimulatedMember:
         self._trained, trains = False, not has_finished_training(learner)
         if trains:
             learner.train(remaining)
+            self.state_owners.claim(self.name, learner, has_personal_layers=bool(self._find_personal_layers(learner)))
         weight = self.weight(
             learner
         )  # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
@@ -366,7 +370,13 @@ class MemberFactory:
 
     def members(self) -> list[SimulatedMember]:
         """Create all members of the swarm."""
-        return [self._create_member(number, name, str(number), keep=self.keep) for number, name in enumerate(self.rows)]
+        members = [
+            self._create_member(number, name, str(number), keep=self.keep) for number, name in enumerate(self.rows)
+        ]
+        owners = LocalStateOwners()
+        for member in members:
+            member.state_owners = owners
+        return members
 
     def fresh_member(self, number: int) -> SimulatedMember:
         """Create an untrained copy of a member, for its local-only baseline."""

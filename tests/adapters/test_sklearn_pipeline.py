@@ -155,3 +155,12 @@ def test_member_with_different_categories_is_rejected() -> None:
         table = TABLE.assign(ward=pandas.Categorical(TABLE.ward.astype(str), words))
         with pytest.raises(SchemaMismatch, match=message):
             require_weights_match_schema(swarm, learner(KINDS["a dictionary's table"][1](), table).get_weights())
+
+
+@pytest.mark.parametrize("consents", [False, True])
+def test_a_member_can_consent_to_the_statistics_of_a_rare_value(consents, caplog):
+    x = np.column_stack([TABLE.age, np.r_[3.0, 7.0, np.zeros(88)]])
+    model = make_pipeline(StandardScaler(), SGDClassifier())
+    SklearnLearner(model, x, SICK, send_small_groups=consents)
+    assert ("pass send_small_groups=True" in caplog.text) != consents
+    assert model[0].mean_[1] == pytest.approx(10 / 90 if consents else 0)

@@ -322,6 +322,18 @@ class LearnerCapabilities:
         batches = getattr(self._learner, "batches_per_step", None)
         return batches if type(batches) is int and batches > 0 else None
 
+    @property
+    def trained_model(self) -> object:
+        """The object that holds the weights, such as a module. It is the learner itself, unless that names another."""
+        method = self._find_method("find_trained_model")
+        return self._learner if method is None else method()
+
+    @property
+    def stateful_optimizer(self) -> object | None:
+        """The object that carries state such as momentum from one batch to the next, if the learner knows of one."""
+        method = self._find_method("find_stateful_optimizer")
+        return None if method is None else method()
+
     def data_version(self) -> object:
         """Return the learner's `data_version`, or its result if it is a method."""
         version = getattr(self._learner, "data_version", None)

@@ -1,0 +1,90 @@
+"""Members in one process either train as if they had their own objects, or are refused."""
+
+import numpy as np
+import pytest
+import torch
+from sklearn.linear_model import SGDRegressor
+from sklearn.neural_network import MLPRegressor
+
+from swarmp2p import ConfigError, TorchLearner, simulate
+from swarmp2p.adapters.numpy import NumpyLearner
+from swarmp2p.adapters.sklearn import SklearnLearner
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
+
+X = torch.randn(3, 16, 4, generator=torch.Generator().manual_seed(0))
+OPTIMIZERS = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam}
+
+
+def build_model():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
+
+
+def torch_learners(shared, optimizer_name="adam", **options):
+    """Return a `make_learner` whose learners have the `shared` objects in common, and never see their optimizer."""
+    common_model = build_model()
+    common_optimizer = OPTIMIZERS[optimizer_name](common_model.parameters(), 0.05)
+
+    def make_learner(member):
+        model = common_model if "model" in shared else build_model()
+        optimizer = common_optimizer if "optimizer" in shared else OPTIMIZERS[optimizer_name](model.parameters(), 0.05)
+
+        def step(x):
+            optimizer.zero_grad()
+            (model(x) - x[:, member : member + 1]).square().mean().backward()
+            optimizer.step()
+
+        return TorchLearner(model, list(X[member].split(4)), step, weight=16, **options)
+
+    return make_learner
+
+
+def simulate_final(make_learner):
+    final = simulate(make_learner, members=3, rounds=2, sync_interval=4).final
+    return {name: np.asarray(value).tolist() for name, value in final.items()}
+
+
+@pytest.mark.parametrize(("shared", "optimizer"), [("model", "adam"), ("model and optimizer", "sgd")])
+def test_simulated_members_may_share_what_each_turn_loads_again(shared, optimizer):
+    assert simulate_final(torch_learners(shared, optimizer)) == simulate_final(torch_learners("", optimizer))
+
+
+@pytest.mark.parametrize(
+    ("shared", "options", "named"),
+    [
+        ("model and optimizer", {}, "Adam .* optimizer state"),
+        ("model", {"share": ["0.*"]}, "Sequential .* personal layers"),
+    ],
+)
+def test_simulated_members_cannot_share_local_state(shared, options, named):
+    with pytest.raises(ConfigError, match=named):
+        simulate_final(torch_learners(shared, **options))
+    simulate_final(torch_learners("", **options))
+
+
+@pytest.mark.parametrize("estimator", [SGDRegressor(), MLPRegressor(hidden_layer_sizes=[2])], ids=type)
+def test_simulated_members_cannot_share_an_estimator_with_state(estimator):
+    with pytest.raises(ConfigError, match=type(estimator).__name__):
+        simulate_final(
+            lambda member: SklearnLearner(estimator, X[member].numpy(), X[member, :, 0].numpy(), batch_size=4)
+        )
+
+
+def test_peers_cannot_share_a_model_or_a_learner():
+    make_learner = torch_learners("model")
+    weights = {"w": np.zeros(1, np.float32)}
+    for learners in (
+        [make_learner(0), make_learner(1)],
+        [make_learner(0)] * 2,
+        [NumpyLearner(weights, lambda _: None) for _ in range(2)],
+    ):
+        with pytest.raises(ConfigError, match="separately for each member"):
+            run_memory_swarm(dict(zip("ab", learners, strict=True)), rounds=1)
+
+
+async def test_another_peer_may_take_a_model_once_its_swarm_has_stopped(autojump_clock):
+    learner = torch_learners("")(0)
+    async with open_memory_swarm(learner, ["north"], rounds=1) as first, first.peer("north", learner) as finished:
+        await finished.run()
+        async with open_memory_swarm(learner, ["south"], rounds=1) as second, second.peer("south", learner) as peer:
+            assert (await peer.run()).rounds == 1
