@@ -50,7 +50,7 @@ class OptimizerStepObserver:
     @property
     def optimizer(self) -> torch.optim.Optimizer | None:
         """The optimizer that took the loop's latest step, if any."""
-        return self._optimizer and self._optimizer()
+        return None if self._optimizer is None else self._optimizer()
 
     def after_batch(self) -> None:
         """Count a batch. Call this in the thread that has trained it."""

@@ -538,7 +538,7 @@ class SwarmPeer:
         """
         ctx = self._ctx
         connected = {ctx.store.me, *map(parse_address, self.status().connected)}
-        return list_orders(ctx.site.roster.current, ctx.manifest, ctx.view, connected)
+        return list_orders(ctx.site.roster.current, ctx.manifest, ctx.summarize(), connected)
 
     def revoke(self, name: str) -> Order:
         """Make the members refuse a ticket and its holder for good, and vote to expel it. Only the founder can call this.
@@ -567,7 +567,7 @@ class SwarmPeer:
         """
         self._require_founder("extend_memberships").extend(days)
         ctx = self._ctx
-        return describe_renewals(ctx.site.roster.current, ctx.manifest, ctx.view)
+        return describe_renewals(ctx.site.roster.current, ctx.manifest, ctx.summarize())
 
     def stop_swarm(self) -> Order:
         """Make the members vote to end the training. Only the founder can call this, and it works as `revoke` does.

@@ -152,9 +152,10 @@ def _review_draft(path: Path, stored: Manifest, home: Path) -> int | None:
     if differences:
         _log.warning(
             "The fleet resumes its swarm, to which the changes in %s do not apply: %s. To train with them, pass a new "
-            "name as --experiment",
+            "name as --experiment. To keep the model and the devices, add --start-from %s",
             path,
             "; ".join(differences),
+            current_experiment(home),
         )
     return stated.rounds if (stated.rounds or 0) >= origin.earlier_merges + stored.max_rounds else None
 

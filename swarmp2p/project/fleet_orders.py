@@ -12,6 +12,7 @@ from swarmp2p.common.home import key_of
 from swarmp2p.common.identity import KEY_FILE, Key
 from swarmp2p.common.liveness import running_since
 from swarmp2p.control.audit.record_tally import RecordTally
+from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP
@@ -22,7 +23,14 @@ from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.peer.hosting.creating import load_own_swarm
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.home_description import describe_home
-from swarmp2p.peer.hosting.membership_report import MemberInfo, Order, describe_renewals, list_members, list_orders
+from swarmp2p.peer.hosting.membership_report import (
+    MemberInfo,
+    Order,
+    describe_renewals,
+    list_members,
+    list_orders,
+    list_seats,
+)
 from swarmp2p.peer.hosting.outdated_founder import (
     cancel_recovery,
     has_nothing_to_continue,
@@ -84,7 +92,7 @@ class FleetOrders:
         self._tickets = FleetTickets(path.parent, home, report)
 
     @asynccontextmanager
-    async def _open_contract(self) -> AsyncIterator[Control]:
+    async def _open_contract(self) -> AsyncIterator[SwarmContract]:
         async with open_verified_contract_client(self._path, Key.generate()) as (contract, _):
             yield contract
 
@@ -102,11 +110,12 @@ class FleetOrders:
         roster = self._records.roster.current
         has_validators = self._records.has_validators
         members = list_members(roster, self._manifest, view, time.time(), tickets, has_validators=has_validators)
-        tally = await RecordTally(self._home, self._manifest).read(view)
+        async with self._open_contract() as contract:  # The record can lag behind the chain.
+            tally = await RecordTally(self._home, self._manifest).read(view, contract.rpc)
         summary = read_training_summary(self._home, self._manifest, view, tally)
         for line in _format_members(members, summary):
             self._report(line)
-        for order in list_orders(roster, self._manifest, view):
+        for order in list_orders(roster, self._manifest, summary):
             if order.action != "revoke" or order.waits_for:
                 self._report(str(order))
 
@@ -119,10 +128,13 @@ class FleetOrders:
         """
         seats_before = self._count_seats()
         await self._store(request)
-        if (seats := self._count_seats()) < MIN_VALIDATORS <= seats_before and request.revoke:
+        if (seats := self._count_seats()) < MIN_VALIDATORS <= seats_before:
+            remedy = "Start the replacement soon."
+            if request.revoke:
+                remedy = "Offer a seat to another device with `swarmp2p fleet --seat NAME`."
             self._report(
-                f"Only {seats} seats remain, so one site will validate alone, and training stops while it is offline. "
-                "Offer a seat to another device with `swarmp2p fleet --seat NAME`."
+                f"Only {seats} seats remain, so one site will validate alone, and training stops while it is "
+                f"offline. {remedy}"
             )
         try:
             async with self._open_contract() as contract:
@@ -157,7 +169,7 @@ class FleetOrders:
     def _count_seats(self) -> int:
         """Count the founder's seat, and those that devices have taken."""
         roster = self._records.roster.refresh()
-        return 1 + len(roster.seated - roster.revoked)
+        return len(list_seats(roster, self._manifest, has_validators=self._records.has_validators))
 
     def _has_next_part(self) -> bool:
         return self._manifest.contract in self._records.roster.refresh().continued
@@ -227,10 +239,11 @@ class FleetOrders:
 
     def _find_open_orders(self, request: OrderRequest, view: View) -> list[Order]:
         roster = self._records.roster.refresh()
-        orders = list_orders(roster, self._manifest, view)
+        summary = read_training_summary(self._home, self._manifest, view)
+        orders = list_orders(roster, self._manifest, summary)
         given = [order for order in orders if order.member in request.revoke]
         if request.extend is not None:
-            given.append(describe_renewals(roster, self._manifest, view))
+            given.append(describe_renewals(roster, self._manifest, summary))
         actions = {request.action, RETURN} if request.action in (ROLLBACK, CONTINUE) else {request.action}
         given += [order for order in orders if order.action in actions][-1:]
         return [order for order in given if order.state != "done"]

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from safetensors.numpy import save_file
@@ -20,10 +21,12 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.roster_facts import Admission
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, current_unix_day
+from swarmp2p.peer.hosting.membership_report import list_members, list_seats
 from swarmp2p.peer.hosting.ticket_store import TicketStore
 from swarmp2p.project.fleet import FleetNodeOptions, plan_fleet
 from swarmp2p.project.fleet_tickets import FleetTickets, TicketRequest
 from tests.cli.in_process import swarmp2p
+from tests.core.builders import collecting
 from tests.project.inviter import TICKET, redeem_ticket_file
 
 pytestmark = [  # py-libp2p leaves sockets and streams of a closed host to the garbage collector
@@ -184,6 +187,20 @@ def test_an_offer_of_a_seat_says_what_the_device_has_to_do(tmp_path):
     assert re.search("seat to lathe\\. .*--allow-validator", message)
 
 
+@pytest.mark.parametrize("has_validators", [False, True])
+def test_seats_count_only_while_the_fleet_has_validators(tmp_path, has_validators):
+    with Home.open(tmp_path / "home") as home:
+        records = FounderRecords(home.path, home.key)
+    press = Key.generate().address
+    records.sign(Admission("press", press, "press", True, 100, 90, True, 10, 100))
+    terms = SimpleNamespace(founders=[home.key.address])
+    members = list_members(
+        records.roster.current, terms, replace(collecting(), members=()), 0, {}, has_validators=has_validators
+    )
+    assert [each.seat for each in members if each.name == "press"] == [has_validators]
+    assert len(list_seats(records.roster.current, terms, has_validators=has_validators)) == 2 * has_validators
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("has_draft", [False, True])
 def test_a_fleet_that_starts_from_its_trial_counts_its_devices_again(folder, chain_url, has_draft):
@@ -224,7 +241,7 @@ def test_a_resumed_fleet_warns_of_changes_that_need_a_new_experiment(folder, cha
 
     save_file(initial_model(), model)
     draft.write_text(draft.read_text().replace("5", "9") + "rounds.sync_interval = 7\n")
-    assert re.search(r"`rounds\.sync_interval` in the draft is 7[^;]*--experiment$", warnings())
+    assert re.search(r"`rounds\.sync_interval` in the draft is 7[^;]*--experiment.*--start-from default$", warnings())
     for file in (model, draft):
         file.unlink()
         assert warnings() == ""

@@ -11,7 +11,11 @@ from swarmp2p.project.diagnostics.health_checks import _check_own_port_reachable
     [
         (2, 2, "2 members have connected to this port"),
         (1, 2, "1 member has connected to this port"),
-        (0, 2, "no member has connected to this port, which is fine because outgoing connections work"),
+        (
+            0,
+            2,
+            "no member has connected to this port for models, which use this peer's outgoing connections",
+        ),
         (0, 0, "no member has connected to this port"),
     ],
 )

@@ -13,7 +13,7 @@ from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.core.types import Address
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.keywords import Terms
-from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE
+from swarmp2p.peer.hosting.node_settings import DEVICE_STATE_FILE, NodeSettings
 from swarmp2p.peer.hosting.orders import find_order_to_continue
 
 _log = logging.getLogger(__name__)
@@ -65,10 +65,11 @@ async def review_further_rounds(ctx: Context, approve: Approve | None) -> None:
 def _describe_terms(ctx: Context, rounds: int) -> Terms:
     me = ctx.view.member(ctx.store.me)
     admission = ctx.site.roster.current.admissions.get(ctx.store.me)
+    has_validators = bool(NodeSettings.load(ctx.site.home.path).genesis)
     return Terms(
         manifest=replace(ctx.manifest, max_rounds=ctx.experiment.total_merges(rounds)),
         name=f"0x{ctx.store.me.hex()}" if admission is None else admission.name,
         days=0 if me is None else max(0, round((me.expires - ctx.clock()) / SECONDS_PER_DAY)),
         max_weight=0 if me is None else me.max_weight,
-        seat=ctx.store.me in ctx.site.roster.current.seated,
+        seat=has_validators and ctx.store.me in ctx.site.roster.current.seated,
     )

@@ -185,7 +185,9 @@ class FounderDuties:
         roster = ctx.site.roster.current
         open_ = roster.open_order(ctx.manifest.contract), roster.unexpelled
         if self._reminders.check(open_ if any(open_) else None, trio.current_time()) is not None:
-            for order in list_orders(roster, ctx.manifest, ctx.view, ctx.reachable_members() | {ctx.site.key.address}):
+            for order in list_orders(
+                roster, ctx.manifest, ctx.summarize(), ctx.reachable_members() | {ctx.site.key.address}
+            ):
                 if order.waits_for and order.action != "renew":
                     _log.warning("%s", order)
 

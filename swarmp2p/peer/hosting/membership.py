@@ -117,7 +117,9 @@ class Membership:
     def describe_pending_orders(self) -> list[str]:
         """Return a sentence for each of the founder's orders that has not taken effect."""
         ctx = self._ctx
-        orders = list_orders(ctx.site.roster.current, ctx.manifest, ctx.view, ctx.reachable_members() | {ctx.store.me})
+        orders = list_orders(
+            ctx.site.roster.current, ctx.manifest, ctx.summarize(), ctx.reachable_members() | {ctx.store.me}
+        )
         return [str(order) for order in orders if order.waits_for]
 
     def expects_reopening(self) -> bool:

@@ -10,6 +10,7 @@ from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP, Renewal, Revocation, VoteOrder
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.training_summary import TrainingSummary
 from swarmp2p.core.types import Address, Phase, Status
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
@@ -76,6 +77,7 @@ def list_members(
     """Return the founder, and then the others by name, with revoked keys before their replacements."""
     names = _name_members(roster, manifest)
     enrolled = {member.owner: member for member in view.members if member.status.enrolled}
+    seated = list_seats(roster, manifest, has_validators=has_validators)
     infos = []
     for key in {*enrolled, *roster.names}:
         member = enrolled.get(key)
@@ -88,7 +90,7 @@ def list_members(
                 address=f"0x{key.hex()}",
                 expires=None if state == "revoked" or not expires else datetime.fromtimestamp(expires, UTC),
                 last_round=None if member is None else member.last_round or None,
-                seat=state != "revoked" and (key in roster.seated or (has_validators and key == manifest.founders[0])),
+                seat=key in seated,
             )
         )
     for name, issued in tickets.items():
@@ -96,11 +98,16 @@ def list_members(
             infos.append(MemberInfo(name, "revoked", None, None, None, seat=False))
         elif not issued.used and name not in {admission.name for admission in roster.current_admissions}:
             state = "ticket expired" if issued.has_expired else "invited"
-            infos.append(MemberInfo(name, state, None, issued.valid_until, None, issued.seat))
+            infos.append(MemberInfo(name, state, None, issued.valid_until, None, issued.seat and has_validators))
     founder = f"0x{manifest.founders[0].hex()}"
     return sorted(
         infos, key=lambda info: (info.address != founder, info.name, info.state != "revoked", info.address or "")
     )
+
+
+def list_seats(roster: Roster, manifest: Manifest, *, has_validators: bool) -> set[Address]:
+    """Return the members with a seat. The roster also keeps seats while the swarm uses another kind of chain."""
+    return {manifest.founders[0], *roster.seated} - roster.revoked if has_validators else set()
 
 
 def _describe_state(member: Member | None, view: View, expires: int, now: float) -> str:
@@ -118,10 +125,10 @@ def _name_members(roster: Roster, manifest: Manifest) -> dict[Address, str]:
 
 
 def list_orders(
-    roster: Roster, manifest: Manifest, view: View, connected: Collection[Address] | None = None
+    roster: Roster, manifest: Manifest, summary: TrainingSummary, connected: Collection[Address] | None = None
 ) -> list[Order]:
     """Return the revocations, the renewals and the votes that were ordered. `connected` includes the caller, if known."""
-    report = _OrderReport(roster, manifest, view, connected)
+    report = _OrderReport(roster, manifest, summary, connected)
     votes = [report.describe_vote(order) for order in roster.orders if order.contract == manifest.contract]
     if _has_returned_to_best(roster, manifest.contract):
         votes.insert(0, Order(RETURN, _RETURN_DESCRIPTION, "done"))
@@ -136,17 +143,20 @@ def _has_returned_to_best(roster: Roster, contract: Address) -> bool:
     return any(roster.outcomes.get(str(order.id)) for order in returns)
 
 
-def describe_renewals(roster: Roster, manifest: Manifest, view: View) -> Order:
-    return _OrderReport(roster, manifest, view, None).describe_renewals()
+def describe_renewals(roster: Roster, manifest: Manifest, summary: TrainingSummary) -> Order:
+    return _OrderReport(roster, manifest, summary, None).describe_renewals()
 
 
 class _OrderReport:
-    def __init__(self, roster: Roster, manifest: Manifest, view: View, connected: Collection[Address] | None) -> None:
+    def __init__(
+        self, roster: Roster, manifest: Manifest, summary: TrainingSummary, connected: Collection[Address] | None
+    ) -> None:
+        view = summary.view
         self._roster = roster
         self._manifest = manifest
         self._view = view
         self._connected = connected
-        self._origin = roster.origin_of(manifest.contract)
+        self._summary = summary
         self._names = _name_members(roster, manifest)
         self._enrolled = [member for member in view.members if member.status.enrolled]
         self._to_expel = [member for member in self._enrolled if member.owner in roster.revoked]
@@ -188,14 +198,18 @@ class _OrderReport:
             yield Order(CONTINUE, description, "pending", waits_for)
 
     def _describe_limit(self, rounds: int) -> str:
-        total = self._origin.earlier_merges + rounds
+        total = self._summary.rounds - self._view.merged_rounds + rounds
         return "continue without a limit" if rounds == UNLIMITED_ROUNDS else f"continue to {total} rounds"
+
+    def _describe_rollback(self, contract_round: int) -> str:
+        round_ = self._summary.round_of_model(contract_round)
+        return "roll back to an earlier model" if round_ is None else f"roll back to round {round_}"
 
     def describe_vote(self, order: VoteOrder) -> Order:
         view = self._view
         descriptions = {
             STOP: "stop",
-            ROLLBACK: f"roll back to round {self._origin.earlier_rounds + order.arg}",
+            ROLLBACK: self._describe_rollback(order.arg),
             CONTINUE: self._describe_limit(order.arg),
             RETURN: _RETURN_DESCRIPTION,
         }

@@ -134,7 +134,8 @@ def _check_own_port_reachable(peer_status: Mapping[str, Any]) -> CheckResult:
         else "no member has connected to this port"
     )
     if not inbound_count and peer_status["connected"]:
-        message += ", which is fine because outgoing connections work"
+        # Requests for tickets and for the blockchain are not counted, and a host of that chain needs its port for them.
+        message += " for models, which use this peer's outgoing connections"
     return CheckResult("port", f"{listen_addresses}: {message}")
 
 

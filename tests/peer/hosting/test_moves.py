@@ -51,6 +51,16 @@ def test_members_follow_to_another_chain_and_keep_the_model(tmp_path, chain_url)
         homes.create(CountingLearner(1, limit=3), **move | {"start_from": "default:best"})
 
 
+def test_an_order_counts_rounds_from_the_start_of_the_training(tmp_path):
+    with Homes(tmp_path) as homes:
+        founder = homes.create(CountingLearner(1, limit=9), members=1, rounds=2)
+        founder.run()
+        founder.close()
+        founder = homes.create(CountingLearner(1, limit=9), experiment="second", start_from="default", rounds=1)
+        assert founder.run().total_rounds == 3
+        assert founder.continue_swarm(2).description.startswith("continue to 5 rounds")
+
+
 @pytest.mark.long
 def test_an_experiment_starts_from_the_best_model_with_another_rule_and_the_founder_can_return(tmp_path):
     with Homes(tmp_path) as homes:
