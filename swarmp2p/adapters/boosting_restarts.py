@@ -100,7 +100,7 @@ class RestartingMaskedSite(MaskedRounds):
         is_exposed = self._count(verdicts).is_small & ~np.isin(verdicts, (Verdict.PROTECTED, Verdict.LEFT_OUT))
         is_exposed[:, :OUTCOME] &= read_check(state) is Check.DONE
         risk = describe_small_groups(self._table, is_exposed, self._site.minimum.count)
-        return risk and f"Even all sites together have too few patients to hide this site's. {risk}"
+        return risk and f"Too few other sites have enough patients to hide this site's. {risk}"
 
     def _explain_omissions(self, verdicts: NDArray[Any]) -> None:
         """Tell the operator what all sites leave out for the sake of this one."""

@@ -13,6 +13,7 @@ import click
 from click.core import ParameterSource
 
 from swarmp2p.cli.swarm_selection import choose_manifest, explain_missing_manifest, is_project, resolve_project_home
+from swarmp2p.common.earlier_fits import describe_earlier_fit
 from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import DEFAULT_PEER_HOME_DIR, HOME_ENV_VAR, use_peer_home_dir
 from swarmp2p.common.identity import parse_address
@@ -406,7 +407,8 @@ def require_manifest(manifest: Path) -> Path:
     if not manifest.exists():
         path = manifest.absolute()
         if ProjectDir.detect(path.parent) is not None and path.name == MANIFEST_FILE:
-            raise ConfigError("This project's swarm has not been created yet.", describe_next_setup_step(path.parent))
+            hint = f"{describe_next_setup_step(path.parent)} {describe_earlier_fit(path.parent / PEER_HOME_DIR)}"
+            raise ConfigError("This project's swarm has not been created yet.", hint.rstrip())
         ctx = click.get_current_context(silent=True)
         if ctx is not None and manifest == Path(MANIFEST_FILE) and (error := explain_missing_manifest(ctx)):
             raise error

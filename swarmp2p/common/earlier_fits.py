@@ -13,3 +13,9 @@ FITS_DIR = "fits"
 def count_earlier_fits(home: Path) -> int:
     """Return the number, which selects the split of the site's patients."""
     return int(read_saved_command_state(home / EARLIER_FITS_FILE).get("count", 0))
+
+
+def describe_earlier_fit(home: Path) -> str:
+    """Return a hint on where the results of the previous fit are, or "" during the first one."""
+    count = count_earlier_fits(home)
+    return f"For the earlier fit's results, run the command in {FITS_DIR}/{count}." if count else ""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from swarmp2p.common.earlier_fits import FITS_DIR, count_earlier_fits
+from swarmp2p.common.earlier_fits import describe_earlier_fit
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import (
     BASELINE_MODEL_FILE,
@@ -30,6 +30,7 @@ from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, require_weights_match_schema
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
 from swarmp2p.ml.tabular.scaling import ScaledColumn
+from swarmp2p.ml.tabular.script_label import with_script_label
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
 from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
 from swarmp2p.peer.files.saved_models import differs_from_best
@@ -105,7 +106,7 @@ class TrainedModel:
 
         path = Path(table).expanduser()
         migrate_guessed_codes(self._runner.folder, self._runner.home)
-        dictionary = self._read_dictionary()
+        dictionary = with_script_label(self._read_dictionary(), self._program.files)
         settings = Path(own) if own else self._find_table_settings(path)
         read = partial(read_prediction_table, path, dictionary, settings, [keep] if isinstance(keep, str) else keep)
         if built_in := kind_of(self._program).load_builtin_model(self.path, name):
@@ -265,6 +266,12 @@ def load_model(
     runner = TrainingScriptRunner(
         project, Path(home or project / PEER_HOME_DIR).expanduser().resolve(), sandbox, timeout
     )
+    earlier_fit = describe_earlier_fit(runner.home)
+    if earlier_fit and model is None and not (project / BEST_MODEL_FILE).is_file():
+        raise ConfigError(
+            "The current fit has no model, because it has not finished.",
+            f"`swarmp2p status` shows its state. {earlier_fit}",
+        )
     if not runner.has_approved:
         raise ConfigError("This site has not approved the training script yet.", "Run `swarmp2p accept` first.")
     terms, programs = load_project_swarm_settings(project), TrainingScriptStore(runner.home)
@@ -284,11 +291,6 @@ def load_model(
     require_package_extra_installed("tables", "pandas")
     path = project / BEST_MODEL_FILE if model is None else Path(model).expanduser().absolute()
     if not path.is_file():
-        if model is None and (count := count_earlier_fits(runner.home)):
-            raise ConfigError(
-                "The current fit has no model, because it has not finished.",
-                f"Complete it with `swarmp2p run`, or use the folder of the earlier fit, {FITS_DIR}/{count}.",
-            )
         raise ConfigError(
             f"Model file not found: {path}.",
             f"`swarmp2p run` writes {BEST_MODEL_FILE} when training is complete, so a fit that did not finish has none. "

@@ -30,6 +30,7 @@ from swarmp2p.ml.merge.buffers import parse_json_string_list
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, parse_data_dictionary_text
+from swarmp2p.ml.tabular.script_label import with_script_label
 from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.model_kind import UNKNOWN_MODEL_KIND, describe_model_kind
 from swarmp2p.reporting.site_tables import EMPTY_CELL
@@ -81,7 +82,7 @@ class ModelDescription:
                 fitted = FittedModel.parse(schema, content)
         with suppress(SwarmError, ValueError):
             if text := files.get(DATA_DICTIONARY_FILE):
-                dictionary = parse_data_dictionary_text(text.decode("utf-8-sig"))
+                dictionary = with_script_label(parse_data_dictionary_text(text.decode("utf-8-sig")), files)
         schema = None if schema is None else without_method_tensors(schema)
         return cls(schema, dictionary, files.get(TRAINING_SCRIPT_FILE, b""), fitted, manifest.public)
 

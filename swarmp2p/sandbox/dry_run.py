@@ -51,6 +51,7 @@ from swarmp2p.ml.merge.tensors import memory_map_model_file, read_schema, requir
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
 from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
+from swarmp2p.ml.tabular.script_label import require_one_label
 from swarmp2p.ml.tabular.site_schema import read_site_file
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, Round
@@ -409,6 +410,7 @@ def dry_run_script_on_one_batch(
     Raises:
         SwarmError: If the data, the script or its model has a problem, or the planned runs do not fit.
     """
+    require_one_label(program.files)
     with runner.trial(program, terms) as make_learner:
         learner = make_learner(keeps_output=False, warns=True, **options)
         if LearnerCapabilities(learner).supports_privacy_budget:
@@ -621,6 +623,7 @@ def simulate_swarm_with_script(
         on_round(_with_metrics_formatted_for_display(simulated, terms))
 
     program = TrainingScriptBundle.read(runner.folder / TRAINING_SCRIPT_DIR)
+    require_one_label(program.files)
     with runner.trial(program, terms, approved=runner.has_approved) as make_learner:
         members = members or _count_data_partitions(make_learner, partition, seed)
         merge = {"rule": terms.rule, "apply": terms.apply} | draft.document().get("merge", {})

@@ -395,7 +395,9 @@ def approve_study(
             raise ConfigError(f"The column {suspicion.column!r} has a value that may be a missing-value code.")
         prompter.say(f"Before you approve, check the column {suspicion.describe(file.resolve())}")
     program = site.load_program(study.id, study.plan.program)
-    notices = program_kinds.kind_of(program).data_notices(runner.folder, program, terms, study.plan.sites)
+    notices = []
+    if site.id not in study.plan.validation_sites:  # Such a site sends no sums.
+        notices = program_kinds.kind_of(program).data_notices(runner.folder, program, terms, study.plan.sites)
     if notices and by_policy:
         raise ConfigError("This site has small groups or a consent to them, about which only a person can decide.")
     for notice in notices:

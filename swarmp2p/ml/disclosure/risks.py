@@ -25,7 +25,7 @@ from swarmp2p.ml.disclosure.withholding import impute_few_gaps
 ASSUMED_PARTNER_PATIENTS = 100
 """The least size that a site expects of a partner before it signs. The true sizes decide once training starts."""
 UNHIDDEN_GROUPS_RISK = (
-    "Even all sites together have too few such patients to hide this site's. If this site uses their values, other members "
+    "Too few other sites have enough such patients to hide this site's. If this site uses their values, other members "
     "may recover them, up to the patients' whole rows."
 )
 _READABLE_GROUPS_RISK = (

@@ -176,10 +176,11 @@ def require_runnable_script(
         ConfigError: If a model cannot be fetched, and after the first check that fails.
     """
     is_asked_by_node = has_fixed_fit(program.files) and not study_sites
-    if not (is_asked_by_node or trial_options.get("params", {}).get(VALIDATION_PARAMETER)):
-        require_answer(runner.folder, program, terms)
-    for notice in kind_of(program).data_notices(runner.folder, program, terms, study_sites):
-        report(notice)
+    if not trial_options.get("params", {}).get(VALIDATION_PARAMETER):  # A validation site sends no sums.
+        if not is_asked_by_node:
+            require_answer(runner.folder, program, terms)
+        for notice in kind_of(program).data_notices(runner.folder, program, terms, study_sites):
+            report(notice)
     fetch_models(read_model_list(program.files), runner.folder, runner.home, report)
     for group in (
         [check_disk_space(terms, runner.home)] if terms.size else [],
