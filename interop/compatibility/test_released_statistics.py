@@ -11,7 +11,7 @@ from scipy.special import expit
 
 from interop.released.make_statistics_project import ARCHIVES
 from interop.released.make_studies import NEUTRAL_HOME, replace_paths
-from interop.support.cli_runner import Site, run_in_process
+from interop.support.cli_runner import Site, run_in_process, wait_until
 
 
 @pytest.fixture
@@ -48,6 +48,7 @@ def test_the_dashboard_links_to_the_verified_report_of_a_finished_study(folder):
         client = stack.enter_context(httpx.Client(base_url=url, trust_env=False, timeout=None))
         page = client.get("/").text
         assert not re.search("No run has a result|no site has disclosed|accuracy", page)
+        wait_until(lambda: client.get("/summary.json").json().get("best_note") == "")  # Statistics have no best model.
         link = re.search(r'href="(\S+)/report.html">Open the report', page)[1]
         report = client.get(f"{link}/report.html")
         assert "hazard ratio" in report.text

@@ -12,6 +12,7 @@ import trio
 
 from swarmp2p.common.identity import Key
 from swarmp2p.common.member_names import read_names
+from swarmp2p.common.program_kinds import kind_in
 from swarmp2p.common.project_dir import (
     BASELINE_METRICS_FILE,
     StatusMessageWithHints,
@@ -89,6 +90,8 @@ class DashboardState:
     lock: threading.Lock = field(default_factory=threading.Lock)
     fit_stage: Stage | None = None
     """The stage of the home's latest model, if the swarm fits the default model for tables."""
+    has_best_model: bool = True
+    """Whether the project's program lets the members choose a best model. Built-in statistics do not."""
     own_metrics: Mapping[str, float] = field(default_factory=dict)
     """The metric that the local peer has measured, by the model's CID."""
     wait: RoundWait = field(default_factory=RoundWait)
@@ -399,6 +402,7 @@ async def poll_local_peer_files(
                 manifest.contract, EvaluationStatementStore(home, manifest)
             ).statements()
         if manifest_file is not None and (view := state.view) is not None:
+            updates["has_best_model"] = kind_in(manifest_file.parent).has_best_model
             known = {member.owner: state.display_name(member.owner) for member in view.members}
             updates["wait"] = RoundWait.read(
                 home, manifest_file, manifest, view, {**state.names, **known}, updates["own"]

@@ -111,7 +111,7 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         "best": _model_json(state, summary.best),
         "best_round": summary.best.round,
         "is_best_judged": summary.is_best_judged,
-        "best_note": summary.explain_missing_judgment() if state.fit_stage is None else "",
+        "best_note": summary.explain_missing_judgment() if state.has_best_model and state.fit_stage is None else "",
         "fit_stage": None if state.fit_stage is None else STAGE_NAMES[state.fit_stage],
         "shortfalls": state.describe_shortfalls()[:MAX_VISIBLE_MEMBERS],
         "ended": None if view.phase is not Phase.STOPPED else _swarm_stop_details_json(state, view),
