@@ -77,8 +77,9 @@ class KerasLearner(KerasModel):
 
     def find_stateful_optimizer(self) -> object | None:
         """Return the model's optimizer if it has state for any weight. Simulations call this."""
-        optimizer = self.model.optimizer
-        return optimizer if any(variable.shape for variable in optimizer.variables) else None
+        optimizer = getattr(self.model, "optimizer", None)
+        has_state = optimizer is not None and any(variable.shape for variable in optimizer.variables)
+        return optimizer if has_state else None
 
     def _require_samples(self) -> None:
         if not len(self._y):

@@ -221,6 +221,7 @@ class TorchLearner(TorchModel):
             ConfigError: If `batches` yields no batch, or private training bypassed the private optimizer.
         """
         self._modes.enter_training()
+        self._steps.ignore_other_steps()
         self.before_training()
         for self._remaining_batches in range(interval, 0, -1):
             if self._is_dataset_emptied():

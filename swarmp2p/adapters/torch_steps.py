@@ -52,6 +52,10 @@ class OptimizerStepObserver:
         """The optimizer that took the loop's latest step, if any."""
         return None if self._optimizer is None else self._optimizer()
 
+    def ignore_other_steps(self) -> None:
+        """Skip the steps since the last batch, which other simulated members have taken in this thread."""
+        self._seen_steps = _steps.count
+
     def after_batch(self) -> None:
         """Count a batch. Call this in the thread that has trained it."""
         has_stepped = self._seen_steps not in (None, _steps.count)

@@ -448,9 +448,7 @@ class TorchModel:
     def find_stateful_optimizer(self) -> object | None:
         """Return the optimizer if it has state, or the hooks of a training method. Simulations call this."""
         optimizer = self._steps.optimizer
-        own = {*self._module.parameters()}
-        # If this member's last batches took no step, the optimizer is that of another member in the same thread.
-        if optimizer is None or all(own.isdisjoint(group["params"]) for group in optimizer.param_groups):
+        if optimizer is None:
             return None
         has_state = any(value is not None for state in optimizer.state.values() for value in state.values())
         return optimizer if has_state or not self.method.is_plain else None

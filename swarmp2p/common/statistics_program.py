@@ -35,8 +35,8 @@ def is_builtin_statistics(files: Mapping[str, bytes]) -> bool:
 
 
 def holds_statistics(tensor_names: Collection[str]) -> bool:
-    """Return whether a model with these tensors consists of the sums of built-in analyses, and their checksum."""
-    return "check" in tensor_names and any("state." in name for name in tensor_names)
+    """Return whether a model with these tensors is one of built-in analyses, which all have a plan and a checksum."""
+    return "plan" in tensor_names and "check" in tensor_names
 
 
 def runs_statistics(files: Mapping[str, bytes]) -> bool:

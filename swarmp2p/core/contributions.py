@@ -75,7 +75,8 @@ class Contribution:
     merge_share: float
     """Its fraction of a merge's total weight, averaged over all merges."""
     data_share: float | None
-    """Its fraction of the members' largest declared weights, or None if it has never submitted an update.
+    """Its fraction of the members' largest declared weights, or None if it has never submitted an update, or has joined
+    after the model was merged.
 
     A replaced device and its replacement divide one such fraction by the lengths of their memberships.
     """
@@ -178,7 +179,7 @@ def list_contributions(
                 merges=member.merges,
                 possible_merges=member.possible_merges,
                 merge_share=shares / max(1, tally.merges),
-                data_share=data_weights[text] / total_weight if member.weight else None,
+                data_share=data_weights[text] / total_weight if text in data_weights else None,
                 role=role,
                 since_round=since,
                 is_mostly_missing=is_expected and missed > member.merges and missed >= MIN_MERGES_FOR_WARNING,
@@ -271,7 +272,7 @@ def _count_data(tally: MergeTally, name_by_owner: Mapping[str, str]) -> dict[str
     """
     sites: defaultdict[str, dict[str, MemberTally]] = defaultdict(dict)
     for owner, member in tally.members.items():
-        if member.weight:
+        if member.weight and member.possible_merges:  # Otherwise, it has joined after the model.
             sites[name_by_owner[owner]][owner] = member
     amounts: dict[str, float] = {}
     for members in sites.values():
@@ -280,7 +281,7 @@ def _count_data(tally: MergeTally, name_by_owner: Mapping[str, str]) -> dict[str
         amount = max([present, *former])
         parts = {owner: member.weight for owner, member in members.items()}
         if former:
-            parts = {owner: weight * max(1, members[owner].possible_merges) for owner, weight in parts.items()}
+            parts = {owner: weight * members[owner].possible_merges for owner, weight in parts.items()}
         amounts |= {owner: amount * part / sum(parts.values()) for owner, part in parts.items()}
     return amounts
 

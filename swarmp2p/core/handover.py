@@ -98,7 +98,8 @@ class EarlierTraining:
             )
             if not (before.has_left or before.is_observer or member.has_left or member.is_observer):
                 member.possible_merges = own.merges  # It misses the merges before it follows, as if it were off.
-            member.weight = max(member.weight, before.weight)
+            is_weight_counted = own.merges > 0 or not before.weight
+            member.weight = max(member.weight, before.weight) if is_weight_counted else before.weight
             member.merges += before.merges
             member.possible_merges += before.possible_merges
             member.weighted_shares += before.weighted_shares

@@ -31,6 +31,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, Training
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.core.errors import ConfigError, ContentUnavailable, HomeLocked
 from swarmp2p.core.messages import ProgramChange
+from swarmp2p.ml.tabular.script_label import require_one_label
 from swarmp2p.peer.chain.chain_watcher import ChainWatcher
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, open_member
 from swarmp2p.peer.options import PeerOptions
@@ -145,6 +146,7 @@ class ScriptChangeVoteCommand:
                 f"Edit the files in {TRAINING_SCRIPT_DIR}/ first.",
             )
         reject_deceptive_source_files(new.files)
+        require_one_label(new.files)
         self.reviewer.say(f"{', '.join(new.differences(old))}.")
         try:
             await self._check_program(new)

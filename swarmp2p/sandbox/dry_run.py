@@ -410,7 +410,8 @@ def dry_run_script_on_one_batch(
     Raises:
         SwarmError: If the data, the script or its model has a problem, or the planned runs do not fit.
     """
-    require_one_label(program.files)
+    if not terms.founded:  # An approved program cannot be edited, so its reports use the script's label instead.
+        require_one_label(program.files)
     with runner.trial(program, terms) as make_learner:
         learner = make_learner(keeps_output=False, warns=True, **options)
         if LearnerCapabilities(learner).supports_privacy_budget:

@@ -282,7 +282,7 @@ class SimulatedMember:
         self._trained, trains = False, not has_finished_training(learner)
         if trains:
             learner.train(remaining)
-            self.state_owners.claim(self.name, learner, has_personal_layers=bool(self._find_personal_layers(learner)))
+            self._claim_local_state(learner, has_personal_layers=bool(self._find_personal_layers(learner)))
         weight = self.weight(
             learner
         )  # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
@@ -320,6 +320,9 @@ class SimulatedMember:
             return False
         self._drift = self._drift or DriftDetector(terms.rule, terms.apply)
         return self._drift.pulls_apart(memory_map_model_file(self._weights), head, self._update_count - 1)
+
+    def _claim_local_state(self, learner: Learner, *, has_personal_layers: bool) -> None:
+        self.state_owners.claim(self.name, learner, has_personal_layers=has_personal_layers)
 
     def _limit_if_oversized(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
         """Check the size of the saved update as a peer does, and return whether it was scaled down."""

@@ -9,10 +9,12 @@ import pickle
 import sys
 import threading
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from operator import methodcaller
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,6 +26,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.model_ownership import LocalStateOwners
 from swarmp2p.simulation.data import select_rows
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, SimulatedMember
 from swarmp2p.simulation.partitions import RowIndices
@@ -118,6 +121,14 @@ def _read_personal_weights(learner: Learner) -> bytes:
         return path.read_bytes() if save is not None and save(path) else b""
 
 
+_owners_by_swarm: defaultdict[int, LocalStateOwners] = defaultdict(LocalStateOwners)
+"""In a worker, the owners of its learners' objects."""
+
+
+def _claim_in_worker(swarm: int, member: str, has_personal_layers: bool, learner: Learner) -> None:
+    _owners_by_swarm[swarm].claim(member, learner, has_personal_layers=has_personal_layers)
+
+
 class _RemoteMember(SimulatedMember):
     _keys = itertools.count()
 
@@ -143,6 +154,10 @@ class _RemoteMember(SimulatedMember):
             if not self._keep:
                 self._learner = self._weights_kind = None
                 worker.request("close_learner", self._key)
+
+    def _claim_local_state(self, learner: Learner, *, has_personal_layers: bool) -> None:
+        claim = partial(_claim_in_worker, id(self.state_owners), self.name, has_personal_layers)
+        self._worker.request("call", self._key, claim)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from sklearn.neural_network import MLPRegressor
 from swarmp2p import ConfigError, TorchLearner, simulate
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn import SklearnLearner
+from swarmp2p.peer.training.model_ownership import LocalStateOwners
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
 
 X = torch.randn(3, 16, 4, generator=torch.Generator().manual_seed(0))
@@ -68,6 +69,30 @@ def test_simulated_members_cannot_share_an_estimator_with_state(estimator):
         simulate_final(
             lambda member: SklearnLearner(estimator, X[member].numpy(), X[member, :, 0].numpy(), batch_size=4)
         )
+
+
+def test_a_member_that_takes_no_step_is_not_given_the_previous_members_optimizer():
+    model = build_model()
+
+    def make_learner(member):
+        optimizer = torch.optim.Adam(model.parameters(), 0.05)
+
+        def step(x):
+            model(x).square().mean().backward()
+            if member:
+                optimizer.step()
+
+        return TorchLearner(model, [X[member]], step, weight=16)
+
+    simulate_final(make_learner)
+
+
+def test_a_dict_of_arrays_can_have_one_owner_of_personal_layers():
+    owners = LocalStateOwners()
+    learner = NumpyLearner({"w": np.zeros(1, np.float32)}, lambda _: None)
+    owners.claim("north", learner, has_personal_layers=True)
+    with pytest.raises(ConfigError, match="north and south"):
+        owners.claim("south", learner, has_personal_layers=True)
 
 
 def test_peers_cannot_share_a_model_or_a_learner():

@@ -88,8 +88,10 @@ def test_later_updates_do_not_change_the_shares_of_a_model():
     history.merge(2, a=100, b=300)
     history.merge(a=700, b=300)
     history.events.append(events.Updated(history.round, b"a", 0, b"trained", 2700, ValidationReportFlag(0)))
-    assert [row.data_share for row in history.count()] == [0.7, 0.3]
-    assert [row.data_share for row in history.count(model=2)] == [0.25, 0.75]
+    history.enroll("c")
+    history.events.append(events.Updated(history.round, b"c", 1, b"trained", 3600, ValidationReportFlag(0)))
+    assert [row.data_share for row in history.count()] == [0.7, 0.3, None]
+    assert [row.data_share for row in history.count(model=2)] == [0.25, 0.75, None]
 
 
 def test_all_rules_that_ignore_weights_are_known():

@@ -14,7 +14,7 @@ from swarmp2p.project.diagnostics.health_checks import _check_own_port_reachable
         (
             0,
             2,
-            "no member has connected to this port for models, which use this peer's outgoing connections",
+            "no member has connected to this port to send models, so they travel over outgoing connections",
         ),
         (0, 0, "no member has connected to this port"),
     ],

@@ -69,6 +69,21 @@ def test_failures_in_a_worker_reach_the_caller():
         simulate(lambda numbers: lock and Average(numbers), NUMBERS, gpus=[0])
 
 
+@pytest.mark.integration
+def test_members_of_one_worker_cannot_share_an_optimizer():
+    class Optimizer:
+        pass
+
+    class Sharing(Average):
+        optimizer = Optimizer()
+
+        def find_stateful_optimizer(self):
+            return self.optimizer
+
+    with pytest.raises(ConfigError, match="same Optimizer"):
+        simulate(Sharing, NUMBERS, members=2, rounds=1, gpus=[0])
+
+
 @pytest.mark.parametrize("selection", ["", "2", "0,x", "-1", [], [2], 1, True])
 def test_an_invalid_selection_is_refused(selection):
     with pytest.raises(ConfigError, match=r"Invalid selection of GPUs.* from 0 to 1"):

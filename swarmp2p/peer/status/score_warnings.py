@@ -139,8 +139,8 @@ class ScoreMonitor:
         if self._peak is not None and earlier_score is not None and self._is_far_worse(earlier_score, self._peak):
             _log.warning(
                 "The members have chosen a best model that is far worse on %s than an earlier one: its %s is %.3g, "
-                "against %.3g. Check whether this site's data has changed, and whether another site's labels or units "
-                "differ from yours. See docs/concepts/best-model.md#when-the-two-models-differ",
+                "against %.3g. Check whether that data has changed, and whether one site's labels or units differ from "
+                "the others'. See docs/concepts/best-model.md#when-the-two-models-differ",
                 self._subject,
                 self._metric.name,
                 earlier_score,

@@ -58,7 +58,7 @@ class LocalStateOwners:
     """
 
     def __init__(self) -> None:
-        self._owners: dict[int, tuple[weakref.ref[object], str]] = {}
+        self._owners: dict[int, tuple[Callable[[], object], str]] = {}
         """The members' names by the `id` of an object. References are weak, so that unused learners can be freed."""
 
     def claim(self, member: str, learner: object, *, has_personal_layers: bool) -> None:
@@ -81,4 +81,7 @@ class LocalStateOwners:
                 f"The members {owner} and {member} use the same {name} object, so each would train with the other's {state}.",
                 f"Create the {name} inside `make_learner`, so that each member has its own.",
             )
-        self._owners[id(holder)] = weakref.ref(holder), member
+        try:
+            self._owners[id(holder)] = weakref.ref(holder), member
+        except TypeError:  # A dict of arrays allows no weak reference.
+            self._owners[id(holder)] = (lambda: holder), member

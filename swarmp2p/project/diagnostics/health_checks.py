@@ -135,7 +135,7 @@ def _check_own_port_reachable(peer_status: Mapping[str, Any]) -> CheckResult:
     )
     if not inbound_count and peer_status["connected"]:
         # Requests for tickets and for the blockchain are not counted, and a host of that chain needs its port for them.
-        message += " for models, which use this peer's outgoing connections"
+        message += " to send models, so they travel over outgoing connections"
     return CheckResult("port", f"{listen_addresses}: {message}")
 
 

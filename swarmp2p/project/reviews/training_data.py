@@ -44,7 +44,7 @@ _CONSENTED = (
     "rows. To withdraw that, remove the code from send_small_groups in own.toml."
 )
 _POOLED = (
-    "This site's small groups are used if all sites together have enough such patients, and are otherwise left out. You need "
+    "This site's small groups are used if enough other sites have such patients, and are otherwise left out. You need "
     "not do anything. Only if you consent are they always used, at this risk:"
 )
 _ASKED_LATER = (
@@ -52,7 +52,7 @@ _ASKED_LATER = (
     "these values."
 )
 _ASKED_IF_UNHIDDEN = (
-    "These groups are used if all sites together have enough such patients. Otherwise, the node asks you before it sends any "
+    "These groups are used if enough other sites have such patients. Otherwise, the node asks you before it sends any "
     "sum."
 )
 _LEFT_OUT_OF_STUDY = "Unless a masked total hides these groups, this site trains without their values."
