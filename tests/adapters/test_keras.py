@@ -210,7 +210,7 @@ def test_constructor_rejects_invalid_arguments(loops: list[Loop]) -> None:
     for given, said in (
         ({}, "weight=len"),
         ({"weight": 1, "validation": (X, Y)}, "Did you mean `validation_data`?"),
-        ({"weight": 1, "metric": "mae"}, "Pass `validation_data` as well."),
+        ({"weight": 1, "metric": "mae"}, "Pass `validation_data` to the callback too."),
     ):
         with pytest.raises(ConfigError, match=re.escape(said)):
             SwarmCallback("swarm.toml", **given)
