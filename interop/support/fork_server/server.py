@@ -6,6 +6,7 @@ The arguments are its listening socket, a pipe whose end stops it, and optionall
 import gc
 import importlib
 import sys
+from contextlib import suppress
 from multiprocessing import forkserver
 from pathlib import Path
 
@@ -38,7 +39,8 @@ def preload(excluded: set[str]) -> None:
         for path in sorted((root / package).rglob("*.py")):
             parts = path.relative_to(root.parent).with_suffix("").parts
             if excluded.isdisjoint(parts):
-                importlib.import_module(".".join(parts).removesuffix(".__init__"))
+                with suppress(ModuleNotFoundError):  # The environment may have only some of the extras.
+                    importlib.import_module(".".join(parts).removesuffix(".__init__"))
     for name in PRELOADED_LIBRARIES:
         importlib.import_module(name)
 
