@@ -47,9 +47,10 @@ async def test_all_members_count_a_late_joiner_a_leaver_and_a_replacement_alike(
         "spare": ("south", "trains"),
     }
     all_rows = sum(ROWS.values()) - ROWS["spare"]  # The replacement has the same data.
-    for home, each in rows.items():
-        assert each.data_share == pytest.approx(ROWS[home] / all_rows), home
+    assert rows["south"].data_share + rows["spare"].data_share == pytest.approx(ROWS["south"] / all_rows)
+    assert sum(each.data_share for each in contributions) == pytest.approx(1)
     for home in (FOUNDER, "north", "east"):
+        assert rows[home].data_share == pytest.approx(ROWS[home] / all_rows), home
         assert rows[home].possible_merges == rows[home].merges, home
 
 
