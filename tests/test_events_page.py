@@ -60,6 +60,8 @@ def test_the_page_has_every_kind_and_key_of_the_command() -> None:
     page = {kind: set(keys) for kind, keys in documented("Output of the command").items()}
     events = emitted((PACKAGE / "cli").glob("run*.py"))
     events["round"] |= {"metrics", "seconds", "training"}  # `--log json` passes these to `on_merged`.
+    for kind in ("round", "best"):
+        events[kind].add("training_round")  # It is passed in a dictionary, and only if it differs.
     assert page == events
 
 
