@@ -138,6 +138,10 @@ class KerasModel:
         self._auto = None if self.method.is_plain else create_auto_training(self._model(), self.variables)
         self._extra_names = sorted(AUTO_TENSORS) if self._auto else []
 
+    def find_trained_model(self) -> object:
+        """Return the model. Peers and simulations call this."""
+        return self._model()
+
     def reset_training_state(self) -> None:
         """Reset the model's optimizer and the training method. A peer calls this after a rollback."""
         reset_optimizer(self._model())

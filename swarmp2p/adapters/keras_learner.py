@@ -71,10 +71,6 @@ class KerasLearner(KerasModel):
     def weight(self, weight: int) -> None:
         self._fixed_weight = weight
 
-    def find_trained_model(self) -> object:
-        """Return the model. Peers and simulations call this."""
-        return self.model
-
     def find_stateful_optimizer(self) -> object | None:
         """Return the model's optimizer if it has state for any weight. Simulations call this."""
         optimizer = getattr(self.model, "optimizer", None)

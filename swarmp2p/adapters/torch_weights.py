@@ -446,7 +446,7 @@ class TorchModel:
         return self._module
 
     def find_stateful_optimizer(self) -> object | None:
-        """Return the optimizer if it has state, or the hooks of a training method. Simulations call this."""
+        """Return the optimizer if it has state of its own or serves a training method. Simulations call this."""
         optimizer = self._steps.optimizer
         if optimizer is None:
             return None

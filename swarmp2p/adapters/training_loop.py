@@ -35,7 +35,13 @@ from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.options import parse_integer_option
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, PersonalWeightsFinder, TrainingPlan
+from swarmp2p.peer.training.learner_capabilities import (
+    LearnerCapabilities,
+    PersonalWeightsFinder,
+    TensorChecksums,
+    TrainingPlan,
+)
+from swarmp2p.peer.training.shared_weights import checksum_learner
 from swarmp2p.sandbox.prediction import PredictFunction
 from swarmp2p.sandbox.script_api import (
     ScriptSidePeerProxy,
@@ -105,6 +111,8 @@ class TrainingThreadProxyLearner:
         self._error: BaseException | None = None
         self._closed = False
         self._has_loaded_weights = False
+        self._has_trained_ahead = False
+        """Whether the user's loop has trained without being asked to, as it may after a timeout."""
         self._final_weights: Mapping[str, Any] | None = None
         """The last locally trained weights, which are saved when local training ends."""
         self._starting_weights: Mapping[str, Any] | None = None
@@ -263,6 +271,7 @@ class TrainingThreadProxyLearner:
 
     def after_batch(self) -> None:
         """Let the model observe a batch of the user's loop. Call this in the training thread."""
+        self._has_trained_ahead |= not self.is_training
         if (observe := getattr(self._model, "after_batch", None)) is not None:
             observe()
 
@@ -350,6 +359,14 @@ class TrainingThreadProxyLearner:
         context = copy_context()  # The script's settings, such as those of `np.seterr`, are not meant for `read`.
         return self._call_in_training_thread(
             lambda: context.run(read, self._read_update_weights(self.view_model_weights))
+        )
+
+    def checksum_weights(self) -> TensorChecksums:
+        """Return the checksums of the model's tensors, or none if the user's loop changes them between the peer's calls."""
+        if self._starting_weights is not None:
+            return frozenset()
+        return self._call_in_training_thread(
+            lambda: frozenset() if self._has_trained_ahead else checksum_learner(self._model)
         )
 
     def view_model_weights(self) -> Mapping[str, Any]:

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from swarmp2p.ml.cases import ClassificationResults
     from swarmp2p.ml.detailed_results import DetailedResults
     from swarmp2p.ml.merge.tensors import ArrayFramework
+    from swarmp2p.peer.training.shared_weights import WeightWatch
 
 _log = logging.getLogger(__name__)
 
@@ -70,6 +71,9 @@ class Learner(Protocol):
     Their names, shapes and dtypes must match the genesis. They are copied before the caller of `get_weights` continues.
     A learner whose model lives elsewhere, such as in a separate process, exchanges files, so that the peer's process
     never holds a model.
+
+    Each member needs its own model. To check that, `get_weights` is also called around the other calls of the first
+    rounds if several members train in one process.
 
     A learner may have an attribute or property `finished`. While it is true, `train` is not called, and the result of
     `get_weights` is submitted unchanged so that the other members can keep training. That result is either the last
@@ -292,6 +296,8 @@ class LearnerThread:
         """A function that returns the current plan, once the peer knows its swarm."""
         self.take_turn: Callable[[], AbstractContextManager[None]] = nullcontext
         """A function that returns the context of a call, with which an in-memory swarm runs one learner at a time."""
+        self.watch: WeightWatch | None = None
+        """The check that no other member in this process trains the same weights."""
         self._current_training: tuple[int, float] | None = None
         """The batch count and start time of the running call of `train`, or None."""
 
@@ -421,7 +427,8 @@ class LearnerThread:
             with self.take_turn(), self._caller.torch.applied(), numpy_error_mode(self._raised_errors, "ignore"):
                 self._busy = self.busy_seconds(), self._clock()
                 try:
-                    return method(self._learner)
+                    with self.watch.observe_call() if self.watch else nullcontext():
+                        return method(self._learner)
                 finally:
                     self._busy = self.busy_seconds(), None
 

@@ -292,6 +292,7 @@ async def open_context_from_resources(
     with claim_model(options.learner, layers.home.key.address) as claim:
         async with _open_context(layers, options, hooks) as context:
             claim.has_ended = lambda: context.view.phase is Phase.STOPPED
+            context.site.learner.watch = claim.watch
             yield context
 
 

@@ -45,8 +45,9 @@ from swarmp2p.peer.learner import (
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.weight_files import write_validated_weights
 from swarmp2p.peer.state.model_files import detect_weights_form
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
-from swarmp2p.peer.training.model_ownership import LocalStateOwners
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TensorChecksums, TrainingPlan
+from swarmp2p.peer.training.model_ownership import LocalStateOwners, may_hide_shared_model
+from swarmp2p.peer.training.shared_weights import checksum_tensors
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.simulation.data import (
     Metrics,
@@ -152,6 +153,9 @@ class SimulatedMember:
         self._oversized_updates = OversizedUpdateLog()
         self._drift: DriftDetector | None = None
         self._update_count = 0
+        self._has_loaded = False
+        self._untrained_checksums: TensorChecksums | None = None
+        """The values that the learner has held so far, until its first update, if it does not name its model."""
         self.state_owners = LocalStateOwners()
         """The record that the members of one swarm have in common."""
 
@@ -253,7 +257,14 @@ class SimulatedMember:
             current_weights = learner.get_weights()
             require_weights_match_schema(schema, current_weights)
             self._weights_kind = detect_weights_form(current_weights)
-        learner.set_weights(load_model_as_arrays_or_file(self._weights_kind, model, schema, lambda: self._spare))
+            if not self._has_loaded and self._may_hide_shared_model(learner):
+                self._untrained_checksums = checksum_tensors(current_weights)
+                self.state_owners.warn_if_already_trained(self.name, self._untrained_checksums)
+        self._has_loaded = True
+        weights = load_model_as_arrays_or_file(self._weights_kind, model, schema, lambda: self._spare)
+        if self._untrained_checksums is not None:
+            self._untrained_checksums |= checksum_tensors(weights)
+        learner.set_weights(weights)
         if LearnerCapabilities(learner).should_change_weights:
             self._unchanged_training.on_loaded(model, schema)
 
@@ -312,6 +323,10 @@ class SimulatedMember:
             learner.train(overlap_batches)
             write_weights(learner.get_weights(), self._overlap_weights, terms.weights_schema)
             self._overlap_batches = overlap_batches
+        if self._untrained_checksums is not None:
+            trained = checksum_tensors(self._overlap_weights if self._overlap_batches else self._weights)
+            self.state_owners.note_first_training(self.name, trained - self._untrained_checksums)
+            self._untrained_checksums = None
         pulls_apart = trains and self._pulls_apart(learner, head, terms)
         return SimulatedModelUpdate(path, weight, trains, pulls_apart, LearnerCapabilities(learner).batches_per_step)
 
@@ -323,6 +338,9 @@ class SimulatedMember:
 
     def _claim_local_state(self, learner: Learner, *, has_personal_layers: bool) -> None:
         self.state_owners.claim(self.name, learner, has_personal_layers=has_personal_layers)
+
+    def _may_hide_shared_model(self, learner: Learner) -> bool:
+        return may_hide_shared_model(learner)
 
     def _limit_if_oversized(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
         """Check the size of the saved update as a peer does, and return whether it was scaled down."""

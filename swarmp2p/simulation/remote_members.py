@@ -26,7 +26,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
-from swarmp2p.peer.training.model_ownership import LocalStateOwners
+from swarmp2p.peer.training.model_ownership import LocalStateOwners, may_hide_shared_model
 from swarmp2p.simulation.data import select_rows
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, SimulatedMember
 from swarmp2p.simulation.partitions import RowIndices
@@ -158,6 +158,9 @@ class _RemoteMember(SimulatedMember):
     def _claim_local_state(self, learner: Learner, *, has_personal_layers: bool) -> None:
         claim = partial(_claim_in_worker, id(self.state_owners), self.name, has_personal_layers)
         self._worker.request("call", self._key, claim)
+
+    def _may_hide_shared_model(self, learner: Learner) -> bool:
+        return bool(self._worker.request("call", self._key, may_hide_shared_model))
 
 
 @dataclass(frozen=True, slots=True)

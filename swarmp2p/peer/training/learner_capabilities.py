@@ -74,6 +74,17 @@ class ModelRestoringLearner(Protocol):
         """Keep `find` for later. This may be called in any thread."""
 
 
+TensorChecksums: TypeAlias = frozenset[tuple[str, bytes]]
+"""The name and a checksum of each of a model's tensors."""
+
+
+class ForwardingLearner(Protocol):
+    """A proxy whose `get_weights` has side effects, or returns the weights of others."""
+
+    def checksum_weights(self) -> TensorChecksums:
+        """Return the checksums of the tensors that only this learner's calls should change."""
+
+
 class PersonalLearner(Protocol):
     """A learner that may train tensors which it does not share. The peer keeps them in the member's home."""
 
@@ -186,6 +197,7 @@ class LearnerCapabilities:
     save_personal_weights = _OptionalMethod(PersonalLearner.save_personal_weights)
     load_personal_weights = _OptionalMethod(PersonalLearner.load_personal_weights)
     use_personal_weights_finder = _OptionalMethod(ModelRestoringLearner.use_personal_weights_finder)
+    checksum_weights = _OptionalMethod(ForwardingLearner.checksum_weights)
     privacy_spent = _OptionalMethod(PrivateLearner.privacy_spent)
     belongs_to = _OptionalMethod(PrivateLearner.belongs_to)
     note_update = _OptionalMethod(PrivateLearner.note_update)
@@ -323,10 +335,20 @@ class LearnerCapabilities:
         return batches if type(batches) is int and batches > 0 else None
 
     @property
+    def unwrapped(self) -> object:
+        """The learner without a wrapper such as `AutoLearner`."""
+        return getattr(self._learner, "__wrapped__", self._learner)
+
+    @property
+    def names_trained_model(self) -> bool:
+        """Whether the learner says which object holds its weights, as the built-in learners for frameworks do."""
+        return self._find_method("find_trained_model") is not None
+
+    @property
     def trained_model(self) -> object:
         """The object that holds the weights, such as a module. It is the learner itself, unless that names another."""
         method = self._find_method("find_trained_model")
-        return self._learner if method is None else method()
+        return self.unwrapped if method is None else method()
 
     @property
     def stateful_optimizer(self) -> object | None:

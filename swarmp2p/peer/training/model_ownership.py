@@ -1,15 +1,19 @@
 """Checks that members in one process do not train the same objects, which would silently mix their training."""
 
+import logging
 import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TensorChecksums
+from swarmp2p.peer.training.shared_weights import WeightWatch
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False, slots=True)
@@ -21,6 +25,8 @@ class ModelClaim:
     process: int
     has_ended: Callable[[], bool] = lambda: False
     """A function that returns whether the peer's swarm has stopped, so that another peer may take the model."""
+    watch: WeightWatch | None = None
+    """The check for weights that are shared in a way that `model` does not reveal, or None if it does not apply."""
 
 
 _claims: list[ModelClaim] = []
@@ -34,10 +40,15 @@ def claim_model(learner: object, member: Address) -> Iterator[ModelClaim]:
     Raises:
         ConfigError: If another member's peer in this process is training that model.
     """
-    claim = ModelClaim(LearnerCapabilities(learner).trained_model, member, os.getpid())
+    capabilities = LearnerCapabilities(learner)
+    is_watched = not (learner is None or capabilities.is_subprocess or capabilities.manages_rounds)
+    claim = ModelClaim(
+        capabilities.trained_model, member, os.getpid(), watch=WeightWatch(learner) if is_watched else None
+    )
     with _lock:
-        rivals = (each for each in _claims if each.model is claim.model and each.process == claim.process)
-        if learner is not None and any(each.member != member and not each.has_ended() for each in rivals):
+        others = (each for each in _claims if each.process == claim.process and each.member != member)
+        rivals = [each for each in others if not each.has_ended()]
+        if learner is not None and any(each.model is claim.model for each in rivals):
             raise ConfigError(
                 f"Another open peer in this program uses the same {type(claim.model).__name__} object, so each would "
                 "overwrite the other's training.",
@@ -45,10 +56,17 @@ def claim_model(learner: object, member: Address) -> Iterator[ModelClaim]:
             )
         _claims.append(claim)
     try:
-        yield claim
+        with claim.watch.compared_with(each.watch for each in rivals if each.watch) if claim.watch else nullcontext():
+            yield claim
     finally:
         with _lock:
             _claims.remove(claim)
+
+
+def may_hide_shared_model(learner: object) -> bool:
+    """Return whether only its weights can reveal that a simulated member's learner shares its model."""
+    capabilities = LearnerCapabilities(learner)
+    return not (capabilities.names_trained_model or capabilities.is_subprocess or capabilities.shares_statistics)
 
 
 class LocalStateOwners:
@@ -60,6 +78,9 @@ class LocalStateOwners:
     def __init__(self) -> None:
         self._owners: dict[int, tuple[Callable[[], object], str]] = {}
         """The members' names by the `id` of an object. References are weak, so that unused learners can be freed."""
+        self._trainers: dict[tuple[str, bytes], str] = {}
+        """The members' names by the values that their first training produced, for learners that name no model."""
+        self._has_warned = False
 
     def claim(self, member: str, learner: object, *, has_personal_layers: bool) -> None:
         """Record the objects in which a learner keeps its own state after training.
@@ -70,8 +91,25 @@ class LocalStateOwners:
         capabilities = LearnerCapabilities(learner)
         if (optimizer := capabilities.stateful_optimizer) is not None:
             self._claim(member, optimizer, "optimizer state")
-        if has_personal_layers and capabilities.trained_model is not learner:
+        if has_personal_layers and capabilities.names_trained_model:
             self._claim(member, capabilities.trained_model, "personal layers")
+
+    def note_first_training(self, member: str, produced: TensorChecksums) -> None:
+        """Record the values that a member's first training has produced, if its learner does not name its model."""
+        self._trainers |= dict.fromkeys(produced, member)
+
+    def warn_if_already_trained(self, member: str, initial: TensorChecksums) -> None:
+        """Warn once if a new learner holds another member's training. Its other state is unknown, and may be harmless."""
+        trainer = min((self._trainers[each] for each in initial if each in self._trainers), default=None)
+        if trainer is not None and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "The learners of %s and %s train the same model object. The weights of `get_weights` are loaded again "
+                "for each member, but optimizer state and any other layers pass from one member to the next, which "
+                "gives a wrong result. If there are any, build the model and its optimizer inside `make_learner`.",
+                trainer,
+                member,
+            )
 
     def _claim(self, member: str, holder: object, state: str) -> None:
         reference, owner = self._owners.get(id(holder), (None, member))
