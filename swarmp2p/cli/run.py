@@ -130,6 +130,7 @@ def make_script_runner(
 def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     """Train the project's script on local data only, which gives a baseline model to compare with."""
     from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
+    from swarmp2p.ml.tabular.script_label import require_one_label
     from swarmp2p.sandbox.dry_run import (
         load_project_swarm_settings,
         print_to_stderr,
@@ -138,14 +139,15 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
 
     kind_in(runner.folder.path).require_run_options(alone=True)
     terms = load_project_swarm_settings(runner.folder)
+    program = TrainingScriptBundle.read(runner.folder / TRAINING_SCRIPT_DIR)
+    if not terms.founded:
+        require_one_label(program.files)
     if not runner.has_approved:
         print_to_stderr(
             "You have not joined the swarm yet, so the training script runs with the resource limits of a trial "
             "run, and its results/ directory is discarded."
         )
-    with runner.trial(
-        TrainingScriptBundle.read(runner.folder / TRAINING_SCRIPT_DIR), terms, approved=runner.has_approved
-    ) as make_learner:
+    with runner.trial(program, terms, approved=runner.has_approved) as make_learner:
         results = runner.clear_trial_output(alone=True)
         learner = make_learner(say=print_to_stderr, results=results, keeps_output=runner.has_approved)
         train_local_only_baseline(learner, runner.folder, terms, runner.home)

@@ -40,9 +40,9 @@ def test_a_label_that_only_the_dictionary_changes_is_refused(tmp_path, framework
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("command", ["simulate", "check"])
+@pytest.mark.parametrize("command", ["simulate", "check", "run --local-only"])
 def test_commands_name_both_labels(tmp_path, capsys, command):
     project = create_project(tmp_path, "sklearn", "death")
     change_label(project)
-    assert swarmp2p(project, command) != 0
+    assert swarmp2p(project, *command.split()) != 0
     assert "predicts the column 'death', but" in "".join(capsys.readouterr())
