@@ -1,7 +1,7 @@
 """A learner that trains a compiled Keras model on in-memory arrays."""
 
 import math
-from collections.abc import Iterator, Sized
+from collections.abc import Collection, Iterator, Sized
 from typing import Any
 
 import keras
@@ -70,6 +70,10 @@ class KerasLearner(KerasModel):
     @weight.setter
     def weight(self, weight: int) -> None:
         self._fixed_weight = weight
+
+    def find_personal_tensors(self) -> Collection[object]:
+        """Return the variables that are trained but not shared. Simulations call this."""
+        return [variable for variable in self._personal.values() if variable.trainable]
 
     def find_stateful_optimizer(self) -> object | None:
         """Return the model's optimizer if it has state for any weight. Simulations call this."""

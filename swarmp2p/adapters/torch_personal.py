@@ -68,6 +68,10 @@ class PersonalTensors:
                 self._names.add(name)
         return {name: gather_tensor(tensor) for name, tensor in candidates.items() if name in self._names}
 
+    def list_known(self) -> list[Tensor]:
+        """Return the module's own objects for the tensors that `gather` has found to be personal."""
+        return [tensor for name, tensor in tensors_by_shared_name(self._module).items() if name in self._names]
+
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Load the result of an earlier `gather`, apart from tensors that are shared by now.
 

@@ -445,6 +445,10 @@ class TorchModel:
         """Return the module without its wrappers. Peers and simulations call this."""
         return self._module
 
+    def find_personal_tensors(self) -> Collection[object]:
+        """Return the tensors that are trained but not shared. Simulations call this."""
+        return self._personal.list_known()
+
     def find_stateful_optimizer(self) -> object | None:
         """Return the optimizer if it has state of its own or serves a training method. Simulations call this."""
         optimizer = self._steps.optimizer

@@ -363,7 +363,7 @@ class TrainingThreadProxyLearner:
 
     def checksum_weights(self) -> TensorChecksums:
         """Return the checksums of the model's tensors, or none if the user's loop changes them between the peer's calls."""
-        if self._starting_weights is not None:
+        if self._has_trained_ahead or self._starting_weights is not None:
             return frozenset()
         return self._call_in_training_thread(
             lambda: frozenset() if self._has_trained_ahead else checksum_learner(self._model)

@@ -72,8 +72,8 @@ class Learner(Protocol):
     A learner whose model lives elsewhere, such as in a separate process, exchanges files, so that the peer's process
     never holds a model.
 
-    Each member needs its own model. To check that, `get_weights` is also called around the other calls of the first
-    rounds if several members train in one process.
+    Each member needs its own model. If the `get_weights` of two members in one process can reach the same array, it is
+    called more often in the first rounds, to check that they do not train that array. It should not change the learner.
 
     A learner may have an attribute or property `finished`. While it is true, `train` is not called, and the result of
     `get_weights` is submitted unchanged so that the other members can keep training. That result is either the last
@@ -376,7 +376,7 @@ class LearnerThread:
             self.state.on_batches_trained(base, trained)
             return trained
 
-        return await self.call(train)
+        return await self.call(train, trains=True)
 
     async def train_in_parts(self, base: Digest, next_part_size: Callable[[int], int]) -> int:
         """Train from the model `base` in several calls, until the learner finishes or no batches are left.
@@ -413,8 +413,8 @@ class LearnerThread:
         batches, started_at = training
         return done + (min(batches, int((self._clock() - started_at) / batch_seconds)) if batch_seconds else 0)
 
-    async def call(self, method: Callable[[Learner], LearnerResultT]) -> LearnerResultT:
-        """Run `method(learner)` in the worker thread and return its result.
+    async def call(self, method: Callable[[Learner], LearnerResultT], *, trains: bool = False) -> LearnerResultT:
+        """Run `method(learner)` in the worker thread and return its result. `trains` says that it only trains.
 
         Raises:
             LearnerFailed: If the learner raises an exception other than `SwarmError`. That exception is the cause.
@@ -427,7 +427,7 @@ class LearnerThread:
             with self.take_turn(), self._caller.torch.applied(), numpy_error_mode(self._raised_errors, "ignore"):
                 self._busy = self.busy_seconds(), self._clock()
                 try:
-                    with self.watch.observe_call() if self.watch else nullcontext():
+                    with self.watch.observe_call(trains=trains) if self.watch else nullcontext():
                         return method(self._learner)
                 finally:
                     self._busy = self.busy_seconds(), None

@@ -46,7 +46,7 @@ from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.weight_files import write_validated_weights
 from swarmp2p.peer.state.model_files import detect_weights_form
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TensorChecksums, TrainingPlan
-from swarmp2p.peer.training.model_ownership import LocalStateOwners, may_hide_shared_model
+from swarmp2p.peer.training.model_ownership import SHARED_MODEL_WARNING, LocalStateOwners, may_hide_shared_model
 from swarmp2p.peer.training.shared_weights import checksum_tensors
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.simulation.data import (
@@ -116,7 +116,7 @@ class SimulatedMember:
         keep: Whether its learner lives for the whole simulation, instead of being created each time that the member
             trains or evaluates.
         folder: The directory to create for its weight files.
-        warn: A function that logs warnings about its metrics. By default, each warning is logged once.
+        warn: A function that logs warnings about its learner. By default, each warning is logged once.
     """
 
     def __init__(
@@ -259,7 +259,8 @@ class SimulatedMember:
             self._weights_kind = detect_weights_form(current_weights)
             if not self._has_loaded and self._may_hide_shared_model(learner):
                 self._untrained_checksums = checksum_tensors(current_weights)
-                self.state_owners.warn_if_already_trained(self.name, self._untrained_checksums)
+                if self._untrained_checksums & self.state_owners.first_trained_values:
+                    self.warn(SHARED_MODEL_WARNING)
         self._has_loaded = True
         weights = load_model_as_arrays_or_file(self._weights_kind, model, schema, lambda: self._spare)
         if self._untrained_checksums is not None:
@@ -325,7 +326,7 @@ class SimulatedMember:
             self._overlap_batches = overlap_batches
         if self._untrained_checksums is not None:
             trained = checksum_tensors(self._overlap_weights if self._overlap_batches else self._weights)
-            self.state_owners.note_first_training(self.name, trained - self._untrained_checksums)
+            self.state_owners.first_trained_values |= trained - self._untrained_checksums
             self._untrained_checksums = None
         pulls_apart = trains and self._pulls_apart(learner, head, terms)
         return SimulatedModelUpdate(path, weight, trains, pulls_apart, LearnerCapabilities(learner).batches_per_step)

@@ -10,8 +10,9 @@ import pytest
 
 from swarmp2p import simulate
 from swarmp2p.adapters.keras_learner import KerasLearner
-from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.core.errors import ConfigError, LearnerFailed, SchemaMismatch
 from swarmp2p.ml.merge.tensors import infer_weights_schema, require_weights_match_schema
+from swarmp2p.testing.memory_swarm import run_memory_swarm
 
 pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")  # From torch.
 
@@ -25,6 +26,21 @@ def make_learner(x: np.ndarray, y: np.ndarray) -> KerasLearner:
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
     model.compile(keras.optimizers.SGD(0.3), loss, metrics=["accuracy"])
     return KerasLearner(model, x, y, batch_size=16, validation_data=(X, Y))
+
+
+def test_peers_cannot_share_a_trained_layer() -> None:
+    def run(make_layer):
+        learners = {}
+        for name, rows in (("north", slice(0, 100)), ("south", slice(100, 400))):
+            model = keras.Sequential([keras.Input((4,)), make_layer(), keras.layers.Dense(1)])
+            model.compile(keras.optimizers.SGD(0.1), "mse")
+            learners[name] = KerasLearner(model, X[rows], Y[rows])
+        return run_memory_swarm(learners, rounds=2, sync_interval=1)
+
+    frozen, trained = keras.layers.Dense(4, trainable=False), keras.layers.Dense(4)
+    assert run(lambda: frozen).rounds == 2
+    with pytest.raises(LearnerFailed, match="same weights in memory"):
+        run(lambda: trained)
 
 
 def test_keras_simulation_learns_and_is_reproducible() -> None:

@@ -63,6 +63,24 @@ def test_simulated_members_cannot_share_local_state(shared, options, named):
     simulate_final(torch_learners("", **options))
 
 
+def test_simulated_members_cannot_share_a_personal_layer_of_separate_models():
+    head = torch.nn.Linear(4, 1)
+
+    def make_learner(member):
+        model = torch.nn.Sequential(torch.nn.Linear(4, 4), head)
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+
+        def step(x):
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+
+        return TorchLearner(model, [X[member]], step, weight=16, share=["0.*"])
+
+    with pytest.raises(ConfigError, match=r"Parameter .* personal layers"):
+        simulate_final(make_learner)
+
+
 @pytest.mark.parametrize("estimator", [SGDRegressor(), MLPRegressor(hidden_layer_sizes=[2])], ids=type)
 def test_simulated_members_cannot_share_an_estimator_with_state(estimator):
     with pytest.raises(ConfigError, match=type(estimator).__name__):

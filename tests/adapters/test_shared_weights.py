@@ -1,8 +1,10 @@
 """Weights that members share behind their learners' backs are noticed, and weights that only look alike are not."""
 
 import copy
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 
 import numpy as np
 import pytest
@@ -12,7 +14,8 @@ from safetensors.numpy import load_file, save_file
 from swarmp2p import AutoLearner, ConfigError, LearnerFailed, SwarmWaiting, TorchLearner, simulate
 from swarmp2p.adapters.numpy import NumpyLearner, SwarmCallback
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
-from swarmp2p.peer.training.shared_weights import WATCHED_CHANGES, WeightWatch, checksum_learner
+from swarmp2p.peer.training.shared_weights import WATCHED_TRAININGS, WeightWatch, checksum_learner
+from swarmp2p.peer.training.weight_holders import find_weight_holders
 from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_swarm import run_memory_swarm
 from tests.long_runs import long_cases
@@ -117,13 +120,113 @@ def test_peers_with_shared_weights_fail_unless_the_result_is_right(kind, targets
     assert "same weights in memory" in result or (result == expected and len(set(targets)) == 1)
 
 
-def test_peers_may_share_arrays_and_layers_that_training_leaves_alone():
-    constant, frozen = build_arrays()["constant"], build_layer().requires_grad_(False)
+@pytest.mark.parametrize("apply", ["replace", "elastic"])
+def test_peers_may_share_constants_although_merges_round_them(apply):
+    initial = np.random.default_rng(0).normal(size=500).astype(np.float32)
+    constant, frozen = initial.copy(), build_layer().requires_grad_(False)
     for learners in (
-        [make_numpy_learner(build_arrays() | {"constant": constant}, target, None) for target in (2, 3)],
-        [make_torch_learner(frozen, target, None) for target in (2, 3)],
+        [make_numpy_learner(build_arrays() | {"constant": constant}, target, None) for target in (2, 3, 4)],
+        [make_torch_learner(frozen, target, None) for target in (2, 3, 4)],
     ):
-        assert run_memory_swarm(dict(zip("ab", learners, strict=True)), rounds=2, sync_interval=1).rounds == 2
+        for learner, weight in zip(learners, (13, 70, 111), strict=True):
+            learner.weight = weight
+        assert run_memory_swarm(dict(zip("abc", learners, strict=True)), rounds=3, apply=apply).rounds == 3
+    assert not np.array_equal(constant, initial)
+
+
+def test_peers_cannot_share_the_running_statistics_of_a_frozen_layer():
+    layer = torch.nn.BatchNorm1d(3).requires_grad_(False)
+    learners = {
+        name: TorchLearner(model := torch.nn.Sequential(layer, build_layer()), [torch.eye(3) * scale], model, weight=1)
+        for name, scale in (("north", 2), ("south", 5))
+    }
+    with pytest.raises(LearnerFailed, match="running_mean"):
+        run_memory_swarm(learners, rounds=2, sync_interval=1)
+
+
+def test_learners_that_share_only_data_are_read_as_often_as_without_it():
+    def count_reads(make_target):
+        learners = {name: Descent(build_arrays(), make_target()) for name in "ab"}
+        run_memory_swarm(learners, rounds=2)
+        return [learner.reads for learner in learners.values()]
+
+    target = np.full(3, 2, np.float32)
+    assert count_reads(lambda: target) == count_reads(lambda: 2)
+
+
+MODEL = build_arrays()
+
+
+class Global:
+    def get_weights(self):
+        return read_global_model()
+
+
+def read_global_model():
+    return MODEL
+
+
+class Slotted:
+    __slots__ = ("_model",)
+
+    def __init__(self, model):
+        self._model = model
+
+    @property
+    def model(self):
+        return self._model
+
+    def get_weights(self):
+        return self.model
+
+
+class Module(torch.nn.Module):
+    def __init__(self, layer):
+        super().__init__()
+        self.layer = layer
+
+    def get_weights(self):
+        return {"w": self.layer.weight}
+
+
+def enclose(model):
+    class Enclosing:
+        def get_weights(self):
+            return {name: model[name] for name in ("w",)}
+
+    return Enclosing()
+
+
+@pytest.mark.parametrize(
+    ("build_model", "wrap"),
+    [
+        *[
+            (build, partial(make, target=2, _=None))
+            for build, make in (KINDS["common layer"], KINDS["shallow copy of a dict"])
+        ],
+        (build_arrays, Slotted),
+        (build_arrays, enclose),
+        (build_arrays, lambda model: Descent({"w": model["w"][:]}, 2)),
+        (build_layer, Module),
+        (lambda: torch.ones(3), lambda tensor: Descent({"w": torch.nn.Parameter(tensor)}, 2)),
+    ],
+)
+def test_the_search_finds_a_common_model_and_no_other(build_model, wrap):
+    model = build_model()
+    learners = [wrap(model), wrap(model), wrap(build_model())]
+    first, second, separate = map(find_weight_holders, learners)
+    assert first & second
+    assert not first & separate
+
+
+def test_the_search_runs_no_code_of_the_objects_that_it_meets():
+    assert not find_weight_holders(Slotted(weakref.proxy(Global())))
+
+
+def test_the_search_finds_a_global_variable_whose_value_was_replaced(monkeypatch):
+    first = find_weight_holders(Global())
+    monkeypatch.setitem(globals(), "MODEL", build_arrays())
+    assert first & find_weight_holders(Global())
 
 
 def test_two_wrappers_cannot_share_a_learner():
@@ -144,13 +247,14 @@ def watch_all():
         yield watch
 
 
-def call(watch, action=lambda: None):
-    with watch.observe_call():
-        action()
+def call(watch, train=None):
+    with watch.observe_call(trains=train is not None):
+        if train is not None:
+            train()
 
 
 def test_a_program_may_edit_all_models_between_calls(watch_all):
-    learners = [Descent(build_arrays(), 2) for _ in range(2)]
+    learners = [Descent(dict(MODEL), 2) for _ in range(2)]
     watches = watch_all(*learners)
     for value in range(3):
         for learner in learners:
@@ -179,13 +283,27 @@ def test_the_watch_ends_and_begins_again_for_a_late_member(watch_all):
     model = build_arrays()
     early, late = Descent(model, 2), Descent(model, 3)
     early_watch, late_watch = watch_all(early, late)
-    for _ in range(3 * WATCHED_CHANGES):
+    for _ in range(3 * WATCHED_TRAININGS):
         call(early_watch, lambda: early.train(1))
-    assert early.reads == 2 * WATCHED_CHANGES
+    assert early.reads == 2 * WATCHED_TRAININGS
     call(late_watch, lambda: late.train(1))
     call(early_watch, lambda: early.train(1))
     with pytest.raises(LearnerFailed):
         call(late_watch)
+
+
+def test_a_constant_that_a_rival_loads_during_training_is_not_trained(watch_all):
+    model = build_arrays()
+    north, south, west = watch_all(*(Descent(model, 2) for _ in range(3)))
+
+    def load_at_south():
+        with south.observe_call(), south.observe_load():
+            model["constant"] += 1e-6
+
+    call(west)
+    call(north, load_at_south)
+    call(west)
+    assert west._shared_names == {"constant"}
 
 
 def test_a_peer_that_is_alone_in_its_process_is_not_watched(watch_all):

@@ -31,7 +31,6 @@ from swarmp2p.ml.detailed_results import DetailedResults
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.tensors import (
     FRAMEWORK_METADATA_KEY,
-    load_model_as_arrays_or_file,
     read_schema,
     read_weights,
     require_weights_match_schema,
@@ -51,7 +50,12 @@ from swarmp2p.peer.evaluation.signed_results import (
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
 from swarmp2p.peer.learner import Learner, extract_shared_details, extract_test_predictions, parse_metrics
-from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner, save_learner_weights
+from swarmp2p.peer.state.model_files import (
+    ScratchFiles,
+    load_into_learner,
+    require_matching_learner,
+    save_learner_weights,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -258,8 +262,7 @@ class _FinalEvaluation:
             with ScratchFiles(ctx.content.scratch) as scratch:
 
                 def load(model: Path) -> None:
-                    form = require_matching_learner(ctx.site.learner, schema)
-                    learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
+                    load_into_learner(ctx.site.learner, learner, model, schema, scratch)
 
                 try:
                     if forget_model is None:
@@ -362,13 +365,13 @@ class _FinalEvaluation:
             if not self.is_current():
                 return {}, None, None
             with ScratchFiles(ctx.content.scratch) as scratch:
-                form = require_matching_learner(ctx.site.learner, schema)
+                require_matching_learner(ctx.site.learner, schema)
                 previous_weights = ctx.content.path(self._view.head)
                 if mixes_local_weights_into_merged(parse_model_adoption_rule(ctx.manifest.apply)):
                     save_learner_weights(learner, previous_weights := scratch.new_path(), schema)
                 ctx.site.learner.state.on_residual_share_gone()
                 try:
-                    learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
+                    load_into_learner(ctx.site.learner, learner, model, schema, scratch)
                     with (
                         nullcontext()
                         if merged is None
@@ -376,7 +379,7 @@ class _FinalEvaluation:
                     ):
                         returned = learner.evaluate()
                 finally:
-                    learner.set_weights(load_model_as_arrays_or_file(form, previous_weights, schema, scratch.new_path))
+                    load_into_learner(ctx.site.learner, learner, previous_weights, schema, scratch)
             return (
                 parse_metrics(returned, ctx.manifest.metric.name, ctx.site.learner.warn),
                 extract_test_predictions(returned),

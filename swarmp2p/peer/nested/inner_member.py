@@ -24,7 +24,7 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Address, Digest, Phase, Status
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
+from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, parse_metrics
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient, OuterMembershipContractState
@@ -37,7 +37,7 @@ from swarmp2p.peer.nested.speaker_state import (
 )
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.round.line import ModelLine
-from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner
+from swarmp2p.peer.state.model_files import ScratchFiles, load_into_learner, require_matching_learner
 from swarmp2p.peer.status.status_text import LogReminderSchedule
 from swarmp2p.peer.votes.completion import EXIT_GRACE_PERIOD
 
@@ -502,9 +502,9 @@ class NestedSwarmCoordinator:
             def load(learner: Learner) -> dict[str, float]:
                 learner_thread.state.on_load_started()
                 learner_thread.state.on_batches_consumed()
-                form = require_matching_learner(learner_thread, schema)
+                require_matching_learner(learner_thread, schema)
                 try:
-                    learner.set_weights(load_model_as_arrays_or_file(form, path, schema, scratch.new_path))
+                    load_into_learner(learner_thread, learner, path, schema, scratch)
                     return (
                         parse_metrics(learner.evaluate(), ctx.manifest.metric.name, learner_thread.warn)
                         if validate

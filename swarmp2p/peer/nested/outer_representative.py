@@ -35,7 +35,6 @@ from swarmp2p.peer.nested.speaker_state import awaits_outer_model, total_aggrega
 from swarmp2p.peer.options import PeerOptions
 from swarmp2p.peer.state.hooks import ActionHandler, PeerHooks
 from swarmp2p.peer.swarm_peer import SwarmPeer
-from swarmp2p.peer.training.learner_capabilities import TensorChecksums
 
 OUTER_PEER_DATA_SUBDIR = "outer"
 """The directory in a member's home that is the home of its peer in the outer swarm."""
@@ -93,10 +92,6 @@ class InnerSwarmAsLearnerAdapter:
     def get_weights(self) -> Path:
         """Return the file with the weights that the inner swarm has trained."""
         return self.weights
-
-    def checksum_weights(self) -> TensorChecksums:
-        """Return no checksums, because the inner swarm's weights change between the calls of this learner."""
-        return frozenset()
 
     def set_weights(self, weights: Path) -> None:
         """Do nothing, because the members of the swarm that this learner stands for each load the merged model from

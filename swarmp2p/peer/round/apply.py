@@ -30,14 +30,18 @@ from swarmp2p.ml.merge.apply_rules import (
     parse_model_adoption_rule,
 )
 from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
-from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.model_comparison import ModelComparison, save_comparison
 from swarmp2p.peer.learner import Learner, extract_test_predictions, has_finished_training, parse_metrics
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.round.best_score import to_millionths
 from swarmp2p.peer.round.line import ModelLine
-from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner, save_learner_weights
+from swarmp2p.peer.state.model_files import (
+    ScratchFiles,
+    load_into_learner,
+    require_matching_learner,
+    save_learner_weights,
+)
 from swarmp2p.peer.status.score_warnings import MERGES_BEFORE_LOCAL_MODEL_EVALUATION, warn_if_merged_model_much_worse
 
 MAX_TRAINING_PROGRESS_DURING_MERGE = 0.5
@@ -368,14 +372,14 @@ class ModelLoader:
         state = self._ctx.site.learner
         head = self._ctx.content.path(digest)
         self._ctx.site.learner.state.on_batches_consumed()
-        form = require_matching_learner(state, schema)
+        require_matching_learner(state, schema)
         local_weights = scratch.new_path()
         if any(other is None for _, other in mixes):
             save_learner_weights(learner, local_weights, schema)
         reported = self._ctx.manifest.metric.name
 
         def load(model: Path) -> None:
-            learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))
+            load_into_learner(state, learner, model, schema, scratch)
 
         def score(model: Digest, path: Path) -> float | None:
             load(path)

@@ -12,10 +12,14 @@ from swarmp2p.ml.auto_method.drift import corrects_drift
 from swarmp2p.ml.merge.apply_rules import blend_model_files, mixes_local_weights_into_merged
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.mean_rules import FedAvgM
-from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner
-from swarmp2p.peer.state.model_files import ScratchFiles, require_matching_learner, save_learner_weights
+from swarmp2p.peer.state.model_files import (
+    ScratchFiles,
+    load_into_learner,
+    require_matching_learner,
+    save_learner_weights,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -115,13 +119,13 @@ class CarryOver:
             if self._has_added_momentum or not ctx.content.has(earlier[0]):
                 return
             with ScratchFiles(ctx.content.scratch) as scratch:
-                form = require_matching_learner(ctx.site.learner, schema)
+                require_matching_learner(ctx.site.learner, schema)
                 save_learner_weights(learner, own := scratch.new_path(), schema)
                 models = own, own, ctx.content.path(base), ctx.content.path(earlier[0])
                 untrained = non_trainable_tensor_names(schema) if rule.TRAINED_ONLY else ()
                 moved = scratch.new_path()
                 blend_model_files(moved, lambda _, x, h, g: x + (h - g) * share, *models, unmixed=untrained)
-                learner.set_weights(load_model_as_arrays_or_file(form, moved, schema, scratch.new_path))
+                load_into_learner(ctx.site.learner, learner, moved, schema, scratch)
             self._has_added_momentum = True
 
         await ctx.site.learner.call(add)

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import IO
 
@@ -25,6 +25,7 @@ from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     Weights,
     detect_array_framework,
+    load_model_as_arrays_or_file,
     read_schema,
     require_weights_match_schema,
     write_weights,
@@ -347,3 +348,12 @@ class ScratchFiles:
     def __exit__(self, *_: object) -> None:
         self.closed = True
         self._remove()
+
+
+def load_into_learner(
+    thread: LearnerThread, learner: Learner, model: Path, schema: ModelFileSchema, scratch: ScratchFiles
+) -> None:
+    """Pass a model to the learner's `set_weights`, in the form that it takes. Call this in the learner's thread."""
+    form = require_matching_learner(thread, schema)
+    with thread.watch.observe_load() if thread.watch else nullcontext():
+        learner.set_weights(load_model_as_arrays_or_file(form, model, schema, scratch.new_path))

@@ -79,7 +79,7 @@ TensorChecksums: TypeAlias = frozenset[tuple[str, bytes]]
 
 
 class ForwardingLearner(Protocol):
-    """A proxy whose `get_weights` has side effects, or returns the weights of others."""
+    """A proxy for a training loop, whose `get_weights` has side effects."""
 
     def checksum_weights(self) -> TensorChecksums:
         """Return the checksums of the tensors that only this learner's calls should change."""
@@ -355,6 +355,12 @@ class LearnerCapabilities:
         """The object that carries state such as momentum from one batch to the next, if the learner knows of one."""
         method = self._find_method("find_stateful_optimizer")
         return None if method is None else method()
+
+    @property
+    def personal_tensors(self) -> Collection[object]:
+        """The tensor objects that the learner trains but does not share, if it knows them."""
+        method = self._find_method("find_personal_tensors")
+        return () if method is None else method()
 
     def data_version(self) -> object:
         """Return the learner's `data_version`, or its result if it is a method."""

@@ -1,6 +1,5 @@
 """Checks that members in one process do not train the same objects, which would silently mix their training."""
 
-import logging
 import os
 import threading
 import weakref
@@ -10,10 +9,14 @@ from dataclasses import dataclass
 
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TensorChecksums
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.training.shared_weights import WeightWatch
 
-_log = logging.getLogger(__name__)
+SHARED_MODEL_WARNING = (
+    "Several members' learners train the same model object. The weights of `get_weights` are loaded again for each "
+    "member, but optimizer state and any other layers pass from one member to the next, which gives a wrong result. If "
+    "there are any, build the model and its optimizer inside `make_learner`."
+)
 
 
 @dataclass(eq=False, slots=True)
@@ -78,9 +81,8 @@ class LocalStateOwners:
     def __init__(self) -> None:
         self._owners: dict[int, tuple[Callable[[], object], str]] = {}
         """The members' names by the `id` of an object. References are weak, so that unused learners can be freed."""
-        self._trainers: dict[tuple[str, bytes], str] = {}
-        """The members' names by the values that their first training produced, for learners that name no model."""
-        self._has_warned = False
+        self.first_trained_values: set[tuple[str, bytes]] = set()
+        """The checksums of what each member's first training has produced, if its learner may hide a shared model."""
 
     def claim(self, member: str, learner: object, *, has_personal_layers: bool) -> None:
         """Record the objects in which a learner keeps its own state after training.
@@ -93,23 +95,8 @@ class LocalStateOwners:
             self._claim(member, optimizer, "optimizer state")
         if has_personal_layers and capabilities.names_trained_model:
             self._claim(member, capabilities.trained_model, "personal layers")
-
-    def note_first_training(self, member: str, produced: TensorChecksums) -> None:
-        """Record the values that a member's first training has produced, if its learner does not name its model."""
-        self._trainers |= dict.fromkeys(produced, member)
-
-    def warn_if_already_trained(self, member: str, initial: TensorChecksums) -> None:
-        """Warn once if a new learner holds another member's training. Its other state is unknown, and may be harmless."""
-        trainer = min((self._trainers[each] for each in initial if each in self._trainers), default=None)
-        if trainer is not None and not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "The learners of %s and %s train the same model object. The weights of `get_weights` are loaded again "
-                "for each member, but optimizer state and any other layers pass from one member to the next, which "
-                "gives a wrong result. If there are any, build the model and its optimizer inside `make_learner`.",
-                trainer,
-                member,
-            )
+            for tensor in capabilities.personal_tensors:
+                self._claim(member, tensor, "personal layers")
 
     def _claim(self, member: str, holder: object, state: str) -> None:
         reference, owner = self._owners.get(id(holder), (None, member))

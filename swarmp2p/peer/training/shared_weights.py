@@ -1,24 +1,29 @@
-"""Detection of learners that keep their weights in the same memory, whatever objects they have in common.
+"""Detection of learners in one process that train the same weights in memory, although they are different objects.
 
-The evidence is exact: between two calls of one learner, a tensor takes the very values that a call of another learner
-has produced in that time. Learners with equal data, shared constants and programs that edit a model never show that.
+Learners that have no array in common are left alone. Those that have one are watched for their first rounds, and fail
+only if two facts hold for the same tensor:
+
+* It is shared: between two calls of one learner, it has taken the very values that the other's call has produced.
+* It is trained: a call of `train` has changed it while neither loaded a model. A merge also rounds the constants.
 """
 
 import hashlib
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.ml.merge.tensors import read_weights, tensor_to_little_endian_bytes
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TensorChecksums
+from swarmp2p.peer.training.weight_holders import find_weight_holders
 
 SAMPLE_SIZE = 16384
 """The number of evenly spaced elements from which the checksum of a larger tensor is computed."""
-WATCHED_CHANGES = 6
-"""The number of calls with changed weights for which a learner is watched. A round has at least two."""
+WATCHED_TRAININGS = 4
+"""The number of calls of `train` for which a learner is watched."""
 
 _lock = threading.Lock()
 
@@ -45,31 +50,44 @@ def checksum_learner(learner: Any) -> TensorChecksums:
         if isinstance(model, Mapping):
             return checksum_tensors(model)
         if hasattr(model, "trainable_weights"):  # With the PyTorch backend, a Keras model is also a module.
-            return checksum_tensors({str(index): each.numpy() for index, each in enumerate(model.trainable_weights)})
+            return checksum_tensors({each.path: each.numpy() for each in model.weights})
         if hasattr(model, "named_parameters"):
-            return checksum_tensors({name: each for name, each in model.named_parameters() if each.requires_grad})
+            parameters = {name: each for name, each in model.named_parameters() if each.requires_grad}
+            statistics = {name: each for name, each in model.named_buffers() if name.endswith("running_mean")}
+            return checksum_tensors(parameters | statistics)
     return checksum_tensors(learner.get_weights())
 
 
 class WeightWatch:
-    """The comparison of a learner's weights before and after its calls, while other members train in the same process."""
+    """The comparison of a learner's weights before and after its calls, if another member's learner may share them."""
 
     def __init__(self, learner: object) -> None:
         self._learner = learner
         self._rivals: set[WeightWatch] = set()
-        """The watches of those other members."""
-        self._changes = 0
-        self._last_watched_change = WATCHED_CHANGES
+        """The watches of those other learners."""
+        self._trainings = 0
+        self._last_watched_training = WATCHED_TRAININGS
+        self._is_loading = False
+        self._has_rival_loaded = False
+        """Whether a rival has loaded a model during this learner's call."""
         self._after_last_call: TensorChecksums | None = None
         self._produced_by_rivals: set[tuple[str, bytes]] = set()
         """The values that the rivals' calls have produced since this learner's last call."""
         self._found_by_rivals: set[tuple[str, bytes]] = set()
         """The unexplained values that rivals have found in their learners during this learner's call."""
-        self._shared_tensor: str | None = None
+        self._shared_names: set[str] = set()
+        self._trained_names: set[str] = set()
+
+    @cached_property
+    def _holders(self) -> set[Hashable]:
+        return find_weight_holders(self._learner)
 
     @contextmanager
-    def compared_with(self, rivals: Iterable["WeightWatch"]) -> Iterator[None]:
-        """Let this watch and each of `rivals` compare their learners until the block ends."""
+    def compared_with(self, others: Iterable["WeightWatch"]) -> Iterator[None]:
+        """Until the block ends, compare this learner with each of the `others` that has an array in common with it."""
+        candidates = [other for other in others if self._holders & other._holders]
+        # The search is repeated, because a new object may have the address of one that the other has since freed.
+        rivals = [other for other in candidates if self._holders & find_weight_holders(other._learner)]
         with _lock:
             for rival in rivals:
                 self._rivals.add(rival)
@@ -82,15 +100,17 @@ class WeightWatch:
                     self._rivals.pop()._rivals.remove(self)
 
     @contextmanager
-    def observe_call(self) -> Iterator[None]:
+    def observe_call(self, *, trains: bool = False) -> Iterator[None]:
         """Watch the block, which calls the learner. Use this in the learner's thread.
 
         Raises:
-            LearnerFailed: If the learner shares a tensor with another member's. All later calls then fail, too.
+            LearnerFailed: If the learner and another member's train the same tensor. All later calls then fail, too.
         """
-        is_watching = bool(self._rivals) and self._changes < self._last_watched_change
-        previous, self._after_last_call = self._after_last_call, None
-        self._found_by_rivals = set()
+        with _lock:
+            is_watching = bool(self._rivals) and self._trainings < self._last_watched_training
+            previous, self._after_last_call = self._after_last_call, None
+            self._found_by_rivals = set()
+            self._has_rival_loaded = any(rival._is_loading for rival in self._rivals)
         before = self._read_checksums() if is_watching else None
         if before is not None and previous is not None:
             self._report_unexplained(before - previous)
@@ -98,8 +118,20 @@ class WeightWatch:
         yield
         if before is not None and (after := self._read_checksums()) is not None:
             self._after_last_call = after
-            self._report_produced(after - before)
+            self._report_produced(after - before, trains=trains)
         self._require_own_weights()
+
+    @contextmanager
+    def observe_load(self) -> Iterator[None]:
+        """Record that the block loads a model into the learner."""
+        with _lock:
+            self._is_loading = True
+            for rival in self._rivals:
+                rival._has_rival_loaded = True
+        try:
+            yield
+        finally:
+            self._is_loading = False
 
     def _read_checksums(self) -> TensorChecksums | None:
         try:
@@ -109,31 +141,30 @@ class WeightWatch:
 
     def _report_unexplained(self, values: TensorChecksums) -> None:
         with _lock:
-            self._note_shared(values & self._produced_by_rivals)
+            self._shared_names.update(name for name, _ in values & self._produced_by_rivals)
             for rival in self._rivals:
                 rival._found_by_rivals |= values
 
-    def _report_produced(self, values: TensorChecksums) -> None:
+    def _report_produced(self, values: TensorChecksums, *, trains: bool) -> None:
         with _lock:
-            self._note_shared(values & self._found_by_rivals)
+            self._shared_names.update(name for name, _ in values & self._found_by_rivals)
             self._produced_by_rivals = set()
-            if not values:
-                return
-            self._changes += 1
             for rival in self._rivals:
                 rival._produced_by_rivals |= values
-                if self._changes <= WATCHED_CHANGES:  # A late member needs the others to watch along with it.
-                    rival._last_watched_change = rival._changes + WATCHED_CHANGES
-
-    def _note_shared(self, values: TensorChecksums) -> None:
-        if values:
-            self._shared_tensor = min(values)[0]
+                if self._trainings < WATCHED_TRAININGS:  # A late member needs the others to watch along with it.
+                    rival._last_watched_training = rival._trainings + WATCHED_TRAININGS
+            self._trainings += trains
+            if trains and not self._has_rival_loaded:
+                for watch in (self, *self._rivals):
+                    watch._trained_names.update(name for name, _ in values)
 
     def _require_own_weights(self) -> None:
-        if self._shared_tensor is not None:
+        with _lock:
+            names = self._shared_names & self._trained_names
+        if names:
             raise LearnerFailed(
-                f"Another open peer in this program trains the same weights in memory (the tensor "
-                f"{self._shared_tensor!r}), so each has overwritten the other's training.",
+                f"Another open peer in this program trains the same weights in memory (the tensor {min(names)!r}), so "
+                "each has overwritten the other's training.",
                 "Build the learner, its model and its optimizer separately for each member, and train again. Copy "
                 "shared initial weights with `copy.deepcopy`.",
             )
