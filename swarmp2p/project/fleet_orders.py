@@ -16,6 +16,7 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.idempotency import open_verified_contract_client
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.roster_facts import CONTINUE, RETURN, ROLLBACK, STOP
+from swarmp2p.control.validator.health import LOST_CHAIN_GUIDE, read_chain_health
 from swarmp2p.control.validator.program import MIN_VALIDATORS
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ChainUnreachable, ConfigError, SwarmWaiting
@@ -118,6 +119,8 @@ class FleetOrders:
         for order in list_orders(roster, self._manifest, summary):
             if order.action != "revoke" or order.waits_for:
                 self._report(str(order))
+        if (health := read_chain_health(self._home)) and (health.stalled or (health.validators and health.spare < 0)):
+            self._report(" ".join([*health.describe(), "Until it continues, nobody can join, vote or train."]))
 
     async def give(self, request: OrderRequest) -> None:
         """Store orders for the founder's node, and wait until the chain shows their effect.
@@ -127,7 +130,13 @@ class FleetOrders:
             SwarmWaiting: If an order is stored, but has not taken full effect yet.
         """
         seats_before = self._count_seats()
+        removes_needed_validator = self._is_chain_dependent_on([*request.revoke, *request.replace])
         await self._store(request)
+        if removes_needed_validator:
+            self._report(
+                "The blockchain needs a validator that this order removes, and waits for it to hand over. If that device "
+                f"is lost, the blockchain has stopped, and nobody can join or be expelled. See {LOST_CHAIN_GUIDE}."
+            )
         if (seats := self._count_seats()) < MIN_VALIDATORS <= seats_before:
             remedy = "Start the replacement soon."
             if request.revoke:
@@ -165,6 +174,10 @@ class FleetOrders:
         if request.action is not None:
             effects = {STOP: "has stopped", ROLLBACK: "has returned to its best model", CONTINUE: "continues"}
             self._report(f"The swarm {effects[request.action]}.")
+
+    def _is_chain_dependent_on(self, names: Sequence[str]) -> bool:
+        accounts = [f"0x{key.hex()}" for key, name in self._records.roster.refresh().names.items() if name in names]
+        return (health := read_chain_health(self._home)) is not None and health.stops_without(accounts)
 
     def _count_seats(self) -> int:
         """Count the founder's seat, and those that devices have taken."""

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from statistics import median
 
 from swarmp2p.control.terms.summary import join_with_and
-from swarmp2p.control.validator.health import ChainHealth, tolerated_failures
+from swarmp2p.control.validator.health import LOST_CHAIN_GUIDE, ChainHealth, tolerated_failures
 from swarmp2p.control.validator.membership import choose_vote
 from swarmp2p.control.validator.messages import Account, NodeStatus
 from swarmp2p.control.validator.node import Peer, ValidatorNode
@@ -151,7 +151,10 @@ def _find_chain_problems(
     elif (status.syncing or status.recovering) and (absent := node.wanted - running):
         yield "quorum", f"This site's validator is catching up, and has not heard from {_join(absent, names)}."
     if status.waiting >= STALL_TIMEOUT:
-        yield "stall", f"Transactions are waiting, but no block has followed block {status.height}."
+        yield "stall", (
+            f"Transactions are waiting, but no block has followed block {status.height}. If a validator that the "
+            f"blockchain needs is lost for good, see {LOST_CHAIN_GUIDE}."
+        )  # fmt: skip
     if not status.syncing and (strangers := {site.account for site in status.sites} - node.sites):
         yield "strangers", f"The blockchain lists sites that are not in the consortium: {_join(strangers, names)}."
     if status.is_ahead_of_clock:

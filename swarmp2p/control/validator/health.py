@@ -1,7 +1,7 @@
 """The state of a chain as one site's running validator sees it, in a file that commands and metrics can read."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -11,6 +11,7 @@ from swarmp2p.common.liveness import running_since
 from swarmp2p.control.validator.program import VALIDATOR_DIR
 
 HEALTH_FILE = "health.json"
+LOST_CHAIN_GUIDE = "docs/guides/operations/move-and-recover.md#replace-a-lost-chain"
 
 
 def tolerated_failures(validators: int) -> int:
@@ -47,6 +48,12 @@ class ChainHealth:
     def depends_on(self, account: str) -> bool:
         """Return whether the chain would stop now without a site's node."""
         return self.spare == 0 and account in self.voting
+
+    def stops_without(self, accounts: Collection[str]) -> bool:
+        """Return whether some of these sites validate, and too few would vote without them."""
+        return any(account in self.validators for account in accounts) and self.spare < len(
+            {*accounts} & {*self.voting}
+        )
 
     def describe(self) -> list[str]:
         """Return the summary and the problems as lines."""

@@ -11,7 +11,7 @@ from swarmp2p.common.liveness import mark_running
 from swarmp2p.control.validator import process, program
 from swarmp2p.control.validator.departure import keep_node_running, require_replaceable, wait_for_commands
 from swarmp2p.control.validator.diagnosis import assess_chain, find_problems
-from swarmp2p.control.validator.health import ChainHealth, read_chain_health
+from swarmp2p.control.validator.health import ChainHealth, read_chain_health, tolerated_failures
 from swarmp2p.control.validator.membership import choose_vote
 from swarmp2p.control.validator.messages import Greeting
 from swarmp2p.control.validator.monitor import RECURRENCE_TIME, ProblemLog
@@ -178,3 +178,20 @@ async def test_a_problem_is_logged_once_although_it_changes_and_pauses(autojump_
     log.update({})
     log.update({"routes": "again"})
     assert warnings == ["first pair", "late", "again"]
+
+
+@pytest.mark.parametrize(
+    ("validators", "voting", "removed", "stops"),
+    [
+        ("a", "a", "a", True),
+        ("a", "", "a", True),
+        ("a", "a", "b", False),
+        ("abcd", "abcd", "a", False),
+        ("abcd", "abcd", "ab", True),
+        ("abcd", "bcd", "a", False),
+        ("abcd", "bcd", "b", True),
+    ],
+)
+def test_the_chain_stops_without_the_validators_that_its_quorum_needs(validators, voting, removed, stops):
+    spare = tolerated_failures(len(validators)) - len(validators) + len(voting)
+    assert ChainHealth("", validators=[*validators], voting=[*voting], spare=spare).stops_without([*removed]) is stops
