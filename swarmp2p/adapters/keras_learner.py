@@ -76,7 +76,7 @@ class KerasLearner(KerasModel):
         return [variable for variable in self._personal.values() if variable.trainable]
 
     def find_stateful_optimizer(self) -> object | None:
-        """Return the model's optimizer if it has state for any weight. Simulations call this."""
+        """Return the model's optimizer if it has state for any weight. Peers and simulations call this."""
         optimizer = getattr(self.model, "optimizer", None)
         has_state = optimizer is not None and any(variable.shape for variable in optimizer.variables)
         return optimizer if has_state else None

@@ -165,7 +165,7 @@ class FittedEstimatorAdapter(GeneralMethods, LoopModel):
         return self.estimator
 
     def find_stateful_optimizer(self) -> object | None:
-        """Return the estimator if it keeps an optimizer or a schedule of learning rates. Simulations call this."""
+        """Return the estimator if it keeps an optimizer or a schedule of learning rates. Peers and simulations call this."""
         has_state = (
             hasattr(self.estimator, "_optimizer") or getattr(self.estimator, "learning_rate", None) != "constant"
         )

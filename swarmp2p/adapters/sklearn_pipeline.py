@@ -1,5 +1,6 @@
 """Preprocessing steps of scikit-learn pipelines, kept identical at all members of a swarm."""
 
+import copy
 import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -76,9 +77,7 @@ class FederatedPreprocessingSteps:
             warnings.simplefilter("ignore")
             self.zero_row = self._steps.fit_transform(row_of_zeros(x))
             """A row of zeros after preprocessing, in the form that the estimator receives."""
-        fitted = getattr(
-            _flatten_steps(self._steps)[0], "named_transformers_", {ALL_COLUMNS_TRANSFORMER_NAME: self._steps}
-        )
+        fitted = _find_fitted_branches(self._steps)
         for name, encoder in encoders.items():
             encoder.handle_unknown = _flatten_steps(fitted[name])[0].handle_unknown = handle_unknown[name]
         makes_columns = ALL_COLUMNS_TRANSFORMER_NAME not in fitted or ALL_COLUMNS_TRANSFORMER_NAME in encoders
@@ -91,7 +90,9 @@ class FederatedPreprocessingSteps:
             width = self.zero_row.shape[1]
             encoded = sum(len(encoder.categories) for encoder in encoders.values())
             first_step.sparse_output_ = (width - len(self.categories) + encoded) / width < first_step.sparse_threshold
-        self._scaling_steps = [_flatten_steps(fitted[name]) for name in scaled]
+        self._scaled_branches = [*scaled]
+        self._training_steps = copy.deepcopy(self._steps)
+        """A private copy, because the pipelines of several members in one process may have the same step objects."""
         self._scaler = None
         if scaled:
             self._scaler = SwarmScaler(_concat_columns(x, list(scaled.values())), send_small_groups=send_small_groups)
@@ -99,7 +100,7 @@ class FederatedPreprocessingSteps:
 
     def transform(self, x: Any) -> Any:
         """Apply the preprocessing steps to the rows of `x`."""
-        return self._steps.transform(x)
+        return self._training_steps.transform(x)
 
     def mark_used(self) -> None:
         """Record that the model has been trained on features scaled with the current means and standard deviations,
@@ -123,13 +124,15 @@ class FederatedPreprocessingSteps:
             return
         ends = np.cumsum(self._widths)[:-1]
         means, scales = np.split(self._scaler.mean_, ends), np.split(self._scaler.scale_, ends)
-        for (*imputers, scaler), mean, scale in zip(self._scaling_steps, means, scales, strict=True):
-            if scaler.mean_ is not None:
-                scaler.mean_ = mean
-            if scaler.scale_ is not None:
-                scaler.scale_, scaler.var_ = scale, np.square(scale)
-            for imputer in imputers:
-                imputer.statistics_ = mean
+        for branches in map(_find_fitted_branches, (self._training_steps, self._steps)):
+            for name, mean, scale in zip(self._scaled_branches, means, scales, strict=True):
+                *imputers, scaler = _flatten_steps(branches[name])
+                if scaler.mean_ is not None:
+                    scaler.mean_ = mean
+                if scaler.scale_ is not None:
+                    scaler.scale_, scaler.var_ = scale, np.square(scale)
+                for imputer in imputers:
+                    imputer.statistics_ = mean
 
 
 class SharedTargetScaler:
@@ -189,6 +192,11 @@ def get_pandas_column_categories(column: Any) -> Any:
 
 def _flatten_steps(step: Any) -> list[Any]:
     return [leaf for _, part in step.steps for leaf in _flatten_steps(part)] if isinstance(step, Pipeline) else [step]
+
+
+def _find_fitted_branches(steps: Pipeline) -> Any:
+    """Return the fitted steps of each branch by its name. A `ColumnTransformer` replaces them whenever it is fitted."""
+    return getattr(_flatten_steps(steps)[0], "named_transformers_", {ALL_COLUMNS_TRANSFORMER_NAME: steps})
 
 
 def _column_transformer_branches(steps: Pipeline, x: Any) -> list[tuple[str, list[Any], Any]]:

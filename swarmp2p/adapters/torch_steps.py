@@ -1,44 +1,22 @@
 """The observation of how many batches lie between two optimizer steps, which reveals gradient accumulation."""
 
 import statistics
-import threading
 import weakref
 from collections import deque
-from functools import cache
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from swarmp2p.ml.torch_step_hook import steps, watch_all_optimizers
 
 MIN_OBSERVED_STEPS = 4
 MAX_OBSERVED_STEPS = 8
-
-
-class _ThreadSteps(threading.local):
-    count = 0
-    last_optimizer: weakref.ref[torch.optim.Optimizer] | None = None
-
-
-_steps = _ThreadSteps()
-"""The number of steps that any optimizer has taken in the current thread."""
-
-
-def _count_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    if not torch.compiler.is_compiling():  # A changing number would make the step compile again and again.
-        _steps.count += 1
-        _steps.last_optimizer = weakref.ref(optimizer)
-
-
-@cache
-def _watch_all_optimizers() -> None:
-    """Register one hook for the whole process, because most programs never pass their optimizer."""
-    register_optimizer_step_pre_hook(_count_step)
 
 
 class OptimizerStepObserver:
     """An observer of a training loop. It knows nothing of a loop that updates its parameters without an optimizer."""
 
     def __init__(self) -> None:
-        _watch_all_optimizers()
+        watch_all_optimizers()
         self._seen_steps: int | None = None
         self._batches: int | None = None
         """The batches since the last step, or None before the first one, which mixed precision may have delayed."""
@@ -54,18 +32,18 @@ class OptimizerStepObserver:
 
     def ignore_other_steps(self) -> None:
         """Skip the steps since the last batch, which other simulated members have taken in this thread."""
-        self._seen_steps = _steps.count
+        self._seen_steps = steps.count
 
     def after_batch(self) -> None:
         """Count a batch. Call this in the thread that has trained it."""
-        has_stepped = self._seen_steps not in (None, _steps.count)
-        self._seen_steps = _steps.count
+        has_stepped = self._seen_steps not in (None, steps.count)
+        self._seen_steps = steps.count
         if self._batches is not None:
             self._batches += 1
             if has_stepped:
                 self._gaps.append(self._batches)
         if has_stepped:
-            self._optimizer = _steps.last_optimizer
+            self._optimizer = steps.last_optimizer
             self._batches = 0
             # The end of a short epoch can make every second gap shorter, so an odd number of gaps could mislead.
             if len(self._gaps) >= MIN_OBSERVED_STEPS and len(self._gaps) % 2 == 0:

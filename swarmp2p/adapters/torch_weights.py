@@ -450,7 +450,7 @@ class TorchModel:
         return self._personal.list_known()
 
     def find_stateful_optimizer(self) -> object | None:
-        """Return the optimizer if it has state of its own or serves a training method. Simulations call this."""
+        """Return the optimizer if it has state of its own or serves a training method. Peers and simulations call this."""
         optimizer = self._steps.optimizer
         if optimizer is None:
             return None

@@ -361,6 +361,10 @@ class TrainingThreadProxyLearner:
             lambda: context.run(read, self._read_update_weights(self.view_model_weights))
         )
 
+    def find_stateful_optimizer(self) -> object | None:
+        """Return the optimizer of the user's loop, if the model knows of one with state."""
+        return LearnerCapabilities(self._model).stateful_optimizer
+
     def checksum_weights(self) -> TensorChecksums:
         """Return the checksums of the model's tensors, or none if the user's loop changes them between the peer's calls."""
         if self._has_trained_ahead or self._starting_weights is not None:

@@ -298,6 +298,8 @@ class LearnerThread:
         """A function that returns the context of a call, with which an in-memory swarm runs one learner at a time."""
         self.watch: WeightWatch | None = None
         """The check that no other member in this process trains the same weights."""
+        self.observe_training: Callable[[object], AbstractContextManager[object]] = nullcontext
+        """A function that returns the context in which the learner trains, which checks that it has its own optimizer."""
         self._current_training: tuple[int, float] | None = None
         """The batch count and start time of the running call of `train`, or None."""
 
@@ -360,7 +362,7 @@ class LearnerThread:
             started_at = self._clock()
             self._current_training = batches, started_at
             try:
-                with numpy_error_mode(self._raised_errors, "raise"):
+                with self.observe_training(learner), numpy_error_mode(self._raised_errors, "raise"):
                     returned = learner.train(batches)
             except ConfigError as error:
                 if not self.capabilities.manages_rounds:

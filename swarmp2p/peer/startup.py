@@ -293,6 +293,7 @@ async def open_context_from_resources(
         async with _open_context(layers, options, hooks) as context:
             claim.has_ended = lambda: context.view.phase is Phase.STOPPED
             context.site.learner.watch = claim.watch
+            context.site.learner.observe_training = claim.observe_training
             yield context
 
 

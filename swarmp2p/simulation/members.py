@@ -257,7 +257,7 @@ class SimulatedMember:
             current_weights = learner.get_weights()
             require_weights_match_schema(schema, current_weights)
             self._weights_kind = detect_weights_form(current_weights)
-            if not self._has_loaded and self._may_hide_shared_model(learner):
+            if not self._has_loaded and self._call_with_owners(learner, lambda _, own: may_hide_shared_model(own)):
                 self._untrained_checksums = checksum_tensors(current_weights)
                 if self._untrained_checksums & self.state_owners.first_trained_values:
                     self.warn(SHARED_MODEL_WARNING)
@@ -293,8 +293,10 @@ class SimulatedMember:
         remaining, self._overlap_batches = batches - self._overlap_batches, 0
         self._trained, trains = False, not has_finished_training(learner)
         if trains:
-            learner.train(remaining)
-            self._claim_local_state(learner, has_personal_layers=bool(self._find_personal_layers(learner)))
+            name = self.name
+            self._call_with_owners(learner, lambda owners, own: owners.train(name, remaining, own))
+            if self._find_personal_layers(learner):
+                self._call_with_owners(learner, lambda owners, own: owners.claim_personal_layers(name, own))
         weight = self.weight(
             learner
         )  # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
@@ -337,11 +339,9 @@ class SimulatedMember:
         self._drift = self._drift or DriftDetector(terms.rule, terms.apply)
         return self._drift.pulls_apart(memory_map_model_file(self._weights), head, self._update_count - 1)
 
-    def _claim_local_state(self, learner: Learner, *, has_personal_layers: bool) -> None:
-        self.state_owners.claim(self.name, learner, has_personal_layers=has_personal_layers)
-
-    def _may_hide_shared_model(self, learner: Learner) -> bool:
-        return may_hide_shared_model(learner)
+    def _call_with_owners(self, learner: Learner, function: Callable[[LocalStateOwners, Learner], Any]) -> Any:
+        """Call `function` with the owners' record and the user's learner, in the process in which that learner lives."""
+        return function(self.state_owners, learner)
 
     def _limit_if_oversized(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
         """Check the size of the saved update as a peer does, and return whether it was scaled down."""

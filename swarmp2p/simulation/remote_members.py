@@ -26,7 +26,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
-from swarmp2p.peer.training.model_ownership import LocalStateOwners, may_hide_shared_model
+from swarmp2p.peer.training.model_ownership import LocalStateOwners
 from swarmp2p.simulation.data import select_rows
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, SimulatedMember
 from swarmp2p.simulation.partitions import RowIndices
@@ -125,8 +125,10 @@ _owners_by_swarm: defaultdict[int, LocalStateOwners] = defaultdict(LocalStateOwn
 """In a worker, the owners of its learners' objects."""
 
 
-def _claim_in_worker(swarm: int, member: str, has_personal_layers: bool, learner: Learner) -> None:
-    _owners_by_swarm[swarm].claim(member, learner, has_personal_layers=has_personal_layers)
+def _call_with_workers_owners(
+    swarm: int, function: Callable[[LocalStateOwners, Learner], Any], learner: Learner
+) -> Any:
+    return function(_owners_by_swarm[swarm], learner)
 
 
 class _RemoteMember(SimulatedMember):
@@ -155,12 +157,10 @@ class _RemoteMember(SimulatedMember):
                 self._learner = self._weights_kind = None
                 worker.request("close_learner", self._key)
 
-    def _claim_local_state(self, learner: Learner, *, has_personal_layers: bool) -> None:
-        claim = partial(_claim_in_worker, id(self.state_owners), self.name, has_personal_layers)
-        self._worker.request("call", self._key, claim)
-
-    def _may_hide_shared_model(self, learner: Learner) -> bool:
-        return bool(self._worker.request("call", self._key, may_hide_shared_model))
+    def _call_with_owners(self, learner: Learner, function: Callable[[LocalStateOwners, Learner], Any]) -> Any:
+        return self._worker.request(
+            "call", self._key, partial(_call_with_workers_owners, id(self.state_owners), function)
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,12 +1,19 @@
 """Members in one process either train as if they had their own objects, or are refused."""
 
+import copy
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
+from sklearn.base import clone
+from sklearn.compose import make_column_transformer
 from sklearn.linear_model import SGDRegressor
 from sklearn.neural_network import MLPRegressor
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
 
-from swarmp2p import ConfigError, TorchLearner, simulate
+from swarmp2p import ConfigError, LearnerFailed, TorchLearner, simulate
 from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.peer.training.model_ownership import LocalStateOwners
@@ -89,6 +96,76 @@ def test_simulated_members_cannot_share_an_estimator_with_state(estimator):
         )
 
 
+class Custom:
+    """Hides a built-in learner's model and optimizer."""
+
+    def __init__(self, learner):
+        self.weight, self.evaluate = learner.weight, learner.evaluate
+        self.train, self.get_weights, self.set_weights = learner.train, learner.get_weights, learner.set_weights
+
+
+def resume_torch(copy_state, wrap=lambda learner: learner):
+    """Return a `make_learner` whose separate optimizers load the state of one checkpoint."""
+    checkpoint = torch.optim.Adam((trained := build_model()).parameters())
+    trained(X[0]).sum().backward()
+    checkpoint.step()
+
+    def make_learner(member):
+        optimizer = torch.optim.Adam((model := build_model()).parameters())
+        optimizer.load_state_dict(copy_state(checkpoint.state_dict()))
+
+        def step(x):
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+
+        return wrap(TorchLearner(model, [X[member]], step, weight=16))
+
+    return make_learner
+
+
+def resume_sklearn(copy_state):
+    trained = MLPRegressor(hidden_layer_sizes=[2], random_state=0).partial_fit(X[0].numpy(), X[0, :, 0].numpy())
+
+    def make_learner(member):
+        estimator = copy.deepcopy(trained)
+        estimator._optimizer = copy_state(trained._optimizer)
+        return SklearnLearner(estimator, X[member].numpy(), X[member, :, 0].numpy(), batch_size=4)
+
+    return make_learner
+
+
+def run_peers(make_learner):
+    run_memory_swarm({name: make_learner(member) for member, name in enumerate("ab")}, rounds=1, sync_interval=2)
+
+
+@pytest.mark.parametrize(("run", "error"), [(simulate_final, ConfigError), (run_peers, LearnerFailed)])
+@pytest.mark.parametrize(
+    "resume", [resume_torch, partial(resume_torch, wrap=Custom), resume_sklearn], ids=["torch", "custom", "sklearn"]
+)
+def test_separate_optimizers_cannot_share_their_state(resume, run, error):
+    run(resume(copy.deepcopy))
+    with pytest.raises(error, match=r"optimizer state.* `copy.deepcopy`"):
+        run(resume(lambda state: state))
+
+
+@pytest.mark.parametrize("step", [StandardScaler(), make_column_transformer((StandardScaler(), [0, 1, 2]))], ids=type)
+def test_pipelines_may_share_their_preprocessing_steps(step):
+    def train(copy_step):
+        def make_learner(member):
+            rows = X[member].numpy() * (1 + member) + member
+            pipeline = make_pipeline(copy_step(step), SGDRegressor(random_state=0))
+            pipelines.append(pipeline)
+            return SklearnLearner(pipeline, rows, rows[:, 0], batch_size=4)
+
+        pipelines = []
+        simulated = simulate_final(make_learner)
+        run_memory_swarm({name: make_learner(member) for member, name in enumerate("abc")}, rounds=2, sync_interval=4)
+        return simulated, [pipeline.predict(X[0].numpy()).tolist() for pipeline in pipelines[-3:]]
+
+    assert train(lambda common: common) == train(clone)
+
+
 def test_a_member_that_takes_no_step_is_not_given_the_previous_members_optimizer():
     model = build_model()
 
@@ -108,9 +185,9 @@ def test_a_member_that_takes_no_step_is_not_given_the_previous_members_optimizer
 def test_a_dict_of_arrays_can_have_one_owner_of_personal_layers():
     owners = LocalStateOwners()
     learner = NumpyLearner({"w": np.zeros(1, np.float32)}, lambda _: None)
-    owners.claim("north", learner, has_personal_layers=True)
+    owners.claim_personal_layers("north", learner)
     with pytest.raises(ConfigError, match="north and south"):
-        owners.claim("south", learner, has_personal_layers=True)
+        owners.claim_personal_layers("south", learner)
 
 
 def test_peers_cannot_share_a_model_or_a_learner():

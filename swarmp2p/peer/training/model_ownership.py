@@ -3,15 +3,20 @@
 import os
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
-from swarmp2p.core.errors import ConfigError
+from swarmp2p.core.errors import ConfigError, LearnerFailed
 from swarmp2p.core.types import Address
+from swarmp2p.ml.torch_step_hook import watch_next_steps
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.peer.training.shared_weights import WeightWatch
 
+_COPY_HINT = (
+    "Pass anything that several members start from, such as an optimizer's `state_dict`, through `copy.deepcopy`."
+)
 SHARED_MODEL_WARNING = (
     "Several members' learners train the same model object. The weights of `get_weights` are loaded again for each "
     "member, but optimizer state and any other layers pass from one member to the next, which gives a wrong result. If "
@@ -30,6 +35,43 @@ class ModelClaim:
     """A function that returns whether the peer's swarm has stopped, so that another peer may take the model."""
     watch: WeightWatch | None = None
     """The check for weights that are shared in a way that `model` does not reveal, or None if it does not apply."""
+    optimizer_state: list[object] = field(default_factory=list)
+    """The objects that held the optimizer's state after the last training beside another member."""
+
+    def list_rivals(self) -> list["ModelClaim"]:
+        """Return the claims of the other members whose swarms are running in this process."""
+        others = (each for each in [*_claims] if each.process == self.process and each.member != self.member)
+        return [each for each in others if not each.has_ended()]
+
+    @contextmanager
+    def observe_training(self, learner: object) -> Iterator[None]:
+        """Check the optimizer with which the block trains. Use this in the learner's thread.
+
+        Raises:
+            LearnerFailed: If another member has trained with the same state.
+        """
+        find_stepped = watch_next_steps() if self.list_rivals() else None
+        yield
+        self.optimizer_state = [] if find_stepped is None else _list_optimizer_state(learner, find_stepped())
+        taken = {id(holder) for rival in self.list_rivals() for holder in rival.optimizer_state}
+        if any(id(holder) in taken for holder in self.optimizer_state):
+            raise LearnerFailed(
+                "Another open peer in this program trains with the same optimizer state in memory, so each has changed "
+                "the other's training.",
+                f"Build the model and its optimizer separately for each member, and train again. {_COPY_HINT}",
+            )
+
+
+def _list_optimizer_state(learner: object, stepped: object | None) -> list[object]:
+    """Return the objects that carry a learner's optimizer state. `stepped` is a PyTorch optimizer that it has just used."""
+    declared = LearnerCapabilities(learner).stateful_optimizer
+    # A shallow copy of a scikit-learn network keeps the optimizer, and PyTorch's `load_state_dict` copies no tensor.
+    holders = [declared, getattr(declared, "_optimizer", None)]
+    for optimizer in (declared, stepped):
+        if isinstance(state := getattr(optimizer, "state", None), Mapping):
+            values = (value for each in state.values() if isinstance(each, Mapping) for value in each.values())
+            holders += (value for value in values if hasattr(value, "data_ptr"))
+    return [holder for holder in holders if holder is not None]
 
 
 _claims: list[ModelClaim] = []
@@ -49,8 +91,7 @@ def claim_model(learner: object, member: Address) -> Iterator[ModelClaim]:
         capabilities.trained_model, member, os.getpid(), watch=WeightWatch(learner) if is_watched else None
     )
     with _lock:
-        others = (each for each in _claims if each.process == claim.process and each.member != member)
-        rivals = [each for each in others if not each.has_ended()]
+        rivals = claim.list_rivals()
         if learner is not None and any(each.model is claim.model for each in rivals):
             raise ConfigError(
                 f"Another open peer in this program uses the same {type(claim.model).__name__} object, so each would "
@@ -84,19 +125,27 @@ class LocalStateOwners:
         self.first_trained_values: set[tuple[str, bytes]] = set()
         """The checksums of what each member's first training has produced, if its learner may hide a shared model."""
 
-    def claim(self, member: str, learner: object, *, has_personal_layers: bool) -> None:
-        """Record the objects in which a learner keeps its own state after training.
+    def train(self, member: str, batches: int, learner: Any) -> None:
+        """Train a member's learner, and record the objects that hold its optimizer's state.
+
+        Raises:
+            ConfigError: If another member has trained with one of them.
+        """
+        find_stepped = watch_next_steps()
+        learner.train(batches)
+        for holder in _list_optimizer_state(learner, find_stepped()):
+            self._claim(member, holder, "optimizer state")
+
+    def claim_personal_layers(self, member: str, learner: object) -> None:
+        """Record the objects that hold a learner's personal layers.
 
         Raises:
             ConfigError: If another member has trained one of them.
         """
         capabilities = LearnerCapabilities(learner)
-        if (optimizer := capabilities.stateful_optimizer) is not None:
-            self._claim(member, optimizer, "optimizer state")
-        if has_personal_layers and capabilities.names_trained_model:
-            self._claim(member, capabilities.trained_model, "personal layers")
-            for tensor in capabilities.personal_tensors:
-                self._claim(member, tensor, "personal layers")
+        if capabilities.names_trained_model:
+            for holder in (capabilities.trained_model, *capabilities.personal_tensors):
+                self._claim(member, holder, "personal layers")
 
     def _claim(self, member: str, holder: object, state: str) -> None:
         reference, owner = self._owners.get(id(holder), (None, member))
@@ -104,7 +153,7 @@ class LocalStateOwners:
             name = type(holder).__name__
             raise ConfigError(
                 f"The members {owner} and {member} use the same {name} object, so each would train with the other's {state}.",
-                f"Create the {name} inside `make_learner`, so that each member has its own.",
+                f"Create the model and its optimizer inside `make_learner`. {_COPY_HINT}",
             )
         try:
             self._owners[id(holder)] = weakref.ref(holder), member

@@ -1,0 +1,41 @@
+"""A record of the steps that PyTorch's optimizers take in each thread, because most programs never pass their optimizer."""
+
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+
+class _ThreadSteps(threading.local):
+    count = 0
+    last_optimizer: weakref.ref[Any] | None = None
+
+
+steps = _ThreadSteps()
+"""The number of steps that any optimizer has taken in the current thread, and the optimizer of the last one."""
+
+
+def _count_step(optimizer: object, *_: object) -> None:
+    if not sys.modules[
+        "torch"
+    ].compiler.is_compiling():  # A changing number would make the step compile again and again.
+        steps.count += 1
+        steps.last_optimizer = weakref.ref(optimizer)
+
+
+@cache
+def watch_all_optimizers() -> None:
+    """Register one hook for the whole process."""
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    register_optimizer_step_pre_hook(_count_step)
+
+
+def watch_next_steps() -> Callable[[], object | None]:
+    """Return a function that returns the optimizer of this thread's latest step from now on, if there has been any."""
+    if "torch.optim.optimizer" in sys.modules:
+        watch_all_optimizers()
+    count = steps.count
+    return lambda: steps.last_optimizer() if steps.last_optimizer and steps.count != count else None
