@@ -454,7 +454,9 @@ class TorchModel:
         optimizer = self._steps.optimizer
         if optimizer is None:
             return None
-        has_state = any(value is not None for state in optimizer.state.values() for value in state.values())
+        # Some optimizers keep a counter beside the parameters' entries.
+        states = (each.values() if isinstance(each, Mapping) else [each] for each in optimizer.state.values())
+        has_state = any(value is not None for values in states for value in values)
         return optimizer if has_state or not self.method.is_plain else None
 
     def reset_training_state(self) -> None:

@@ -27,15 +27,14 @@ def _count_step(optimizer: object, *_: object) -> None:
 
 @cache
 def watch_all_optimizers() -> None:
-    """Register one hook for the whole process."""
-    from torch.optim.optimizer import register_optimizer_step_pre_hook
-
-    register_optimizer_step_pre_hook(_count_step)
+    """Register one hook for the whole process, which must have imported PyTorch."""
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(_count_step)
 
 
 def watch_next_steps() -> Callable[[], object | None]:
     """Return a function that returns the optimizer of this thread's latest step from now on, if there has been any."""
-    if "torch.optim.optimizer" in sys.modules:
+    # The module alone would not do, because another thread may still be importing it.
+    if hasattr(sys.modules.get("torch.optim.optimizer"), "register_optimizer_step_pre_hook"):
         watch_all_optimizers()
     count = steps.count
     return lambda: steps.last_optimizer() if steps.last_optimizer and steps.count != count else None

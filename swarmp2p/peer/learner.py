@@ -378,7 +378,7 @@ class LearnerThread:
             self.state.on_batches_trained(base, trained)
             return trained
 
-        return await self.call(train, trains=True)
+        return await self.call(train)
 
     async def train_in_parts(self, base: Digest, next_part_size: Callable[[int], int]) -> int:
         """Train from the model `base` in several calls, until the learner finishes or no batches are left.
@@ -415,8 +415,8 @@ class LearnerThread:
         batches, started_at = training
         return done + (min(batches, int((self._clock() - started_at) / batch_seconds)) if batch_seconds else 0)
 
-    async def call(self, method: Callable[[Learner], LearnerResultT], *, trains: bool = False) -> LearnerResultT:
-        """Run `method(learner)` in the worker thread and return its result. `trains` says that it only trains.
+    async def call(self, method: Callable[[Learner], LearnerResultT]) -> LearnerResultT:
+        """Run `method(learner)` in the worker thread and return its result.
 
         Raises:
             LearnerFailed: If the learner raises an exception other than `SwarmError`. That exception is the cause.
@@ -429,7 +429,7 @@ class LearnerThread:
             with self.take_turn(), self._caller.torch.applied(), numpy_error_mode(self._raised_errors, "ignore"):
                 self._busy = self.busy_seconds(), self._clock()
                 try:
-                    with self.watch.observe_call(trains=trains) if self.watch else nullcontext():
+                    with self.watch.observe_call() if self.watch else nullcontext():
                         return method(self._learner)
                 finally:
                     self._busy = self.busy_seconds(), None

@@ -149,6 +149,27 @@ def test_separate_optimizers_cannot_share_their_state(resume, run, error):
         run(resume(lambda state: state))
 
 
+class AnchoredDescent(torch.optim.Optimizer):
+    """Keeps a common constant in each parameter's state, and a counter beside those states."""
+
+    ANCHOR = torch.zeros(())
+
+    def step(self):
+        self.state["steps"] = self.state.get("steps", torch.zeros(())) + 1
+        for parameter in self.param_groups[0]["params"]:
+            anchor = self.state[parameter].setdefault("anchor", self.ANCHOR)
+            parameter.data -= 0.01 * (parameter.grad + parameter.data - anchor)
+
+
+@pytest.mark.parametrize("run", [simulate_final, run_peers])
+def test_optimizers_may_keep_a_common_constant(run, monkeypatch):
+    monkeypatch.setitem(OPTIMIZERS, "anchored", lambda parameters, _: AnchoredDescent(parameters, {}))
+    make_learner = torch_learners("", "anchored")
+    learners = [make_learner(member) for member in range(3)]
+    run(lambda member: learners[member])
+    assert not torch.equal(learners[0].get_weights()["1.bias"], build_model()[1].bias)
+
+
 @pytest.mark.parametrize("step", [StandardScaler(), make_column_transformer((StandardScaler(), [0, 1, 2]))], ids=type)
 def test_pipelines_may_share_their_preprocessing_steps(step):
     def train(copy_step):

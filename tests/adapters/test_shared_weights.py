@@ -248,8 +248,9 @@ def watch_all():
 
 
 def call(watch, train=None):
-    with watch.observe_call(trains=train is not None):
+    with watch.observe_call():
         if train is not None:
+            watch.note_training()
             train()
 
 

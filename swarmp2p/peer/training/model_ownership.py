@@ -4,15 +4,15 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from swarmp2p.core.errors import ConfigError, LearnerFailed
 from swarmp2p.core.types import Address
 from swarmp2p.ml.torch_step_hook import watch_next_steps
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
-from swarmp2p.peer.training.shared_weights import WeightWatch
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TensorChecksums
+from swarmp2p.peer.training.shared_weights import WeightWatch, checksum_tensors
 
 _COPY_HINT = (
     "Pass anything that several members start from, such as an optimizer's `state_dict`, through `copy.deepcopy`."
@@ -35,13 +35,12 @@ class ModelClaim:
     """A function that returns whether the peer's swarm has stopped, so that another peer may take the model."""
     watch: WeightWatch | None = None
     """The check for weights that are shared in a way that `model` does not reveal, or None if it does not apply."""
-    optimizer_state: list[object] = field(default_factory=list)
-    """The objects that held the optimizer's state after the last training beside another member."""
+    optimizer_state: dict[int, tuple[object, TensorChecksums | None]] = field(default_factory=dict)
+    """The objects that hold the optimizer's state by their `id`, each with the first result of `_checksum_state`."""
 
-    def list_rivals(self) -> list["ModelClaim"]:
-        """Return the claims of the other members whose swarms are running in this process."""
-        others = (each for each in [*_claims] if each.process == self.process and each.member != self.member)
-        return [each for each in others if not each.has_ended()]
+    def list_others(self) -> list["ModelClaim"]:
+        """Return the claims of the other members in this process."""
+        return [each for each in [*_claims] if each.process == self.process and each.member != self.member]
 
     @contextmanager
     def observe_training(self, learner: object) -> Iterator[None]:
@@ -50,11 +49,19 @@ class ModelClaim:
         Raises:
             LearnerFailed: If another member has trained with the same state.
         """
-        find_stepped = watch_next_steps() if self.list_rivals() else None
+        if self.watch is not None:
+            self.watch.note_training()
+        find_stepped = watch_next_steps() if self.list_others() else None
         yield
-        self.optimizer_state = [] if find_stepped is None else _list_optimizer_state(learner, find_stepped())
-        taken = {id(holder) for rival in self.list_rivals() for holder in rival.optimizer_state}
-        if any(id(holder) in taken for holder in self.optimizer_state):
+        holders = [] if find_stepped is None else _list_optimizer_state(learner, find_stepped())
+        self.optimizer_state = {
+            id(holder): self.optimizer_state.get(id(holder)) or (holder, _checksum_state(holder)) for holder in holders
+        }
+        if any(
+            key in self.optimizer_state and not other.has_ended() and _may_have_changed(*entry)
+            for other in self.list_others()
+            for key, entry in other.optimizer_state.items()
+        ):
             raise LearnerFailed(
                 "Another open peer in this program trains with the same optimizer state in memory, so each has changed "
                 "the other's training.",
@@ -74,6 +81,18 @@ def _list_optimizer_state(learner: object, stepped: object | None) -> list[objec
     return [holder for holder in holders if holder is not None]
 
 
+def _checksum_state(holder: object) -> TensorChecksums | None:
+    """Return the checksum of a dense tensor, or None for any other object."""
+    with suppress(Exception):
+        return checksum_tensors({type(holder).__name__: holder}) or None
+    return None
+
+
+def _may_have_changed(holder: object, checksum: TensorChecksums | None) -> bool:
+    """Return False for a tensor that is still the same, because optimizers also keep constants, such as masks."""
+    return checksum is None or checksum != _checksum_state(holder)
+
+
 _claims: list[ModelClaim] = []
 _lock = threading.Lock()
 
@@ -91,7 +110,7 @@ def claim_model(learner: object, member: Address) -> Iterator[ModelClaim]:
         capabilities.trained_model, member, os.getpid(), watch=WeightWatch(learner) if is_watched else None
     )
     with _lock:
-        rivals = claim.list_rivals()
+        rivals = [each for each in claim.list_others() if not each.has_ended()]
         if learner is not None and any(each.model is claim.model for each in rivals):
             raise ConfigError(
                 f"Another open peer in this program uses the same {type(claim.model).__name__} object, so each would "
@@ -120,8 +139,8 @@ class LocalStateOwners:
     """
 
     def __init__(self) -> None:
-        self._owners: dict[int, tuple[Callable[[], object], str]] = {}
-        """The members' names by the `id` of an object. References are weak, so that unused learners can be freed."""
+        self._owners: dict[int, tuple[Callable[[], object], str, TensorChecksums | None]] = {}
+        """Each object's owner and first checksum, by its `id`. References are weak, so that unused learners can be freed."""
         self.first_trained_values: set[tuple[str, bytes]] = set()
         """The checksums of what each member's first training has produced, if its learner may hide a shared model."""
 
@@ -148,14 +167,15 @@ class LocalStateOwners:
                 self._claim(member, holder, "personal layers")
 
     def _claim(self, member: str, holder: object, state: str) -> None:
-        reference, owner = self._owners.get(id(holder), (None, member))
-        if reference is not None and reference() is holder and owner != member:
+        reference, owner, checksum = self._owners.get(id(holder), (lambda: None, member, None))
+        if reference() is not holder:
+            try:
+                self._owners[id(holder)] = weakref.ref(holder), member, _checksum_state(holder)
+            except TypeError:  # A dict of arrays allows no weak reference.
+                self._owners[id(holder)] = (lambda: holder), member, None
+        elif owner != member and _may_have_changed(holder, checksum):
             name = type(holder).__name__
             raise ConfigError(
                 f"The members {owner} and {member} use the same {name} object, so each would train with the other's {state}.",
                 f"Create the model and its optimizer inside `make_learner`. {_COPY_HINT}",
             )
-        try:
-            self._owners[id(holder)] = weakref.ref(holder), member
-        except TypeError:  # A dict of arrays allows no weak reference.
-            self._owners[id(holder)] = (lambda: holder), member

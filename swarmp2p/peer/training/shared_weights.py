@@ -68,6 +68,7 @@ class WeightWatch:
         self._trainings = 0
         self._last_watched_training = WATCHED_TRAININGS
         self._is_loading = False
+        self._has_call_trained = False
         self._has_rival_loaded = False
         """Whether a rival has loaded a model during this learner's call."""
         self._after_last_call: TensorChecksums | None = None
@@ -85,9 +86,7 @@ class WeightWatch:
     @contextmanager
     def compared_with(self, others: Iterable["WeightWatch"]) -> Iterator[None]:
         """Until the block ends, compare this learner with each of the `others` that has an array in common with it."""
-        candidates = [other for other in others if self._holders & other._holders]
-        # The search is repeated, because a new object may have the address of one that the other has since freed.
-        rivals = [other for other in candidates if self._holders & find_weight_holders(other._learner)]
+        rivals = [*self._select_rivals(others)]
         with _lock:
             for rival in rivals:
                 self._rivals.add(rival)
@@ -99,8 +98,18 @@ class WeightWatch:
                 while self._rivals:
                     self._rivals.pop()._rivals.remove(self)
 
+    def _select_rivals(self, others: Iterable["WeightWatch"]) -> Iterator["WeightWatch"]:
+        confirmed: set[Hashable] = set()
+        for other in others:
+            common = self._holders & other._holders
+            if common and not common & confirmed:
+                # An object of this learner may merely have the address of one that the other has since freed.
+                confirmed |= common & find_weight_holders(other._learner)
+            if common & confirmed:
+                yield other
+
     @contextmanager
-    def observe_call(self, *, trains: bool = False) -> Iterator[None]:
+    def observe_call(self) -> Iterator[None]:
         """Watch the block, which calls the learner. Use this in the learner's thread.
 
         Raises:
@@ -110,6 +119,7 @@ class WeightWatch:
             is_watching = bool(self._rivals) and self._trainings < self._last_watched_training
             previous, self._after_last_call = self._after_last_call, None
             self._found_by_rivals = set()
+            self._has_call_trained = False
             self._has_rival_loaded = any(rival._is_loading for rival in self._rivals)
         before = self._read_checksums() if is_watching else None
         if before is not None and previous is not None:
@@ -118,8 +128,12 @@ class WeightWatch:
         yield
         if before is not None and (after := self._read_checksums()) is not None:
             self._after_last_call = after
-            self._report_produced(after - before, trains=trains)
+            self._report_produced(after - before)
         self._require_own_weights()
+
+    def note_training(self) -> None:
+        """Record that the running call trains."""
+        self._has_call_trained = True
 
     @contextmanager
     def observe_load(self) -> Iterator[None]:
@@ -145,7 +159,7 @@ class WeightWatch:
             for rival in self._rivals:
                 rival._found_by_rivals |= values
 
-    def _report_produced(self, values: TensorChecksums, *, trains: bool) -> None:
+    def _report_produced(self, values: TensorChecksums) -> None:
         with _lock:
             self._shared_names.update(name for name, _ in values & self._found_by_rivals)
             self._produced_by_rivals = set()
@@ -153,8 +167,8 @@ class WeightWatch:
                 rival._produced_by_rivals |= values
                 if self._trainings < WATCHED_TRAININGS:  # A late member needs the others to watch along with it.
                     rival._last_watched_training = rival._trainings + WATCHED_TRAININGS
-            self._trainings += trains
-            if trains and not self._has_rival_loaded:
+            self._trainings += self._has_call_trained
+            if self._has_call_trained and not self._has_rival_loaded:
                 for watch in (self, *self._rivals):
                     watch._trained_names.update(name for name, _ in values)
 

@@ -14,6 +14,8 @@ from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 MAX_DEPTH = 60
 """The longest chain of references that is followed. Each level of a nested PyTorch module takes three."""
+MAX_ITEMS = 1000
+"""The number of a container's items that are searched, because a model may refer to its dataset."""
 MAX_OBJECTS = 200_000
 
 _ANY_ATTRIBUTE_NAMES = {"getattr", "vars", "__dict__"}
@@ -64,7 +66,7 @@ def _list_references(value: Any) -> list[tuple[Hashable, object]]:
         return [(id(value.base), value.base)]
     if issubclass(type(value), _SKIPPED_TYPES) or _is_array(value):
         return []
-    return [(id(each), each) for each in gc.get_referents(value)]
+    return [(id(each), each) for each in gc.get_referents(value)[:MAX_ITEMS]]
 
 
 def _list_used_objects(owner: object, method: str) -> Iterator[tuple[Hashable, object]]:
