@@ -21,7 +21,8 @@ def test_the_training_ends_with_every_round_of_release_0_5_0(tmp_path, capsys, s
         run_script(
             ROOT / "interop/released/handovers.py", release, json.dumps([scenario, str(tmp_path), homes.address])
         )
-    assert homes.count("north") == 3
+    # In 0.5.0, a stranded device may still follow the move, and then keeps its third round in the earlier experiment.
+    assert homes.count("north", experiment="default" if scenario == "stranded" else None) == 3
     assert homes.count("north", experiment="default.1" if scenario == "recovered" else None) >= 2
 
     swarmp2p(tmp_path, "check", "--home", "founder")
