@@ -1,5 +1,6 @@
 """The JAX adapter's tests and guide, run in an environment that has JAX."""
 
+import os
 import subprocess
 import sys
 from dataclasses import replace
@@ -18,7 +19,10 @@ def test_jax_adapter_tests_pass() -> None:
         "tests/adapters/test_conformance.py",
         "tests/adapters/test_users_mistakes.py",
     ]
-    subprocess.run([OTHERS, "-m", "pytest", "-q", *files, "-k", "jax"], cwd=ROOT, check=True)
+    environment = os.environ | {
+        "KERAS_BACKEND": "jax"
+    }  # These files import Keras, and that environment has no PyTorch.
+    subprocess.run([OTHERS, "-m", "pytest", "-q", *files, "-k", "jax"], cwd=ROOT, env=environment, check=True)
 
 
 def test_jax_guide_runs_as_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
