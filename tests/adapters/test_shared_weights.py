@@ -53,6 +53,14 @@ class FileDescent(Descent):
         self.model.update(load_file(weights))
 
 
+class Wrapper:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+
 def build_arrays():
     return {"w": np.ones(3, np.float32), "constant": np.arange(3, dtype=np.float32)}
 
@@ -91,6 +99,7 @@ KINDS = {
     "custom": (build_arrays, lambda model, target, _: Descent(model, target)),
     "custom with files": (build_arrays, make_file_learner),
     "custom with auto": (build_arrays, lambda model, target, _: AutoLearner(Descent(model, target))),
+    "custom in a wrapper": (build_arrays, lambda model, target, _: Wrapper(Descent(model, target))),
     "shallow copy of a dict": (build_arrays, make_numpy_learner),
     "common layer": (build_layer, make_torch_learner),
 }

@@ -71,7 +71,8 @@ def _list_references(value: Any) -> list[tuple[Hashable, object]]:
 
 def _list_used_objects(owner: object, method: str) -> Iterator[tuple[Hashable, object]]:
     """Yield the attributes and outer variables that a method names, or another method or property that it names."""
-    pending, names = [method, "_modules", "_parameters"], set()  # A module finds its layers in the last two.
+    # Any attribute may come from `__getattr__`, as a wrapper's methods and a PyTorch module's layers do.
+    pending, names = [method, "__getattr__"], set()
     while pending:
         if (name := pending.pop()) in names:
             continue
