@@ -18,9 +18,8 @@ steps = _ThreadSteps()
 
 
 def _count_step(optimizer: object, *_: object) -> None:
-    if not sys.modules[
-        "torch"
-    ].compiler.is_compiling():  # A changing number would make the step compile again and again.
+    # A changing number would make the step compile again and again.
+    if not sys.modules["torch"].compiler.is_compiling():
         steps.count += 1
         steps.last_optimizer = weakref.ref(optimizer)
 

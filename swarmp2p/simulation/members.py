@@ -155,7 +155,7 @@ class SimulatedMember:
         self._update_count = 0
         self._has_loaded = False
         self._untrained_checksums: TensorChecksums | None = None
-        """The values that the learner has held so far, until its first update, if it does not name its model."""
+        """The values that the learner has held so far, until its first update, if it lacks `find_trained_model`."""
         self.state_owners = LocalStateOwners()
         """The record that the members of one swarm have in common."""
 

@@ -19,9 +19,8 @@ def test_jax_adapter_tests_pass() -> None:
         "tests/adapters/test_conformance.py",
         "tests/adapters/test_users_mistakes.py",
     ]
-    environment = os.environ | {
-        "KERAS_BACKEND": "jax"
-    }  # These files import Keras, and that environment has no PyTorch.
+    # These files import Keras, and that environment has no PyTorch.
+    environment = os.environ | {"KERAS_BACKEND": "jax"}
     subprocess.run([OTHERS, "-m", "pytest", "-q", *files, "-k", "jax"], cwd=ROOT, env=environment, check=True)
 
 

@@ -51,9 +51,8 @@ class ChainHealth:
 
     def stops_without(self, accounts: Collection[str]) -> bool:
         """Return whether some of these sites validate, and too few would vote without them."""
-        return any(account in self.validators for account in accounts) and self.spare < len(
-            {*accounts} & {*self.voting}
-        )
+        lost_votes = len({*accounts} & {*self.voting})
+        return any(account in self.validators for account in accounts) and self.spare < lost_votes
 
     def describe(self) -> list[str]:
         """Return the summary and the problems as lines."""

@@ -340,8 +340,8 @@ class LearnerCapabilities:
         return getattr(self._learner, "__wrapped__", self._learner)
 
     @property
-    def names_trained_model(self) -> bool:
-        """Whether the learner says which object holds its weights, as the built-in learners for frameworks do."""
+    def declares_trained_model(self) -> bool:
+        """Whether the learner implements `find_trained_model`, as the PyTorch, Keras, scikit-learn and NumPy ones do."""
         return self._find_method("find_trained_model") is not None
 
     @property

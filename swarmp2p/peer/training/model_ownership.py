@@ -129,7 +129,7 @@ def claim_model(learner: object, member: Address) -> Iterator[ModelClaim]:
 def may_hide_shared_model(learner: object) -> bool:
     """Return whether only its weights can reveal that a simulated member's learner shares its model."""
     capabilities = LearnerCapabilities(learner)
-    return not (capabilities.names_trained_model or capabilities.is_subprocess or capabilities.shares_statistics)
+    return not (capabilities.declares_trained_model or capabilities.is_subprocess or capabilities.shares_statistics)
 
 
 class LocalStateOwners:
@@ -162,7 +162,7 @@ class LocalStateOwners:
             ConfigError: If another member has trained one of them.
         """
         capabilities = LearnerCapabilities(learner)
-        if capabilities.names_trained_model:
+        if capabilities.declares_trained_model:
             for holder in (capabilities.trained_model, *capabilities.personal_tensors):
                 self._claim(member, holder, "personal layers")
 

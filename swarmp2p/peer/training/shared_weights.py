@@ -40,7 +40,7 @@ def checksum_tensors(weights: Mapping[str, Any] | Path) -> TensorChecksums:
 
 
 def checksum_learner(learner: Any) -> TensorChecksums:
-    """Return the checksums of a learner's tensors. If it names its model, they are read without calling `get_weights`."""
+    """Return the checksums of a learner's tensors. With `find_trained_model`, they are read without `get_weights`."""
     learner = LearnerCapabilities(learner).unwrapped
     capabilities = LearnerCapabilities(learner)
     if capabilities.checksum_weights is not None:
@@ -85,7 +85,7 @@ class WeightWatch:
 
     @contextmanager
     def compared_with(self, others: Iterable["WeightWatch"]) -> Iterator[None]:
-        """Until the block ends, compare this learner with each of the `others` that has an array in common with it."""
+        """Link this watch to those of `others` whose learners share an array with this one, and unlink them on exit."""
         rivals = [*self._select_rivals(others)]
         with _lock:
             for rival in rivals:
