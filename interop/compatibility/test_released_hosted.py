@@ -36,7 +36,7 @@ from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.files.saved_models import ModelKind, read_latest_merge
 from swarmp2p.peer.hosting.experiments import read_followed_experiments
 from swarmp2p.peer.hosting.home_description import describe_home
-from swarmp2p.peer.hosting.outdated_founder import is_recovery_ordered, read_missing_merge
+from swarmp2p.peer.hosting.outdated_founder import is_recovery_ordered, read_missing_merge, read_swarm_of_missing_merge
 from tests.long_runs import long_cases
 from tools.revisions import ROOT, checkout
 
@@ -208,8 +208,10 @@ def test_a_moved_fleet_opens_with_both_chains_and_its_roster(tmp_path, path):
     assert read_latest_merge(press / "experiments/default", old).merges == 2
 
 
-def test_a_restored_founder_keeps_its_order_to_recover():
-    home = Path(__file__).parents[1] / "released/outdated_founders/1"
+@pytest.mark.parametrize(("archive", "merged_in"), [("1", None), ("1-merged-in", b"\4" * 20)])
+def test_a_restored_founder_keeps_its_order_to_recover(archive, merged_in):
+    home = Path(__file__).parents[1] / "released/outdated_founders" / archive
+    assert read_swarm_of_missing_merge(home) == merged_in
     assert read_missing_merge(home, b"\3" * 20) == (7, 0, b"\5" * 32)
     assert is_recovery_ordered(home)
 

@@ -30,7 +30,14 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.saved_models import Merge
 from swarmp2p.peer.hosting.accepted_models import list_accepted_models, measure_record
 from swarmp2p.peer.hosting.experiments import other_experiments
-from swarmp2p.peer.hosting.outdated_founder import RECOVERY_FOLDER, is_recovery_ordered, mark_outdated
+from swarmp2p.peer.hosting.outdated_founder import (
+    RECOVERY_FOLDER,
+    is_recovery_ordered,
+    mark_outdated,
+    read_missing_merge,
+    read_swarm_of_missing_merge,
+    withdraw_finding,
+)
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain, lacks_merge
 from swarmp2p.peer.hosting.roster_exchange import MAX_ROSTER_MESSAGE_BYTES, RosterExchange, verify_roster
 from swarmp2p.peer.hosting.ticket_messages import (
@@ -155,11 +162,42 @@ class MemberHistories:
         if terms.contract in roster.pauses:  # The founder does not hold that chain, so no backup can have set it back.
             return True
         has_ended_training = any(fact.contract == ctx.manifest.contract for fact in roster.facts(Handover))
-        if not (has_ended_training and isinstance(ctx.contract, SwarmContract) and is_on_embedded_chain(ctx.manifest)):
+        return has_ended_training and await self._is_merge_on_own_chain(terms.contract, merge)
+
+    async def _is_merge_on_own_chain(self, contract: Address, merge: Merge) -> bool:
+        """Return whether the founder's embedded chain has a merge of one of its earlier swarms."""
+        ctx = self._ctx
+        if not (isinstance(ctx.contract, SwarmContract) and is_on_embedded_chain(ctx.manifest)):
             return False
         with suppress(WrongChain):
-            return not await lacks_merge(SwarmContract(ctx.contract.rpc, terms.contract, Key.generate().secret), merge)
+            return not await lacks_merge(SwarmContract(ctx.contract.rpc, contract, Key.generate().secret), merge)
         return False
+
+    async def withdraw_lapsed_finding(self) -> None:
+        """Give up the missing rounds of the swarm from which this experiment has started, once this one has merged.
+
+        `_lacks` then accepts no further report of them, so the founder would otherwise stay out of date forever.
+        """
+        ctx = self._ctx
+        home, origin = ctx.site.home.path, ctx.experiment.origin
+        if not (origin.source and origin.start_from and ctx.view.merged_rounds):
+            return
+        if (merge := read_missing_merge(home, ctx.manifest.contract)) is None:
+            return
+        if (merged_in := read_swarm_of_missing_merge(home)) is None:
+            has_lapsed = merge.round > 0 and await self._is_merge_on_own_chain(origin.source, merge)
+        else:
+            has_lapsed = merged_in == origin.source
+        if not has_lapsed:
+            return
+        withdraw_finding(home)
+        _log.warning(
+            "This experiment has already merged, so it can no longer recover the later rounds of the one from which it "
+            "started. The members that have them now follow it, and keep their model in `experiments/`"
+        )
+        self._has_warned = False
+        for swarm in [*self._swarms.values()]:
+            await self._judge(swarm)
 
     def _require_sender(self, member: Address) -> _Sender:
         if member not in self._senders or member in self._ctx.site.revoked:
@@ -261,7 +299,7 @@ class MemberHistories:
         swarm.is_ahead = is_genuine and await self._lacks(contract, last)
         if swarm.is_ahead and not self._has_warned:
             self._has_warned = True
-            error = mark_outdated(ctx.site.home.path, ctx.manifest.contract, last)
+            error = mark_outdated(ctx.site.home.path, ctx.manifest.contract, last, merged_in=contract)
             if self.is_recovery_ordered:
                 _log.info("%s", error.args[0])
             else:

@@ -12,9 +12,15 @@ RECOVERY_FOLDER = "recovery"
 FINAL_MODEL_FILE = "recovered_model.safetensors"
 
 
-def mark_outdated(home: Path, contract: Address, merge: Merge) -> ConfigError:
-    """Store that the founder of the swarm `contract` lacks a merge, and return the error that says so."""
-    found = {"contract": contract.hex(), "round": merge.round, "model": merge.digest.hex(), "has_finished": False}
+def mark_outdated(home: Path, contract: Address, merge: Merge, merged_in: Address) -> ConfigError:
+    """Store that the founder of the swarm `contract` lacks a merge of the swarm `merged_in`, and return the error."""
+    found = {
+        "contract": contract.hex(),
+        "round": merge.round,
+        "model": merge.digest.hex(),
+        "merged_in": merged_in.hex(),
+        "has_finished": False,
+    }
     update_command_state(home / OUTDATED_FILE, lambda state: state | found)
     return outdated_error(home)
 
@@ -22,6 +28,17 @@ def mark_outdated(home: Path, contract: Address, merge: Merge) -> ConfigError:
 def read_missing_merge(home: Path, contract: Address) -> Merge | None:
     state = read_saved_command_state(home / OUTDATED_FILE)
     return Merge(state["round"], 0, bytes.fromhex(state["model"])) if state.get("contract") == contract.hex() else None
+
+
+def read_swarm_of_missing_merge(home: Path) -> Address | None:
+    """Return the contract of the swarm that made the missing merge. Release 0.5.0 did not store it."""
+    contract = read_saved_command_state(home / OUTDATED_FILE).get("merged_in")
+    return None if contract is None else bytes.fromhex(contract)
+
+
+def withdraw_finding(home: Path) -> None:
+    """Keep only the order, because `swarmp2p fleet --recover` takes its removal to mean success."""
+    update_command_state(home / OUTDATED_FILE, lambda state: {"is_ordered": state.get("is_ordered", False)})
 
 
 def has_finding(home: Path) -> bool:

@@ -94,6 +94,7 @@ class Recovery:
         first_at = None
         while True:
             await trio.sleep(CHECK_INTERVAL)
+            await histories.withdraw_lapsed_finding()
             if (swarm := histories.newest) is None:
                 continue
             held = (merge for merge in histories.accepted_models(swarm) if histories.model_path(merge).exists())

@@ -147,6 +147,42 @@ def test_a_running_member_supplies_what_the_backup_lacks(tmp_path, lost):
         assert current_experiment(tmp_path / "founder") == ("default" if lost == "end" else "second")
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_founder_stops_asking_for_a_recovery_once_its_new_experiment_has_merged(tmp_path, caplog, restarts):
+    second = {"experiment": "second", "start_from": "default", "members": 2}
+    own, learner = CountingLearner(1, limit=0), CountingLearner(2, limit=1)
+    with Homes(tmp_path) as homes:
+        founder = homes.create(CountingLearner(1, limit=1), members=2, rounds=None)
+        south = homes.join("south", learner, founder.ticket("south"))
+        homes.wait_for(1, "founder", "south")
+        founder.close()
+        shutil.copytree(tmp_path / "founder", tmp_path / "backup")
+        learner.limit = 3
+        founder = homes.create(CountingLearner(1, limit=3))
+        homes.wait_for(3, "founder", "south")
+        wait_until(lambda: has_recorded_latest(tmp_path / "south"))
+        founder.close()
+        restore(tmp_path)
+
+        founder = homes.create(own, **second)
+        wait_until(lambda: "This founder is out of date" in caplog.text)
+        assert swarmp2p(tmp_path, "check", "--home", "founder") == 1
+        if restarts:
+            south.close()
+            founder.close()
+            founder = homes.create(own, **second)
+        own.limit = 2
+        homes.join("north", CountingLearner(2, limit=2), founder.ticket("north"))
+        wait_until(lambda: "can no longer recover" in caplog.text)
+        assert swarmp2p(tmp_path, "check", "--home", "founder") == 0
+        if restarts:
+            homes.join("south", learner)
+        homes.wait_for(2, "founder", "north", "south")
+        assert "continues after round 1, but this member has the model of round 3" in caplog.text
+        assert homes.count("south", experiment="default") == 3
+
+
 def test_a_later_roster_refutes_a_report_with_the_terms_of_another_swarm(tmp_path):
     with Homes(tmp_path) as homes:
         homes.create(CountingLearner(1, limit=0), members=2)
