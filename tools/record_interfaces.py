@@ -53,7 +53,7 @@ SERIALIZED_CLASSES["a87c65c7"] = (  # 0.5.0
     + " Contribution.merge_share PretrainedLayout.is_peft_model LinePosition.salt StandingRequest.observer"
     + " HistoryRequest.roster_digest HistoryResponse.is_outdated _Progress.tally MergeTally.owners MemberTally.key"
 )
-SERIALIZED_CLASSES["89211ac0"] = (  # 0.6.0
+SERIALIZED_CLASSES["b0f047ff"] = (  # 0.6.0
     SERIALIZED_CLASSES["a87c65c7"] + " ModelComparison.worse OpenQuestion.partners WaitReport.is_problem"
 )
 
