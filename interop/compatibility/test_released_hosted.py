@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,7 @@ from interop.released.make_hosted import (
     start_site,
 )
 from interop.released.make_studies import extract_archive
-from interop.support.cli_runner import Site, use_code
+from interop.support.cli_runner import LIMIT, Site, use_code
 from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
 from swarmp2p import load_weights
@@ -227,7 +228,9 @@ def test_a_fleet_of_0_3_0_is_upgraded_one_machine_at_a_time_and_keeps_its_unused
         runs = {founder.name: node, press.name: start_device(press), lathe.name: start_device(lathe)}
         node.until("round number 1 ")
         for site, start in ((press, start_device), (founder, start_fleet), (lathe, start_device)):
-            runs[site.name].interrupt()
+            # Before 0.6.0, Ctrl-C occasionally ends in TrioInternalError, so the old process's exit code varies.
+            runs[site.name].process.send_signal(signal.SIGINT)
+            runs[site.name].process.wait(LIMIT)
             use_code(site, ROOT)
             runs[site.name] = start(site)
             runs[site.name].until(r"(?s)(round number \d+ [^\n]*included 2.*){2}")
