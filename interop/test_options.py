@@ -119,7 +119,7 @@ def test_a_running_relay_carries_the_transfer_and_the_chain_is_unchanged(chain_u
                 assert await rpc.block_number() == block
             assert relay.stats().copied > SIZE
 
-    with local_swarm(genesis(), names, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(genesis(), names, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         for name in names:
             swarmp2p("join", swarm.manifest, "--invitation", swarm.invitation(name), "--home", swarm.home(name))
         trio.run(check, swarm)

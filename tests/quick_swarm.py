@@ -19,6 +19,7 @@ QUICK_TERMS = {
     "name": "a swarm on one machine",
     "purpose": "trying out",
     "sync_interval": 1,
+    "metric": "accuracy",
     "grace": 2,
     "offline_grace": None,
     "collect_timeout": 60,

@@ -107,7 +107,10 @@ def modules_of_a_round(folder: Path, chain_url: str) -> set[str]:
     """Return the modules that run between alice's update and the end of that round."""
     tracer = Tracer()
     start = {"mean": np.zeros(SIZE, np.float32)}
-    with local_swarm(start, list(MEMBERS), rounds=3, folder=folder, rpc=chain_url) as swarm, tracer.installed():
+    with (
+        local_swarm(start, list(MEMBERS), rounds=3, folder=folder, rpc=chain_url, metric="accuracy") as swarm,
+        tracer.installed(),
+    ):
         trio.run(run, swarm, tracer)
     return tracer.modules
 

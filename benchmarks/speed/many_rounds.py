@@ -156,7 +156,14 @@ def running_swarm(peers: int, rounds: int) -> Iterator[Swarm]:
         rpc = processes.last(CHAIN)["url"]
         swarm: LocalSwarm = stack.enter_context(
             local_swarm(
-                Tiny().get_weights(), names, rounds=rounds, folder=folder, rpc=rpc, settings=PEER_SETTINGS, **TIMING
+                Tiny().get_weights(),
+                names,
+                rounds=rounds,
+                folder=folder,
+                rpc=rpc,
+                settings=PEER_SETTINGS,
+                metric="accuracy",
+                **TIMING,
             )
         )
         for name in names:

@@ -60,7 +60,7 @@ def main() -> None:
     started_at = time.process_time()
     history = simulate(
         timed.make_learner, data, members=args.members, rounds=args.rounds, sync_interval=batches,
-        rule=args.rule, evaluate=evaluate,
+        rule=args.rule, evaluate=evaluate, metric="accuracy",
     )  # fmt: skip
     total = time.process_time() - started_at
     results = {

@@ -43,7 +43,11 @@ def main(home: str, ticket: str = "") -> None:
         print(own, *(sum(child.cpu_times()[:2]) for child in psutil.Process().children()), flush=True)
 
     options: dict[str, Any] = {"home": home, "learner": OneWeightLearner(), "listen": "127.0.0.1:0"}
-    with Peer.join(ticket, **options) if ticket else Peer.create(members=3, rounds=1, **options) as peer:
+    with (
+        Peer.join(ticket, **options)
+        if ticket
+        else Peer.create(members=3, rounds=1, metric="accuracy", **options) as peer
+    ):
         if not ticket:
             print(peer.ticket("south"), peer.ticket("east"), flush=True)
         peer.run(report)

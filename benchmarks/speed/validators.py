@@ -76,6 +76,7 @@ def measure(rounds: int, idle_seconds: float) -> dict[str, float]:
                 folder=folder,
                 rpc=urls[0],
                 settings=PEER_SETTINGS,
+                metric="accuracy",
                 **TIMING,
             )
         )

@@ -196,7 +196,7 @@ def running_peers(setting: Setting, rounds: int, rpc: str, links: Links | None =
             collect_timeout=600, merge_timeout=600,
             grace=max(2, math.ceil(MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS["grace"] * setting.round_trip)),
             settings=replace(PEER_SETTINGS, speculative=setting.speculative, overlap=setting.overlap,
-            round_trip=setting.round_trip),
+            round_trip=setting.round_trip), metric="accuracy",
         ) as swarm,
         contextlib.closing(Peers(swarm, names, setting, links)) as peers,
     ):  # fmt: skip

@@ -93,7 +93,11 @@ def main() -> None:
     all_rows = {name: TRAIN_ROWS[PATIENT_HOSPITALS[TRAIN_ROWS] == name] for name in HOSPITALS}
     first_year_rows = {name: rows[:FIRST_YEAR_PATIENTS] for name, rows in all_rows.items()}
     with local_swarm(
-        HospitalLearner(first_year_rows["Cleveland"]).get_weights(), HOSPITALS, rounds=ROUNDS, sync_interval=10
+        HospitalLearner(first_year_rows["Cleveland"]).get_weights(),
+        HOSPITALS,
+        rounds=ROUNDS,
+        sync_interval=10,
+        metric="AUC",
     ) as swarm:
         first_year = train(swarm, first_year_rows)
         print(f"AUC with {FIRST_YEAR_PATIENTS} patients in each hospital: {first_year[max(first_year)]:.3f}")

@@ -55,7 +55,12 @@ def main() -> None:
     print(f"best office trained alone: accuracy {max(learner.evaluate() for learner in alone):.3f}", flush=True)
     initial_weights = first_weights(HIDDEN_UNITS, seed=0)
     with local_swarms(
-        initial_weights, REGIONS, rounds=ROUNDS, inner_rounds=INNER_ROUNDS, sync_interval=SYNC_INTERVAL
+        initial_weights,
+        REGIONS,
+        rounds=ROUNDS,
+        inner_rounds=INNER_ROUNDS,
+        sync_interval=SYNC_INTERVAL,
+        metric="accuracy",
     ) as swarms:
         trio.run(run_all_offices, swarms)
 

@@ -44,7 +44,9 @@ def found(folder: Path, rounds: int, **terms: Any) -> None:
     """Found a swarm in a new folder and invite all hospitals. The chain's data stays there for the chain's host."""
     timing: dict[str, Any] = terms | {"interval_seconds": INTERVAL, "grace": GRACE, "settings": PeerSettings()}
     timing |= {"collect_timeout": 600, "merge_timeout": 600}
-    with local_swarm(genesis(), HOSPITALS, rounds=rounds, sync_interval=BATCHES, folder=folder, **timing):
+    with local_swarm(
+        genesis(), HOSPITALS, rounds=rounds, sync_interval=BATCHES, folder=folder, metric="accuracy", **timing
+    ):
         pass
 
 

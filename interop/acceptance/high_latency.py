@@ -119,7 +119,9 @@ def run(case: Case, options: argparse.Namespace, folder: Path) -> list[str]:
         stack.callback(links.close)
         url = stack.enter_context(chain_at_bridge(folder, terms["settings"].round_trip))
         model = {"mean": np.zeros(elements, np.float32)}
-        swarm = stack.enter_context(local_swarm(model, NAMES, rounds=options.rounds, folder=folder, rpc=url, **terms))
+        swarm = stack.enter_context(
+            local_swarm(model, NAMES, rounds=options.rounds, folder=folder, rpc=url, metric="accuracy", **terms)
+        )
         began, members = time.time(), Members(swarm, links, dict.fromkeys(NAMES, INTERVAL), elements, logs=True)
         stack.callback(members.close)
         members.wait(60 * options.minutes)

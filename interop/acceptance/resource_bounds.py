@@ -174,7 +174,7 @@ def run(megabytes: int, rule: str, rounds: int, seconds: float, folder: Path, ur
     with (
         local_swarm(
             layers(megabytes), NAMES, rounds=rounds, folder=folder, rpc=url, settings=PEER_SETTINGS,
-            collect_timeout=600, merge_timeout=600, grace=300, rule=rule,
+            collect_timeout=600, merge_timeout=600, grace=300, rule=rule, metric="accuracy",
         ) as swarm,
         ExitStack() as stack,
     ):  # fmt: skip

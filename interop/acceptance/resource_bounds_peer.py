@@ -30,7 +30,7 @@ async def main(options: dict[str, Any]) -> None:
         async with SwarmPeer.join(options["ticket"], **shared) as peer:
             await take_part(peer)
     else:
-        async with SwarmPeer.create(**options["create"], **shared) as peer:
+        async with SwarmPeer.create(metric="accuracy", **options["create"], **shared) as peer:
             print_json(kind="tickets", tickets={name: peer.ticket(name) for name in options["invites"]})
             await take_part(peer)
 

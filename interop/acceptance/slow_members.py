@@ -90,7 +90,16 @@ def run(setting: Setting, folder: Path) -> list[str]:
             "merge_timeout": round(600 * scale), "offline_grace": 8, "settings": PeerSettings(),
         }  # fmt: skip
         swarm = stack.enter_context(
-            local_swarm(model, NAMES, rounds=setting.rounds, sync_interval=BATCHES, folder=folder, rpc=url, **timing)
+            local_swarm(
+                model,
+                NAMES,
+                rounds=setting.rounds,
+                sync_interval=BATCHES,
+                folder=folder,
+                rpc=url,
+                metric="accuracy",
+                **timing,
+            )
         )
         naps = {name: setting.interval / BATCHES * (setting.slower if name == SLOW_TRAINER else 1) for name in NAMES}
         members = Members(swarm, links, naps, setting.elements)

@@ -118,7 +118,7 @@ def test_a_device_and_then_the_founder_of_a_fleet_are_restored(tmp_path):
 def test_a_manually_invited_member_is_restored(tmp_path):
     with ExitStack() as stack:
         swarm = stack.enter_context(
-            local_swarm(mean_learner.genesis(), ["ann", "bob"], folder=tmp_path, rounds=100_000)
+            local_swarm(mean_learner.genesis(), ["ann", "bob"], folder=tmp_path, rounds=100_000, metric="accuracy")
         )
         site = Site(stack, tmp_path)
         shutil.copy(mean_learner.__file__, tmp_path)

@@ -57,7 +57,7 @@ def test_a_killed_chain_is_restarted_until_it_keeps_failing(tmp_path, monkeypatc
     learner = Gated()
     options = member(tmp_path) | {"learner": learner, "members": 1, "rounds": 9, "validators": validators}
     with pytest.raises(ChainUnreachable, match=r"failed 5 times.*out of order"):  # noqa: PT012, SIM117
-        with BlockingSwarmPeer.create(**options) as founder:
+        with BlockingSwarmPeer.create(metric="accuracy", **options) as founder:
             os.kill(children[-1].pid, signal.SIGKILL)
             learner.gate.release()
             founder.wait_for_round(0)
@@ -74,15 +74,15 @@ def test_a_killed_chain_is_restarted_until_it_keeps_failing(tmp_path, monkeypatc
 def test_a_peer_takes_over_the_chain_of_a_command_but_not_a_strangers_port(tmp_path, monkeypatch, children):
     learner = Gated()
     options = member(tmp_path) | {"learner": learner, "members": 1, "rounds": 1}
-    BlockingSwarmPeer.create(**options).start().close()
+    BlockingSwarmPeer.create(metric="accuracy", **options).start().close()
     learner.gate.release(2)  # The closed peer may still wait for one.
     learner = options["learner"] = Gated()
     monkeypatch.setattr("swarmp2p.peer.hosting.local_chain.CHAIN_PORT_RELEASE_TIMEOUT", 0)
     with socket.create_server(("127.0.0.1", NodeSettings.load(tmp_path).chain_port)), pytest.raises(PortInUse):
-        BlockingSwarmPeer.create(**options).start()
+        BlockingSwarmPeer.create(metric="accuracy", **options).start()
     with ExitStack() as stack:
         with run_embedded_chain(tmp_path):
-            founder = stack.enter_context(BlockingSwarmPeer.create(**options))
+            founder = stack.enter_context(BlockingSwarmPeer.create(metric="accuracy", **options))
             assert len(children) == 1
         learner.gate.release()
         assert founder.run().rounds == 1
@@ -98,7 +98,7 @@ async def test_the_founder_names_unused_tickets_and_members_without_the_final_mo
         learners[name].gate.release()
         return member(tmp_path / name) | {"learner": learners[name]}
 
-    async with SwarmPeer.create(**options("founder"), **settings) as founder:
+    async with SwarmPeer.create(metric="accuracy", **options("founder"), **settings) as founder:
         laptop = founder.ticket("laptop")
         async with SwarmPeer.join(founder.ticket("south"), **options("south")) as south:
             while founder.status().awaited_members > 1:

@@ -280,7 +280,15 @@ def test_bb232a8_refuses_a_swarm_with_newer_contracts(swarm):
 def test_232e26ef_joins_a_swarm_with_tied_weights(swarm, founder_share, member_share):
     first = swarm.folder / "first.safetensors"
     swarm.site(CURRENT)("python", "-c", f"{TIED_MODEL}\nsave_first_model(model, {first.name!r}, {founder_share!r})")
-    with local_swarm(first, ["1", "3"], rounds=ROUNDS, min_updates=2, collect_timeout=int(LIMIT), folder=swarm.folder):
+    with local_swarm(
+        first,
+        ["1", "3"],
+        rounds=ROUNDS,
+        min_updates=2,
+        collect_timeout=int(LIMIT),
+        folder=swarm.folder,
+        metric="accuracy",
+    ):
         nodes = [
             swarm.site(release).start("python", "-c", TIED_MODEL + TIED_TRAINING.format(step=step, share=share))
             for release, step, share in [(CURRENT, 1, None), ("232e26ef", 3, member_share)]

@@ -76,6 +76,7 @@ def check_swarm_with_dying_nodes(folder: Path, phase: Phase, how: signal.Signals
                 settings=settings,
                 public=True,
                 min_updates=len(NAMES),
+                metric="accuracy",
             )
         )
         running = stack.enter_context(peers(swarm, nodes, phase))

@@ -84,7 +84,7 @@ def train(folder, *, peer_settings=PEER_SETTINGS, ipfs=None):
                 nursery.start_soon(member, index, name, nursery)
 
     settings = {"min_updates": len(NAMES), "k_max": len(NAMES), "f": 1, "public": True}
-    with local_swarm(Walker(0).weights, NAMES, rounds=ROUNDS, folder=folder, **settings) as swarm:
+    with local_swarm(Walker(0).weights, NAMES, rounds=ROUNDS, folder=folder, metric="accuracy", **settings) as swarm:
         trio.run(main)
     for own in rounds.values():
         assert {round_.number: str(round_.merged) for round_ in own} == announced

@@ -63,7 +63,7 @@ def test_kubo_repository_holds_only_public_models(tmp_path: Path, public: bool) 
     settings = {"folder": tmp_path / "swarm", "settings": replace(LOCAL_SETTINGS, keep_rounds=ROUNDS), "public": public}
     with (
         kubo_node(tmp_path / "repo") as node,
-        local_swarm(genesis(), ["alice", "bob"], rounds=ROUNDS, **settings) as swarm,
+        local_swarm(genesis(), ["alice", "bob"], rounds=ROUNDS, metric="accuracy", **settings) as swarm,
     ):
         models = trio.run(train, swarm, node.api)
     files = {path: path.read_bytes() for path in (tmp_path / "repo").rglob("*") if path.is_file()}

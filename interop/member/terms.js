@@ -54,6 +54,7 @@ export function encodeManifest (terms) {
     target_micro: metric.target === undefined ? null : Math.round(metric.target * 1e6),
     min_delta_micro: Math.round(metric.min_delta * 1e6),
     report: metric.report,
+    named_only: metric.named_only,
     rule: merge.rule,
     apply: merge.apply,
     max_abs: formatFloat(merge.max_abs),

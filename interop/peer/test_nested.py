@@ -88,7 +88,7 @@ def test_speakers_are_killed_in_each_step_and_all_nine_end_with_one_model(tmp_pa
     inner, outer = {"settings": PATIENT, "grace": 5}, {"settings": PATIENT, "grace": 300, "merge_timeout": 120}
     with ExitStack() as stack:
         settings = {"rounds": ROUNDS, "inner_rounds": INNER_ROUNDS, "inner": inner, "outer": outer}
-        swarms = stack.enter_context(local_swarms(start(SIZE), SWARMS, folder=tmp_path, **settings))
+        swarms = stack.enter_context(local_swarms(start(SIZE), SWARMS, folder=tmp_path, metric="accuracy", **settings))
         members = Members(swarms, stack)
         (tmp_path / f"kill-at-{STEPS[0]}").touch()
         for member in MEMBERS:

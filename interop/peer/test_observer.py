@@ -133,7 +133,14 @@ def observed(tmp_path_factory, chain_url):
     (folder / "observer").mkdir()
     subprocess.run([NODE, OBSERVER / "main.js", "new-key", folder / "observer" / KEY_FILE], check=True)
     with local_swarm(
-        genesis, MEMBERS, rounds=ROUNDS, folder=folder, rpc=chain_url, observers=["observer"], grace=50
+        genesis,
+        MEMBERS,
+        rounds=ROUNDS,
+        folder=folder,
+        rpc=chain_url,
+        observers=["observer"],
+        grace=50,
+        metric="accuracy",
     ) as swarm:
         yield trio.run(observe_training, swarm, folder / "models")
 

@@ -21,7 +21,9 @@ ROOT = Path(__file__).parents[2]
 
 def test_a_member_without_torch_needs_little_memory(tmp_path: Path) -> None:
     """torch and web3 must not be imported even if they are installed."""
-    with local_swarm(first_weights(64, 0), NAMES, rounds=10, sync_interval=20, folder=tmp_path) as swarm:
+    with local_swarm(
+        first_weights(64, 0), NAMES, rounds=10, sync_interval=20, folder=tmp_path, metric="accuracy"
+    ) as swarm:
         write_datasets(tmp_path, len(NAMES), 0)
         running = []
         for number, name in enumerate(NAMES):

@@ -144,7 +144,7 @@ class StagedSwarm:
             }
             if number == 0:
                 opening = SwarmPeer.create(
-                    members=count + 1, min_updates=count + 1, sync_interval=1, **terms, **options
+                    members=count + 1, min_updates=count + 1, sync_interval=1, metric="accuracy", **terms, **options
                 )
             else:
                 opening = SwarmPeer.join(self.founder.peer.ticket(f"python-{number}"), **options)

@@ -32,7 +32,7 @@ class CountingLearner:
         self.weights["mean"] += np.float32(0.01) * (self.site / 10 - self.weights["mean"])
 
     def evaluate(self):
-        return 1 - abs(self.loaded - self.best) / 100
+        return {"accuracy": 1 - abs(self.loaded - self.best) / 100}
 
     def get_weights(self):
         return self.weights

@@ -36,7 +36,7 @@ class Counter:
         self.weights["rounds"] = self.weights["rounds"] + 1
 
     def evaluate(self):
-        return float(self.weights["rounds"][0])
+        return {"accuracy": float(self.weights["rounds"][0])}
 
     def get_weights(self):
         return self.weights
@@ -78,7 +78,11 @@ def main(options, ticket=None):
     options["on_message"] = print
     seats = options.pop("tickets", {})
     leaves = options.pop("leaves", False)
-    with BlockingSwarmPeer.join(ticket, **options) if ticket else BlockingSwarmPeer.create(**options) as peer:
+    with (
+        BlockingSwarmPeer.join(ticket, **options)
+        if ticket
+        else BlockingSwarmPeer.create(metric="accuracy", **options) as peer
+    ):
         is_open.set()
         for name, seat in seats.items():
             print("ticket", name, peer.ticket(name, seat=seat))

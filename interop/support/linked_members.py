@@ -41,8 +41,8 @@ class Sleeper:
         time.sleep(interval * self._nap)
         self._mean = self._mean + np.float32(0.01 * interval) * (self._number - self._mean)
 
-    def evaluate(self) -> float:
-        return -float(np.abs(self._mean[:1000] - self._number).max())
+    def evaluate(self) -> dict[str, float]:
+        return {"accuracy": -float(np.abs(self._mean[:1000] - self._number).max())}
 
     def get_weights(self) -> dict[str, np.ndarray]:
         return {"mean": self._mean}

@@ -40,8 +40,8 @@ class MeanLearner:
         for _ in range(interval):
             self.weights["mean"] += np.float32(0.5) * (self.datum - self.weights["mean"])
 
-    def evaluate(self) -> float | None:
-        return -float(np.abs(self.weights["mean"] - self.datum).mean())
+    def evaluate(self) -> dict[str, float] | None:
+        return {"accuracy": -float(np.abs(self.weights["mean"] - self.datum).mean())}
 
     def get_weights(self) -> dict[str, np.ndarray]:
         return {name: value.copy() for name, value in self.weights.items()}

@@ -55,8 +55,8 @@ class ProcessLearner:
     def train(self, interval: int) -> None:
         self._ask(do="train", interval=interval)
 
-    def evaluate(self) -> float:
-        return float(self._ask(do="evaluate"))
+    def evaluate(self) -> dict[str, float]:
+        return {"accuracy": float(self._ask(do="evaluate"))}
 
     def get_weights(self) -> Path:
         self._ask(do="nothing")  # the file is there once the process answers

@@ -81,7 +81,11 @@ async def stop_on_request(peer):
 
 async def main(names, name, size, ticket=None, **terms):
     options = {"home": "state", "learner": Learner(names, name, size), "settings": PeerSettings(overlap=False)}
-    opening = SwarmPeer.join(ticket, **options) if ticket else SwarmPeer.create(members=len(names), **options, **terms)
+    opening = (
+        SwarmPeer.join(ticket, **options)
+        if ticket
+        else SwarmPeer.create(members=len(names), metric="accuracy", **options, **terms)
+    )
     async with opening as peer, trio.open_nursery() as nursery:
         nursery.start_soon(report_sessions, peer)
         if not ticket:

@@ -50,7 +50,7 @@ def run_site(make_learner: Callable[[int, float], Any]) -> None:
             peer.run()
         return
     terms = json.loads(sys.argv[3])
-    with BlockingSwarmPeer.create(**options, **terms) as peer:
+    with BlockingSwarmPeer.create(metric="accuracy", **options, **terms) as peer:
         for other in range(1, terms["members"]):
             print("ticket", other, peer.ticket(f"site{other}"), flush=True)
         peer.run()

@@ -37,7 +37,7 @@ from swarmp2p.adapters.training_loop import (
     TrainingLoop,
     UnstartedLoop,
     copy_metric_to_main_metric_name,
-    warn_if_maximizing_loss,
+    require_same_direction,
 )
 from swarmp2p.common.files import anchor_path
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
@@ -375,7 +375,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         )
         self.loop = _active_fit_thread_local.loop = TrainingLoop(self._manifest, model, **self._options).__enter__()
         if self._validation_data is not None:
-            warn_if_maximizing_loss(self._metric or self._swarm_metric.name, self._swarm_metric)
+            require_same_direction(self._metric or self._swarm_metric.name, self._swarm_metric)
         self.model.stop_training = self.loop.stopped
         self._batches_per_call = self.model.steps_per_execution
 

@@ -10,6 +10,7 @@ from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT, current_experiment, require_valid_experiment_name
 from swarmp2p.common.files import anchor_path, expand_user, write_atomically
 from swarmp2p.common.project_dir import MANIFEST_FILE
+from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.keywords import DraftWithDefaults
@@ -69,6 +70,17 @@ class SwarmAccess:
             require_valid_experiment_name(self._experiment)
         self._home = expand_user(self._create.get("home") or options.get("home") or DEFAULT_PEER_DATA_DIR)
         self.manifest = self._create.get("manifest") or self._home / MANIFEST_FILE
+
+    @property
+    def lacks_metric(self) -> bool:
+        """Whether the member is a founder whose settings name no metric, so that `evaluate` must supply the name."""
+        if not self._create or self._create.get("metric") is not None:
+            return False
+        source = DraftWithDefaults.of(self._create.get("draft"))
+        try:
+            return Draft.read(source.draft).with_defaults(source.defaults).value("metric") is None
+        except ConfigError:  # `create` reports this.
+            return False
 
     def terms(self) -> Manifest:
         """Read the swarm's manifest."""

@@ -27,7 +27,7 @@ from swarmp2p.adapters.training_loop import (
     TrainingLoop,
     UnstartedLoop,
     copy_metric_to_main_metric_name,
-    warn_if_maximizing_loss,
+    require_same_direction,
 )
 from swarmp2p.common.files import anchor_path
 from swarmp2p.core.errors import ConfigError, SwarmError, SwarmWaiting
@@ -107,7 +107,7 @@ class BaseTrainerSwarmCallback:
         if metric is not None:
             self._options["create"] = self._access.create_with_defaults(metric=metric)
             if terms is not None:
-                warn_if_maximizing_loss(metric, terms.metric)
+                require_same_direction(metric, terms.metric)
         self._manifest, self._share = manifest, share
         self._metric = metric
         self._method = require_general_method(method, type(self).__name__)
@@ -256,5 +256,4 @@ class BaseTrainerSwarmCallback:
             return None
         if self._terms is None:
             self._terms = self._access.terms()
-            warn_if_maximizing_loss(metric, self._terms.metric)
         return copy_metric_to_main_metric_name(metrics, metric, self._terms.metric)

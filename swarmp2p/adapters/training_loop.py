@@ -24,7 +24,8 @@ from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.forks import require_same_process
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
-from swarmp2p.control.terms.manifest import Metric, is_lower_better_for_metric
+from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.control.terms.metric_direction import known_direction
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
@@ -34,6 +35,7 @@ from swarmp2p.peer.auto_learner import AutoModel
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
+from swarmp2p.peer.metric_choice import try_evaluation
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.training.learner_capabilities import (
     LearnerCapabilities,
@@ -116,6 +118,7 @@ class TrainingThreadProxyLearner:
         self._final_weights: Mapping[str, Any] | None = None
         """The last locally trained weights, which are saved when local training ends."""
         self._starting_weights: Mapping[str, Any] | None = None
+        self._starting_evaluation: Any = None
         self._end_mode: PostTrainingParticipationMode | None = None
         self.interval = self.longest_interval = 1
         """The number of batches that the peer is currently asking for.
@@ -310,6 +313,8 @@ class TrainingThreadProxyLearner:
 
     def evaluate(self) -> Any:
         """Run the user's evaluation function in the training thread, or return `None` if there is none."""
+        if self._starting_weights is not None:
+            return self._starting_evaluation
         return None if self._evaluate is None else self._call_in_training_thread(self._evaluate_and_restore_mode)
 
     def _evaluate_and_restore_mode(self) -> Any:
@@ -341,8 +346,13 @@ class TrainingThreadProxyLearner:
         return self._call_in_training_thread(self._read_update_weights)
 
     @contextmanager
-    def serving_starting_weights(self) -> Iterator[None]:
-        """Let other threads read the weights, while the training thread waits for the swarm to be created or joined."""
+    def serving_starting_weights(self, *, evaluates: bool) -> Iterator[None]:
+        """Let other threads read the weights, while the training thread waits for the swarm to be created or joined.
+
+        With `evaluates`, they can also read the result of `evaluate`, from which a founder takes the swarm's metric.
+        """
+        if evaluates and self._evaluate is not None:
+            self._starting_evaluation = try_evaluation(self._evaluate_and_restore_mode)
         self._starting_weights = self._read_update_weights(self.view_model_weights)
         try:
             yield
@@ -444,8 +454,8 @@ class TrainingLoop:
         approve: A function that accepts or refuses the terms of `ticket`, as in `SwarmPeer.join`.
         experiment: With `ticket` or `create`, the name of the swarm to take part in. A new name starts another swarm
             with the same homes and tickets. Defaults to the experiment that the home ran last.
-        evaluate: A function that returns the manifest's metric on local validation data, or several metrics by name.
-            With `None`, no metrics are reported.
+        evaluate: A function that returns metrics on local validation data by name, or as a bare number the metric that
+            the swarm's settings name. With `None`, no metrics are reported.
         method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
             docs/guides/training/non-iid-data.md).
         predict: In a project's training script, a function that applies the model to a table of unlabeled rows for
@@ -580,7 +590,8 @@ class TrainingLoop:
     @simplify_user_facing_errors()
     def __enter__(self) -> Self:
         self._close_interrupted_loop()
-        with self._learner.serving_starting_weights() if self._access.uses_tickets else nullcontext():
+        serving = self._learner.serving_starting_weights(evaluates=self._access.lacks_metric)
+        with serving if self._access.uses_tickets else nullcontext():
             self._peer.__enter__()
         self._owner = os.getpid()
         self._peer_thread = threading.Thread(target=self._run_peer, name="swarmp2p-loop", daemon=True)
@@ -963,14 +974,14 @@ class AggregationWeightProvider:
         return 1 if self._has_no_contribution() else parse_integer_option("weight", weight, minimum=0)
 
 
-def warn_if_maximizing_loss(name: str, metric: Metric) -> None:
-    """Warn if the swarm maximizes its metric but `name` looks like a loss, which would select the worst model."""
-    if metric.maximize and is_lower_better_for_metric(name):
-        _log.warning(
-            "The swarm will select the model with the highest %s as its best model. However, the metric's name "
-            "suggests that lower values are better. "
-            'Report a metric where higher is better, or create the swarm with direction = "minimize".',
-            name,
+def require_same_direction(name: str, metric: Metric) -> None:
+    """Raise `ConfigError` if reporting the result `name` as the swarm's metric could select the worst model."""
+    direction = known_direction(name)
+    if name != metric.name and direction != metric.maximize and (direction is not None or metric.named_only):
+        raise ConfigError(
+            f"`metric` is {name!r}, but the swarm selects the model with the "
+            f"{'highest' if metric.maximize else 'lowest'} {metric.name}.",
+            f"Pass the name under which you compute the {metric.name}, or create a swarm with metric={name!r}.",
         )
 
 
@@ -979,7 +990,9 @@ def copy_metric_to_main_metric_name(metrics: Mapping[str, Any], name: str, metri
 
     Raises:
         LearnerFailed: If `metrics` contains neither `name` nor `name` with the suffix `_epoch`.
+        ConfigError: If the swarm would judge `name` in the wrong direction.
     """
+    require_same_direction(name, metric)
     # Lightning adds this suffix to a metric that is also logged per step.
     if name not in metrics and f"{name}_epoch" in metrics:
         name = f"{name}_epoch"

@@ -115,7 +115,7 @@ class Learner(Protocol):
                     self.mean += 0.1 * (self.data.mean(axis=0) - self.mean)
 
             def evaluate(self):
-                return float(((self.data - self.mean) ** 2).mean())
+                return {"loss": float(((self.data - self.mean) ** 2).mean())}
 
             def get_weights(self):
                 return {"mean": self.mean}
@@ -142,9 +142,9 @@ class Learner(Protocol):
         """Evaluate the model on local validation data.
 
         Returns:
-            The value of the metric that the manifest names, or None to report nothing. A mapping of several metrics by
-            name, such as `ClassificationResults`, is also accepted if it includes that metric. Only that metric is
-            reported to the members, and all of them appear in `Round.metrics`.
+            Metrics by name, such as `{"loss": 0.7}` or `ClassificationResults`, or None to report nothing. Only the swarm's
+            metric is reported to the members, and all of them appear in `Round.metrics`. A bare number is accepted if
+            the founder has named the metric.
         """
 
     def get_weights(self) -> Mapping[str, Any] | Path:

@@ -235,9 +235,10 @@ class SwarmPeer:
             every (float | timedelta | None): The pause between a merge and the next round's training, in seconds or as
                 a `timedelta`. It is rounded up to whole seconds. By default, there is no pause.
             metric (str): The name of the metric that the learner's `evaluate` returns. It decides which model is the
-                best (docs/concepts/best-model.md). Defaults to "accuracy".
-            maximize (bool): Whether higher values of the metric are better. By default, this follows from the metric's
-                name, so that "loss" is minimized. An unknown name causes a warning.
+                best (docs/concepts/best-model.md). By default, it follows from the names that `evaluate` returns for the
+                initial model, so a bare number needs this argument.
+            maximize (bool): Whether higher values of the metric are better. It is needed only if the metric's name does
+                not tell, as "loss" and "accuracy" do.
             target (float): The value of the metric at which a member votes to stop. By default, there is no target.
             patience (int): The number of merges without an improvement after which the swarm stops. Defaults to 0,
                 which disables early stopping.

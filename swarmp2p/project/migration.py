@@ -19,7 +19,7 @@ from swarmp2p.common.child_environment import environment_without_node_secrets
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import DATA_DIR, DRAFT_MANIFEST_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.toml_output import toml_string
-from swarmp2p.control.terms.manifest import is_lower_better_for_metric
+from swarmp2p.control.terms.metric_direction import known_direction
 from swarmp2p.control.terms.summary import SWARM_PURPOSE_PLACEHOLDER_PREFIX
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
@@ -163,7 +163,7 @@ def _build_project(folder: Path, app: Path, description: AppDescription, script:
     paths = [path.relative_to(app) for path in list_app_files(app)]
     copied = {path: (app / path).read_bytes() for path in paths if _is_copied(path)}
     metric = guess_metric([code for path, code in copied.items() if path.suffix == ".py"], description.metric)
-    maximize = description.maximize if metric == description.metric else not is_lower_better_for_metric(metric)
+    maximize = description.maximize if metric == description.metric else known_direction(metric)
     name, templates = folder.absolute().name, resources.files("swarmp2p.project.templates")
     draft, readme, requirements = (
         templates.joinpath(file).read_text(encoding="utf-8")
@@ -178,7 +178,7 @@ def _build_project(folder: Path, app: Path, description: AppDescription, script:
         source=description.source,
         rule=description.rule,
         metric=toml_string(metric),
-        direction="maximize" if maximize else "minimize",
+        direction="" if maximize is None else f", direction = {toml_string('maximize' if maximize else 'minimize')}",
     )
     files: dict[str, str | bytes] = {
         **{f"{APP_DIR}/{path.as_posix()}": content for path, content in copied.items()},
@@ -189,8 +189,7 @@ def _build_project(folder: Path, app: Path, description: AppDescription, script:
     }
     notes = [
         f"{description.source} becomes the aggregation rule {description.rule}, for {description.rounds} rounds.",
-        f"The best model is the one with the {'highest' if maximize else 'lowest'} {metric}. To use another metric, "
-        f"edit {DRAFT_MANIFEST_FILE}.",
+        _describe_metric(metric, maximize),
         *description.notes,
     ]
     if min_updates > 2:
@@ -222,6 +221,15 @@ def _is_copied(path: Path) -> bool:
     if path == Path(DATA_DIR, NODE_CONFIG_FILE):
         return False
     return path.suffix in COPIED_SUFFIXES or path.name in ("LICENSE", "NOTICE")
+
+
+def _describe_metric(metric: str, maximize: bool | None) -> str:
+    if maximize is None:
+        return f'The metric is {metric}. Add direction = "maximize" or "minimize" to it in {DRAFT_MANIFEST_FILE}.'
+    return (
+        f"The best model is the one with the {'highest' if maximize else 'lowest'} {metric}. To use another metric, "
+        f"edit {DRAFT_MANIFEST_FILE}."
+    )
 
 
 def guess_metric(sources: Sequence[bytes], declared: str | None = None) -> str:

@@ -50,6 +50,7 @@ from swarmp2p.peer.learner import (
     parse_metrics,
     validate_learner,
 )
+from swarmp2p.peer.metric_choice import require_named_result
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.training.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
@@ -456,6 +457,7 @@ class ScriptSidePeerProxy:
 
     def _evaluate(self) -> messages.Evaluation:
         name, returned = self._context.terms.metric.name, self._learner.evaluate()
+        require_named_result(returned, self._context.terms.metric)
         cases = extract_per_case_results(returned)
         metrics = parse_metrics(
             returned, name, self._warn if cases is None else lambda _: None

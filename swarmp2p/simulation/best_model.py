@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, infer_direction
+from swarmp2p.control.terms.metric_direction import require_known_direction
 from swarmp2p.core.best_model import (
     ScoreComparison,
     VotingRule,
@@ -19,6 +19,7 @@ from swarmp2p.core.best_model import (
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.files.model_comparison import ModelComparison
+from swarmp2p.peer.metric_choice import with_metric_from
 from swarmp2p.peer.round.best_score import BestScore
 from swarmp2p.peer.status.score_warnings import ScoreMonitor, describe_outlier
 from swarmp2p.simulation.data import UNNAMED_METRIC, weighted_mean_metrics
@@ -41,11 +42,8 @@ class BestModelSelector:
     terms: Manifest
     draft: Draft
     """The layers behind `terms`, which show whether the metric and its direction are only defaults."""
-    warns: bool = True
     names: Sequence[str] = ()
     """The members' names, for warnings."""
-    is_project: bool = False
-    """Whether the members run a project's training script."""
     best_round: int = field(default=0, init=False)
     """The round of the best model. Until enough members have reported on a model, this is the latest round."""
     stop_reason: str | None = field(default=None, init=False)
@@ -59,8 +57,6 @@ class BestModelSelector:
         self._rule = VotingRule(self._f, not rule_from_draft(self.terms.rule).OF_THE_MEAN, self.terms.only_votes)
         self._outliers: set[int] = set()
         self._min_reports = max(self.terms.min_updates, math.ceil(round(self.terms.fraction * self.members, 4)))
-        self._real_peers: BestModelSelector | None = None
-        """The choice by a real swarm's default metric, if the members report that but choose by another."""
         self._judged_round = 0
         self._stale = 0
         self._voters: list[_Voter] = []
@@ -69,20 +65,27 @@ class BestModelSelector:
         if name := self.draft.value("metric"):
             self._set_metric(name)
 
+    def choose_metric(self, names: tuple[str, ...] | None) -> None:
+        """Take the metric from a result of `list_metric_names` as a founder does, unless it is already known.
+
+        Raises:
+            ConfigError: If the metric's direction is neither stated nor known.
+        """
+        if self.metric_name is None and (name := with_metric_from(self.draft, names).value("metric")):
+            self._set_metric(name)
+
     def _set_metric(self, name: str) -> None:
         maximize = self.draft.value("maximize")
         if maximize is None:
-            maximize = infer_direction(name)
+            maximize = require_known_direction(name)
         self._metric = replace(self.terms.metric, name=name, maximize=maximize)
         self.metric_name = name
         self._voters = [_Voter(BestScore(self._metric)) for _ in range(self.members)]
-        self._monitor = ScoreMonitor(self._metric, "the members' validation data", is_project=self.is_project)
+        self._monitor = ScoreMonitor(self._metric, "the members' validation data")
 
     def judge(self, round_: int, evaluations: Sequence[MemberModelEvaluation]) -> None:
         """Let the members vote on a round's merged model, and update `best_round` and `stop_reason`."""
         scores = self._read_scores(evaluations)
-        if self._real_peers is not None and self._real_peers.stop_reason is None:
-            self._real_peers.judge(round_, evaluations)
         if not self._judged_round:
             self.best_round = round_
         self._reported_names |= dict.fromkeys(name for evaluation in evaluations for name in evaluation.metrics)
@@ -111,18 +114,11 @@ class BestModelSelector:
             self.stop_reason = "patience"
 
     def _read_scores(self, evaluations: Sequence[MemberModelEvaluation]) -> dict[int, float]:
-        """Return the scores by member index. Without `metric`, the first metric that a member reports counts."""
-        if not self._voters:
-            first = next((evaluation.first_metric for evaluation in evaluations if evaluation.first_metric), None)
-            if first is None:
-                return {}
-            has_default = any(DEFAULT_METRIC_NAME in evaluation.metrics for evaluation in evaluations)
-            if first == UNNAMED_METRIC or (has_default and self.terms.metric.target is not None):
-                first = DEFAULT_METRIC_NAME
-            self._set_metric(first)
-            if has_default and first != DEFAULT_METRIC_NAME:
-                named = self.draft.with_defaults({"metric": DEFAULT_METRIC_NAME})
-                self._real_peers = BestModelSelector(self.terms, named, warns=False)
+        """Return the scores by member index."""
+        for evaluation in evaluations:
+            self.choose_metric(evaluation.metric_names)
+        if self.metric_name is None:
+            return {}
         scores = (each.metrics.get(self._metric.name, each.metrics.get(UNNAMED_METRIC)) for each in evaluations)
         return {index: score for index, score in enumerate(scores) if score is not None}
 
@@ -133,8 +129,7 @@ class BestModelSelector:
             return [True] * len(scores)
         model = _model_id(round_)
         best = _model_id(self.best_round)
-        if self.warns:
-            self._check_trend(round_, best, scores, evaluations)
+        self._check_trend(round_, best, scores, evaluations)
         findings = {index: self._voters[index].best_score.record(model, scores[index], best) for index in scores}
         comparisons = {
             index: self._rule.disclose(
@@ -166,17 +161,14 @@ class BestModelSelector:
         return vote
 
     def _warn_of_outlier(self, index: int | None) -> None:
-        if self.warns and self.names and index is not None and index not in self._outliers:
+        if self.names and index is not None and index not in self._outliers:
             self._outliers.add(index)
             _log.warning("%s", describe_outlier(f"the validation data of member {self.names[index]}", self._metric))
 
     def compare_models(self, last_round: int) -> dict[str, ModelComparison]:
         """Return by name the members for which the best or the latest model is clearly worse than the other."""
         models = _model_id(last_round), _model_id(self.best_round)
-        found = (
-            self._monitor.add_doubt(voter.best_score.compare(*models, is_final=True), self.best_round)
-            for voter in self._voters
-        )
+        found = (voter.best_score.compare(*models, is_final=True) for voter in self._voters)
         return {name: comparison for name, comparison in zip(self.names, found, strict=False) if comparison}
 
     def _check_trend(
@@ -191,21 +183,6 @@ class BestModelSelector:
         if (score := mean([*scores.values()])) is not None:
             best_score = mean([self._voters[index].best_score.of(best) for index in scores])
             self._monitor.add(round_, score, self.best_round, best_score)
-
-    def warn_if_real_peers_would_differ(self) -> None:
-        """At the end, warn if the simulation's default metric has led to another result than a real swarm's would."""
-        real = self._real_peers
-        if real is not None and (real.best_round, real.stop_reason) != (self.best_round, self.stop_reason):
-            _log.warning(
-                "The simulation went by the first metric, %r, and kept round %d. By default, a real swarm goes by %r, "
-                "and %s. Pass the same `metric` to both.",
-                self.metric_name,
-                self.best_round,
-                real.metric_name,
-                "would stop in another round"
-                if real.best_round == self.best_round
-                else f"prefers round {real.best_round}",
-            )
 
     @property
     def has_judged(self) -> bool:

@@ -23,6 +23,7 @@ from swarmp2p.ml.merge.chunk_layout import make_file_chunk_reader
 from swarmp2p.ml.merge.rule import RoundInputs, Rule
 from swarmp2p.ml.merge.secure_aggregation import MaskedCodec, MemberMaskingParameters, write_masked_update
 from swarmp2p.peer import learner as peer_learner
+from swarmp2p.peer.metric_choice import list_metric_names
 
 
 def sample_count(data: Any) -> int:
@@ -317,15 +318,8 @@ def parse_metrics(returned: Any, warn: Callable[[str], object]) -> Metrics:
     Raises:
         LearnerFailed: If a value is not a number.
     """
-    name = first_metric_name(returned)
-    return {} if name is None else peer_learner.parse_metrics(returned, name, warn)
-
-
-def first_metric_name(returned: Any) -> str | None:
-    """Return the name of the primary metric in the result of `evaluate`, or None if that result is empty."""
-    if isinstance(returned, Mapping):
-        return next(map(str, returned), None)
-    return None if returned is None else UNNAMED_METRIC
+    names = list_metric_names(returned)
+    return {} if names is None else peer_learner.parse_metrics(returned, names[0] if names else UNNAMED_METRIC, warn)
 
 
 def weighted_mean_metrics(metrics: Sequence[Metrics], weights: Sequence[float]) -> Metrics:

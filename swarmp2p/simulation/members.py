@@ -42,6 +42,7 @@ from swarmp2p.peer.learner import (
     make_deduplicating_warner,
     validate_learner,
 )
+from swarmp2p.peer.metric_choice import list_metric_names
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.weight_files import write_validated_weights
 from swarmp2p.peer.state.model_files import detect_weights_form
@@ -53,7 +54,6 @@ from swarmp2p.simulation.data import (
     Metrics,
     ModelMergeSettings,
     SimulatedModelUpdate,
-    first_metric_name,
     parse_metrics,
     sample_count,
     select_rows,
@@ -79,8 +79,8 @@ class MemberModelEvaluation:
     """The detailed results from the simulation's global evaluator."""
     manages_rounds: bool = False
     """Whether the learner selects its own model, and therefore votes for every merged one."""
-    first_metric: str | None = None
-    """The name of the first metric that the member's `evaluate` returned, even if its value is not in `metrics`."""
+    metric_names: tuple[str, ...] | None = None
+    """The names that the member's `evaluate` returned, as in `list_metric_names`, even if `metrics` lacks their values."""
     personal_layers: tuple[str, ...] = ()
     """The names of the tensors that the member trains but does not share."""
 
@@ -236,7 +236,7 @@ class SimulatedMember:
             _extract_site_results(self.name, local),
             _extract_site_results("the test set of `evaluate`", overall),
             LearnerCapabilities(learner).manages_rounds,
-            first_metric_name(local),
+            list_metric_names(local),
             self._find_personal_layers(learner),
         )
 

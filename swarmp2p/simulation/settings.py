@@ -9,7 +9,7 @@ from swarmp2p.control.terms.draft import APP_DEFAULTS, DRAFT_ARGUMENTS, Draft, L
 from swarmp2p.control.terms.manifest import Manifest, Metric
 from swarmp2p.control.terms.manifest_file import build_unchecked_manifest
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
-from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, is_lower_better_for_metric
+from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, require_known_direction
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.contract_model import MAX_MEMBERS
 from swarmp2p.core.errors import ConfigError
@@ -75,9 +75,11 @@ class SimulationSettings:
         return replace(terms, initial_members=members)
 
     def _for_founding(self) -> Draft:
-        """Add a founder, and the metric's direction. `BestModelSelector` warns if that is a guess."""
-        is_loss = is_lower_better_for_metric(self.draft.value("metric", DEFAULT_METRIC_NAME))
-        defaults = {"members": {"founders": [f"0x{NO_ADDRESS.hex()}"]}, "maximize": not is_loss}
+        """Add a founder, and the metric's direction."""
+        maximize = self.draft.value("maximize")
+        if maximize is None:
+            maximize = require_known_direction(self.draft.value("metric", DEFAULT_METRIC_NAME))
+        defaults = {"members": {"founders": [f"0x{NO_ADDRESS.hex()}"]}, "maximize": maximize}
         return self.draft.without("members.founders", "members.invite_signatures").with_defaults(defaults)
 
     def warn_if_founding_would_fail(self) -> None:

@@ -21,6 +21,7 @@ from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.tied_tensors import with_aliases
 from swarmp2p.peer.auto_learner import AutoLearner
 from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.metric_choice import list_metric_names, preview_evaluation
 from swarmp2p.peer.options import parse_integer_option, require_known_keywords
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.simulation.baselines import add_baselines_to_history, prepare_plain_training_for_baselines
@@ -66,7 +67,7 @@ def simulate(
     rule, from the results of their learners' own `evaluate` (docs/concepts/best-model.md). Ctrl-C ends the simulation
     early, and the completed rounds are returned if there are any. Exceptions from the learners propagate unchanged.
 
-    The keywords of `SwarmPeer.create` have the same meaning here. Only the defaults of `members`, `rounds`, `metric` and
+    The keywords of `SwarmPeer.create` have the same meaning here. Only the defaults of `members`, `rounds` and
     `overlap` differ. A warning names any setting that a simulation cannot honor, such as a timeout.
 
     Args:
@@ -116,10 +117,9 @@ def simulate(
         ray: The address of a running Ray cluster on which the learners run, or "auto". With `gpus="all"`, each worker
             reserves one of the cluster's GPUs.
         metric: The name of the metric by which the members choose the best model, or a manifest's `metric`, which may
-            have a target. By default, the first one that the learners' `evaluate` returns. A real swarm defaults to
-            "accuracy", and a warning says so if that would keep another model.
-        maximize: Whether higher values of the metric are better. By default, this follows from the metric's name, with
-            a warning if that is not a known one. A single number without `metric` is maximized.
+            have a target. By default, it follows from the names that the learners' `evaluate` returns, so a bare number
+            needs this argument.
+        maximize: Whether higher values of the metric are better. It is needed only if the metric's name does not tell.
         patience: The number of merged models without improvement after which to stop early. By default, all rounds run.
         report: What the members share, as under `[metric]` in `swarm.toml`: their "metric", or only "votes".
         colluders: The tolerated number of dishonest members, which limits the influence of single members' scores. By
@@ -127,8 +127,7 @@ def simulate(
         on_start: A function that is called with the number of members whose learners exist and the number of all
             members: first with 0, and then once for each member. With `keep_learners=False`, only the first call is made.
         codec: The encoding of updates, such as "int8". Defaults to "plain", which is lossless.
-        target: The value of the metric at which the swarm stops. Without `metric`, it refers to "accuracy" if the
-            learners report that.
+        target: The value of the metric at which the swarm stops.
         draft: Further settings, as the path of a draft file or as a dict. The other arguments take precedence over it.
         **options: Any other keywords of `SwarmPeer.create`, such as `min_updates` and `epsilon`.
 
@@ -180,8 +179,10 @@ def simulate(
 
         is_nested = swarm_size is not None
         swarm, framework = create_swarm(factory, manifest, initial_model, evaluator, stack, is_nested=is_nested)
-        is_project = swarm.out_of_process and not factory.is_remote
-        selector = BestModelSelector(manifest, settings.draft, names=[*rows], is_project=is_project)
+        selector = BestModelSelector(manifest, settings.draft, names=[*rows])
+        if selector.metric_name is None:
+            with swarm.members[0].learner() as learner:
+                selector.choose_metric(list_metric_names(preview_evaluation(learner)))
         swarm, inner = split_into_nested_swarms(swarm, folder, swarm_size, inner_rounds, inner_rule)
         if not is_nested:
             settings.warn_if_founding_would_fail()
@@ -253,7 +254,6 @@ class _SwarmTraining:
                     pass
                 break
         self.selector.warn_if_never_judged()
-        self.selector.warn_if_real_peers_would_differ()
         self.settings.warn_if_ended_early(len(self.history.rounds))
         if self.history.best is self.history.final:  # A caller may change either in place.
             self.history.best = self._read_weights(models.head)

@@ -136,7 +136,7 @@ def local_swarm(
         rounds: The number of merged rounds after which the swarm stops. Defaults to 3, unless `draft` is a file.
         sync_interval: The number of batches that each member trains between merges. Defaults to 1.
         metric: The metric that members report for each merged model. Lower is better if its name denotes a loss or an
-            error. Defaults to "accuracy".
+            error. By default, it is "accuracy", which `evaluate` must then return by name.
         folder: The directory for all files. By default, a temporary directory that is removed at the end.
         rpc: The URL of a test chain to use. By default, an embedded chain is started.
         draft: A draft to try out, as a path or a dict. The other arguments take precedence over it. Its founders, chain,

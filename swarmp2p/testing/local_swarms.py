@@ -60,7 +60,7 @@ def local_swarms(
     rounds: int = 3,
     inner_rounds: int = 1,
     sync_interval: int = 1,
-    metric: str | Metric = "accuracy",
+    metric: str | Metric | None = None,
     folder: str | Path | None = None,
     rpc: str | None = None,
     inner: Mapping[str, Any] | None = None,

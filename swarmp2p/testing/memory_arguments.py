@@ -12,6 +12,8 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
+from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.metric_choice import with_learner_metric
 from swarmp2p.peer.options import MemberKeywords, require_known_keywords
 from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 
@@ -69,6 +71,13 @@ class MemoryArguments:
                 self.fields[name] = value
             else:
                 require_known_keywords(function, [name], CreateKeywords)
+
+    async def take_metric_from(self, learner: Learner) -> None:
+        """Add the metric of the founder's learner as `create` does, unless the arguments name one."""
+        if "metric" not in self.fields:
+            stated = {name: value for name, value in self.for_draft.items() if name in ("metric", "maximize")}
+            draft = Draft.read(self.for_draft.get("draft")).with_arguments(stated)
+            self.for_draft["draft"] = await with_learner_metric(draft, learner)
 
     def build(self, founders: Sequence[Address], trainers: int) -> tuple[Draft, Manifest]:
         """Return the stated settings, and the draft that `create` makes of them, without any way to another machine.

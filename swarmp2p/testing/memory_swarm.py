@@ -318,13 +318,15 @@ async def open_memory_swarm(
         overrides["rounds"] = rounds
     keys = {name: Key.from_seed(f"memory swarm {seed} {name}") for name in (*members, *observers)}
     arguments = MemoryArguments({"settings": settings, **overrides})
-    stated, draft = arguments.build(
-        [keys[name].address for name in members[:founders]], len(keys.keys() - {*observers})
-    )
     options = arguments.founder_options
     founder = members[0]
     has_own_store = any(options.get(each) is not None for each in ("content", "ipfs"))
     with unwrapped(), swarm_time(has_real_io=real_layers or has_own_store), ExitStack() as stack:
+        if hasattr(weights, "get_weights"):
+            await arguments.take_metric_from(cast(Learner, weights))
+        stated, draft = arguments.build(
+            [keys[name].address for name in members[:founders]], len(keys.keys() - {*observers})
+        )
         if folder is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="swarmp2p-"))
         folder = expand_user(folder).absolute()

@@ -99,7 +99,7 @@ def make_mlp_learner(member, method="auto"):
 
 
 def train(make_learner, **options):
-    return simulate(make_learner, **{"members": 3, "rounds": 6} | options)
+    return simulate(make_learner, metric="accuracy", **{"members": 3, "rounds": 6} | options)
 
 
 def test_every_way_to_ask_for_the_method_gives_the_same_model(tmp_path):

@@ -75,6 +75,8 @@ def test_a_site_that_accumulates_alone_is_told_its_interval_and_marked(adapter, 
 def test_every_rank_gets_the_personal_head_back(parallelism, tmp_path, chain_url):
     first = {"body.weight": np.full((8, 4), 0.1, np.float32), "body.bias": np.zeros(8, np.float32)}
     (port,) = free_ports(1)
-    with local_swarm(first, ["south"], rounds=2, sync_interval=3, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(
+        first, ["south"], rounds=2, sync_interval=3, folder=tmp_path, rpc=chain_url, metric="accuracy"
+    ) as swarm:
         ranks = ((parallelism, swarm, rank, port) for rank in (0, 1))
         assert in_processes("tests.adapters.equivalent_programs", "restart_on_two_ranks", *ranks) == [0, 0]

@@ -70,7 +70,7 @@ def test_interrupted_training_resumes_from_its_checkpoint(tmp_path: Path, chain_
 
 def test_unknown_metric_error_has_a_short_traceback(tmp_path: Path, chain_url: str) -> None:
     first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
-    with local_swarm(first, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(first, ["alice"], folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         shown = in_processes(PROGRAMS, "what_is_shown", (swarm, "alice"))[0]
     assert shown.endswith(
         "LearnerFailed: The evaluation results do not include the metric val_accuracy. Set `metric` to one of: val_loss.\n"
@@ -81,7 +81,9 @@ def test_unknown_metric_error_has_a_short_traceback(tmp_path: Path, chain_url: s
 def test_sigterm_interrupts_the_wait_for_other_members(tmp_path: Path, chain_url: str) -> None:
     """Bob never starts, and Lightning's own signal handler only sets a flag."""
     first = in_processes(PROGRAMS, "reference", (0, 0, {}))[0][0]
-    with local_swarm(first, ["alice", "bob"], rounds=5, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(
+        first, ["alice", "bob"], rounds=5, sync_interval=2, folder=tmp_path, rpc=chain_url, metric="accuracy"
+    ) as swarm:
         assert in_processes(PROGRAMS, "told_to_end_while_waiting", (swarm, "alice")) == ["SIGTERMException"]
 
 

@@ -202,7 +202,7 @@ def test_naive_bayes_equals_the_pooled_fit_after_one_merge() -> None:
         return made
 
     hospitals = np.where(Y == 0, np.arange(len(Y)) % 2, 0)
-    history = simulate(learner, (X + 5, Y), members=2, rounds=1, partition=by_column(hospitals))
+    history = simulate(learner, (X + 5, Y), members=2, rounds=1, partition=by_column(hospitals), metric="accuracy")
     pooled = GaussianNB().fit(X + 5, Y)
     merged = next(each for each in estimators if np.allclose(each.class_prior_, pooled.class_prior_))
     np.testing.assert_allclose(merged.theta_, pooled.theta_)

@@ -45,7 +45,9 @@ def run_learner(swarm: LocalSwarm, name: str, modes: list[list[bool]]) -> None:
 def test_training_mode_of_each_module_is_restored_after_evaluation(tmp_path: Path, chain_url: str) -> None:
     """This includes an evaluation that returns NaN, as with data of only one class."""
     modes: list[list[bool]] = []
-    with local_swarm(model().state_dict(), ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(
+        model().state_dict(), ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url, metric="accuracy"
+    ) as swarm:
         bob = threading.Thread(target=run_learner, args=(swarm, "bob", modes))
         bob.start()
         run_learner(swarm, "alice", modes)

@@ -199,7 +199,9 @@ class Member:
 
 def test_member_keeps_merging_after_its_budget_is_spent(tmp_path, chain_url, caplog):
     first = network_with_buffer().state_dict()
-    with local_swarm(first, ["alice", "bob"], rounds=4, sync_interval=5, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(
+        first, ["alice", "bob"], rounds=4, sync_interval=5, folder=tmp_path, rpc=chain_url, metric="accuracy"
+    ) as swarm:
         alice, bob = Member(swarm, "alice", epsilon=6.0), Member(swarm, "bob", epsilon=100.0)
         for member in (alice, bob):
             member.thread.join()

@@ -55,7 +55,7 @@ def test_first_models_and_their_copies_name_the_format(tmp_path):
 
 
 def test_the_model_of_a_simulation_names_the_format(tmp_path):
-    simulate(Counting, members=2, rounds=1).save(tmp_path / "final")
+    simulate(Counting, members=2, rounds=1, metric="accuracy").save(tmp_path / "final")
     assert format_of(tmp_path / "final") == "pt"
 
 

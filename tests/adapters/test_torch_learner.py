@@ -43,7 +43,9 @@ def test_simulation_learns_and_is_identical_with_one_or_two_processes() -> None:
     y = torch.randint(3, (300,), generator=chance)
     x = torch.eye(3, 6)[y] + 0.3 * torch.randn(300, 6, generator=chance)
     settings: dict[str, Any] = {"members": 4, "rounds": 5, "partition": by_label(0.5), "rule": "fedavgm;momentum=0.5"}
-    history, again = (simulate(make_learner, (x, y), **settings, processes=processes) for processes in (1, 2))
+    history, again = (
+        simulate(make_learner, (x, y), metric="accuracy", **settings, processes=processes) for processes in (1, 2)
+    )
     assert history.metric is not None
     assert history.metric > 0.9
     assert float(history.final["1.running_var"].min()) > 0  # The initial model marks buffers as non-trainable.
@@ -60,7 +62,10 @@ def simulate_after_threads() -> list[list[str]]:
 
     nested(70, torch.ones(1, requires_grad=True)).backward()  # This depth makes autograd start another thread.
     data = torch.randn(60, 6, generator=torch.Generator().manual_seed(0)), torch.arange(60) % 3
-    histories = (simulate(make_learner, data, members=2, rounds=2, processes=processes) for processes in (1, 2))
+    histories = (
+        simulate(make_learner, data, members=2, rounds=2, processes=processes, metric="accuracy")
+        for processes in (1, 2)
+    )
     return [[str(each.merged) for each in history.rounds] for history in histories]
 
 
@@ -79,7 +84,9 @@ def test_custom_evaluation_does_not_affect_training() -> None:
         assert not learner.model.training
         return float(learner.model(x + torch.randn(60, 6)).mean())
 
-    judged, plain = (simulate(make_learner, (x, y), members=2, rounds=3, evaluate=each) for each in (judge, None))
+    judged, plain = (
+        simulate(make_learner, (x, y), members=2, rounds=3, evaluate=each, metric="accuracy") for each in (judge, None)
+    )
     assert [each.merged for each in judged.rounds] == [each.merged for each in plain.rounds]
 
 

@@ -65,7 +65,7 @@ def test_a_frozen_backbone_keeps_its_statistics_in_a_swarm(method: str, caplog: 
         options: dict[str, Any] = {"share": "trainable", "optimizer": optimizer, "method": method}
         return TorchLearner(model, [INPUTS + member], step, weight=8, evaluate=lambda: model(INPUTS).mean(), **options)
 
-    final = simulate(make, members=2, rounds=2, sync_interval=2).final
+    final = simulate(make, members=2, rounds=2, sync_interval=2, metric="accuracy").final
     assert final["0.1.running_mean"].tolist() == [0, 0]
     assert final["0.1.running_var"].tolist() == [1, 1]
     assert not [record for record in caplog.records if "adapters" in record.name]

@@ -48,7 +48,7 @@ def test_merged_models_are_normalized_and_a_saved_one_can_be_refreshed(
 
         return TorchLearner(model, [torch.randn(4, 6)], step, weight=1, share=share, evaluate=norm_of)
 
-    history = simulate(make, members=3, rounds=3, sync_interval=10)
+    history = simulate(make, members=3, rounds=3, sync_interval=10, metric="accuracy")
     assert [each.metric for each in history.rounds] == pytest.approx([1, 1, 1], abs=0.01)
     warnings = [record.getMessage() for record in caplog.records if "adapters" in record.name]
     assert ["refresh_spectral_norm" in warning for warning in warnings] == [True] * 3

@@ -172,7 +172,7 @@ SHIFTED = torch.linspace(5, 9, 40).reshape(20, 2)
 
 
 def test_saved_trainable_weights_reproduce_the_reported_metric() -> None:
-    history = simulate(fine_tuner, SHIFTED, members=2, rounds=2, sync_interval=5)
+    history = simulate(fine_tuner, SHIFTED, members=2, rounds=2, sync_interval=5, metric="accuracy")
     fresh = fine_tuner(SHIFTED)
     fresh.model.load_state_dict(history.final, strict=False)
     assert float(fresh.evaluate()) == pytest.approx(history.metric)
@@ -181,7 +181,9 @@ def test_saved_trainable_weights_reproduce_the_reported_metric() -> None:
 @pytest.mark.parametrize("rule", ["weighted_mean", "weighted_mean;wire=int8", "weighted_mean;wire=masked"])
 def test_a_swarm_founded_without_statistics_keeps_its_schema(rule: str, caplog: pytest.LogCaptureFixture) -> None:
     first = {name: value for name, value in fine_tuner(SHIFTED).get_weights().items() if name not in STATISTICS}
-    history = simulate(fine_tuner, SHIFTED, members=3, rounds=2, sync_interval=2, initial_model=first, rule=rule)
+    history = simulate(
+        fine_tuner, SHIFTED, members=3, rounds=2, sync_interval=2, initial_model=first, rule=rule, metric="accuracy"
+    )
     assert history.final.keys() == {"2.weight", "2.bias"}
     assert not torch.equal(history.final["2.bias"], first["2.bias"])
     assert sum("does not include the running statistics" in message for message in caplog.messages) == 3

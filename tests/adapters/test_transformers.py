@@ -40,7 +40,9 @@ def test_only_lora_adapters_are_shared_and_frozen_weights_stay_unchanged(tmp_pat
     """Members stop after different numbers of steps, but end with the same model."""
     first = in_processes(PROGRAMS, "adapters", ())[0]
     names = ["alice", "bob", "carol"]
-    with local_swarm(first, names, rounds=3, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(
+        first, names, rounds=3, sync_interval=2, folder=tmp_path, rpc=chain_url, metric="accuracy"
+    ) as swarm:
         members = [(swarm, name, number, (100, 6, 3)[number]) for number, name in enumerate(names)]
         done = in_processes(PROGRAMS, "adapt", *members)
     assert [member["steps"] for member in done] == [6, 6, 3]
@@ -77,7 +79,9 @@ def test_interrupted_training_resumes_from_its_checkpoint(tmp_path: Path, chain_
 def test_resuming_skips_incomplete_checkpoints(tmp_path: Path, chain_url: str) -> None:
     """The swarm has merged 2 of its 4 rounds, of 2 steps each, and the last whole checkpoint is of step 2."""
     first = in_processes(PROGRAMS, "adapters", ())[0]
-    with local_swarm(first, ["alice"], rounds=4, sync_interval=2, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(
+        first, ["alice"], rounds=4, sync_interval=2, folder=tmp_path, rpc=chain_url, metric="accuracy"
+    ) as swarm:
         done = in_processes(PROGRAMS, "go_on_after_half_a_checkpoint", (swarm, "alice"))[0]
     assert done["began"] == [None, str(tmp_path / "trainer" / "checkpoint-2")]
     assert (done["steps"], done["updates"]) == (6, {6})
@@ -89,7 +93,7 @@ def test_resuming_skips_incomplete_checkpoints(tmp_path: Path, chain_url: str) -
 def test_tokenizers_are_compared_with_the_first_models(tmp_path: Path, chain_url: str) -> None:
     first = tmp_path / "first.safetensors"
     in_processes(PROGRAMS, "write_first_model_with_tokenizer", (first,))
-    with local_swarm(first, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(first, ["alice"], folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         said = in_processes(PROGRAMS, "what_is_said_of_tokenizers", (swarm, "alice"))[0]
     assert said["same"] == ""
     assert said["words"].startswith("SchemaMismatch: The local vocabulary differs from that of the swarm's model.")

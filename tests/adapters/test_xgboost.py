@@ -262,7 +262,7 @@ def test_members_are_weighted_by_row_count(depth: int) -> None:
     def expected_cases(learner: TreeLearner) -> float:
         return float(learner.booster.predict(xgboost.DMatrix(np.concatenate(tables))).sum())
 
-    history = simulate(site, members=3, rounds=20, sync_interval=1, evaluate=expected_cases)
+    history = simulate(site, members=3, rounds=20, sync_interval=1, evaluate=expected_cases, metric="accuracy")
     assert history.metric == pytest.approx(np.concatenate(labels).sum(), rel=0.1)
 
 

@@ -63,7 +63,9 @@ def ended(tmp_path_factory: pytest.TempPathFactory, chain_url: str) -> Iterator[
     settings = replace(LOCAL_SETTINGS, keep_rounds=ROUNDS)
     folder = tmp_path_factory.mktemp("swarm")
     start = {"mean": np.zeros(SIZE, np.float32)}
-    with local_swarm(start, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url, settings=settings) as swarm:
+    with local_swarm(
+        start, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url, settings=settings, metric="accuracy"
+    ) as swarm:
         trio.run(both, swarm)
         yield FinishedSwarm(swarm)
 

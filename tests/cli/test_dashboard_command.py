@@ -197,7 +197,7 @@ class Slow:
 def test_dashboard_shows_its_peer_and_exits_when_the_peer_is_killed(tmp_path: Path, chain_url: str) -> None:
     (tmp_path / "learner.py").write_text(LEARNER)
     start = {"mean": np.zeros(3, np.float32)}
-    with local_swarm(start, ["alice"], rounds=10_000, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(start, ["alice"], rounds=10_000, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         command = [
             sys.executable,
             "-m",

@@ -60,7 +60,7 @@ def swarm(tmp_path_factory, chain_url):
             nursery.start_soon(run_learner, swarm, "bob")
 
     folder = tmp_path_factory.mktemp("swarm")
-    with local_swarm(START, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice", "bob"], rounds=ROUNDS, folder=folder, rpc=chain_url, metric="accuracy") as swarm:
         trio.run(both, swarm)
         yield swarm
 
@@ -143,7 +143,7 @@ def test_status_and_export_name_no_best_model_if_one_member_validates(tmp_path, 
             ) as peer:
                 return await peer.run()
 
-    with local_swarm(START, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         result = trio.run(both)
         assert sorted(each.merge_share for each in result.contributions) == [0.25, 0.75]
         for command in ("status", "export"):
@@ -461,7 +461,9 @@ def test_the_recorded_model_stays_until_the_record_advances(tmp_path, chain_url,
         held.append(peer.context.content.has(manifest.genesis))
 
     settings = replace(LOCAL_SETTINGS, keep_rounds=0)
-    with local_swarm(START, ["alice"], rounds=4, folder=tmp_path, rpc=chain_url, settings=settings) as swarm:
+    with local_swarm(
+        START, ["alice"], rounds=4, folder=tmp_path, rpc=chain_url, settings=settings, metric="accuracy"
+    ) as swarm:
         manifest = load_manifest(swarm.manifest)
         trio.run(run_learner, swarm, "alice", look)
     path = record_path(swarm.home("alice"), manifest)
@@ -493,7 +495,7 @@ def test_a_peer_of_a_study_reports_a_round_only_once_its_record_has_it(tmp_path,
             return [len(load_record(path, manifest).lineage) > round_.merged_rounds async for round_ in peer.rounds()]
 
     monkeypatch.setattr(history_recorder, "RECORD_INTERVAL", 3600)
-    with local_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice"], rounds=ROUNDS, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         assert trio.run(train, swarm) == [True] * ROUNDS
 
 

@@ -37,7 +37,9 @@ def test_new_member_gets_gas_and_sees_its_learners_traceback(
     tmp_path: Path, chain_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "bad_index.py").write_text(BROKEN)
-    with local_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(
+        {"mean": np.zeros(3, np.float32)}, ["alice"], folder=tmp_path, rpc=chain_url, metric="accuracy"
+    ) as swarm:
         assert swarmp2p(tmp_path, "key", "new", "--home", "carol") == 0
         capsys.readouterr()
         assert swarmp2p(tmp_path, "key", "show", "--address", "--home", "carol") == 0
@@ -76,7 +78,7 @@ class Average:
 def test_run_reports_rounds_on_a_terminal_and_as_json_lines(tmp_path: Path, chain_url: str) -> None:
     (tmp_path / "learner.py").write_text(LEARNER)
     first = {"mean": np.zeros(3, np.float32)}
-    with local_swarm(first, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(first, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
 
         def run(name: str) -> list[object]:
             home = ("--home", swarm.home(name), "--invitation", swarm.invitation(name), "--listen", "127.0.0.1:0")

@@ -39,7 +39,7 @@ def test_new_homes_key_directories_and_fleet_tickets_are_ignored():
 @pytest.mark.integration
 @real_peers
 def test_a_used_home_of_an_earlier_release_is_ignored_once_it_is_opened(chain_url):
-    with BlockingSwarmPeer.create(**member("home"), members=1, rounds=1, rpc=chain_url) as founder:
+    with BlockingSwarmPeer.create(metric="accuracy", **member("home"), members=1, rounds=1, rpc=chain_url) as founder:
         founder.ticket("south")
         founder.run()
     assert addable_files() == []

@@ -106,6 +106,7 @@ async def peers_on(
     url: str, folder: Path, *, settings: PeerSettings = PEER_SETTINGS, **overrides: Any
 ) -> AsyncIterator[Peers]:
     """Found a swarm for NAMES on a chain that runs; `settings` as for `local_swarm`."""
+    overrides.setdefault("metric", "accuracy")
     async with AsyncExitStack() as stack:
         founding = local_swarm(
             {"mean": np.zeros(3, np.float32)}, NAMES, folder=folder, rpc=url, settings=settings, **overrides

@@ -71,7 +71,7 @@ def test_a_peer_in_asyncio_to_thread_closes_when_its_task_is_cancelled(tmp_path,
         assert await asyncio.to_thread(is_open.wait, 120)
         task.cancel()
 
-    with local_swarm(START, ["alice", "bob"], folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice", "bob"], folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         asyncio.run(main(swarm))
         Home.open(swarm.home("alice")).close()
     assert outcomes == ["cancelled"]

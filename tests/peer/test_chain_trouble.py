@@ -160,7 +160,7 @@ def test_peer_waits_for_an_unreachable_chain_at_startup(
         async with SwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **swarm.options("alice")):
             pass
 
-    with local_swarm(START, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice"], folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         trio.run(opened, swarm)
     assert answers == []
     assert caplog.text.count("Cannot reach any blockchain node. Check that it runs. (retrying)") == 1

@@ -45,7 +45,7 @@ def test_a_closed_peer_leaves_no_thread_descriptor_or_process(tmp_path, loop):
     process = psutil.Process()
 
     async def open_and_close():
-        async with SwarmPeer.create(**settings) as peer:
+        async with SwarmPeer.create(metric="accuracy", **settings) as peer:
             await peer.wait_for_round(0)
 
     def resources():
@@ -57,7 +57,7 @@ def test_a_closed_peer_leaves_no_thread_descriptor_or_process(tmp_path, loop):
 
     before = resources()
     if loop == "blocking":
-        with BlockingSwarmPeer.create(**settings) as peer:
+        with BlockingSwarmPeer.create(metric="accuracy", **settings) as peer:
             peer.wait_for_round(0)
     else:
         run_in(loop, open_and_close)
@@ -149,7 +149,7 @@ def test_opening_a_store_does_not_wait_long_for_a_frozen_ipfs_node(tmp_path, mon
 def test_a_healthy_ipfs_node_gets_the_final_model(tmp_path, chain_url):
     with fake_kubo() as node:
         settings = member(tmp_path, members=1, rounds=1, rpc=chain_url, public=True, ipfs=node.multiaddr)
-        with BlockingSwarmPeer.create(**settings) as peer:
+        with BlockingSwarmPeer.create(metric="accuracy", **settings) as peer:
             head = peer.run().head
         assert str(head) in node.pins
 
@@ -161,7 +161,9 @@ def test_a_frozen_founder_and_its_chain_do_not_delay_closing(tmp_path, chain_url
     with freezable_proxy(port) as link, freezable_proxy(chain_url.rpartition(":")[2]) as chain:
         addresses = {"listen": f"127.0.0.1:{port}", "announce": link.address, "rpc": f"http://{chain.address}"}
         with (
-            BlockingSwarmPeer.create(**member(tmp_path / "a", **addresses), members=2, rounds=1000) as founder,
+            BlockingSwarmPeer.create(
+                metric="accuracy", **member(tmp_path / "a", **addresses), members=2, rounds=1000
+            ) as founder,
             BlockingSwarmPeer.join(founder.ticket("b"), **member(tmp_path / "b")) as joined,
         ):
             joined.wait_for_round(0)

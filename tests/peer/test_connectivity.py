@@ -300,7 +300,7 @@ def test_firewalled_founder_is_diagnosed_and_training_starts_once_reachable(
     start = {"mean": np.zeros(3, np.float32)}
     with (
         caplog.at_level(logging.WARNING),
-        local_swarm(start, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url) as founded,
+        local_swarm(start, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url, metric="accuracy") as founded,
     ):
         shutil.rmtree(founded.home("bob") / "content", ignore_errors=True)
         trio.run(both, founded)

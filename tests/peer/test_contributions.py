@@ -56,7 +56,7 @@ def count_warnings(caplog, text):
 @pytest.mark.parametrize("options", [{}, {"codec": "int8", "apply": "nesterov"}], ids=["plain", "mixed and encoded"])
 def test_unchanged_and_finished_sites_are_named_but_not_a_converged_one(options, caplog):
     sites = {"a": Site(500), "broken": Site(300, moves=0), "converged": Site(moves=1), "small": Site(rounds=2)}
-    result = run_memory_swarm(sites, rounds=4, sync_interval=1, **options)
+    result = run_memory_swarm(sites, rounds=4, sync_interval=1, metric="accuracy", **options)
     assert [
         (each.name, each.merges, each.data_share, each.role, each.since_round) for each in result.contributions
     ] == [
@@ -75,7 +75,9 @@ def test_unchanged_and_finished_sites_are_named_but_not_a_converged_one(options,
 
 @pytest.mark.integration
 def test_all_sites_are_warned_if_none_changes_the_model(caplog):
-    result = run_memory_swarm({"a": Site(moves=0), "b": Site(moves=0)}, rounds=3, sync_interval=1, codec="int8")
+    result = run_memory_swarm(
+        {"a": Site(moves=0), "b": Site(moves=0)}, rounds=3, sync_interval=1, codec="int8", metric="accuracy"
+    )
     assert [each.role for each in result.contributions] == ["unchanged"] * 2
     assert count_warnings(caplog, "this member has changed no weight") == 2
 
@@ -84,7 +86,13 @@ def test_all_sites_are_warned_if_none_changes_the_model(caplog):
 def test_secure_aggregation_keeps_an_unchanged_update_private(caplog):
     sites = {"a": Site(9700), "b": Site(), "broken": Site(moves=0), "small": Site(rounds=1)}
     result = run_memory_swarm(
-        sites, rounds=3, sync_interval=1, rule="weighted_mean;wire=masked;range=1;top=10000", min_updates=3, grace=1
+        sites,
+        rounds=3,
+        sync_interval=1,
+        rule="weighted_mean;wire=masked;range=1;top=10000",
+        min_updates=3,
+        grace=1,
+        metric="accuracy",
     )
     assert [(each.merges, each.role) for each in result.contributions] == [(3, "trains")] * 3 + [(1, "finished")]
     assert count_warnings(caplog, "this member has changed no weight") == 1
@@ -122,14 +130,14 @@ async def test_every_member_is_warned_of_a_missing_site_and_counts_alike(caplog)
 @pytest.mark.parametrize(("validating", "options", "warnings"), [(1, {}, 3), (0, {"patience": 2}, 3), (0, {}, 0)])
 def test_members_learn_in_round_two_that_too_few_validate(validating, options, warnings, caplog):
     sites = {name: Site(validates=index < validating) for index, name in enumerate("abc")}
-    assert not run_memory_swarm(sites, rounds=2, sync_interval=1, **options).is_best_judged
+    assert not run_memory_swarm(sites, rounds=2, sync_interval=1, metric="accuracy", **options).is_best_judged
     assert count_warnings(caplog, "Too few members validated the model of round 1") == warnings
     assert count_warnings(caplog, "") == warnings
 
 
 @pytest.mark.parametrize("validating", [1, 2])
 def test_a_simulation_also_says_whether_its_best_model_was_judged(validating):
-    history = simulate(lambda member: Site(validates=member < validating), members=3, rounds=2)
+    history = simulate(lambda member: Site(validates=member < validating), members=3, rounds=2, metric="accuracy")
     assert history.is_best_judged == (validating == 2)
 
 

@@ -53,14 +53,14 @@ both_loops = under("asyncio", "trio")
 @pytest.fixture
 def solo(tmp_path, chain_url):
     """A swarm in which alice completes three rounds alone."""
-    with local_swarm(START, ["alice"], rounds=3, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice"], rounds=3, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         yield swarm
 
 
 @pytest.fixture
 def pair(tmp_path, chain_url):
     """A swarm in which alice waits for bob."""
-    with local_swarm(START, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         yield swarm
 
 
@@ -218,7 +218,7 @@ async def test_errors_of_the_caller_and_of_opening_arrive_unchanged(pair):
 
 @pytest.fixture
 def nested(tmp_path, chain_url):
-    with local_swarms(START, {"north": ["ann"]}, rounds=2, folder=tmp_path, rpc=chain_url) as swarms:
+    with local_swarms(START, {"north": ["ann"]}, rounds=2, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarms:
         yield swarms
 
 

@@ -129,7 +129,7 @@ async def test_watch_best_saves_only_improved_models(tmp_path: Path) -> None:
 def test_blocking_peer_supports_iterators_in_several_threads(tmp_path: Path, chain_url: str) -> None:
     found: dict[str, list[Any]] = {}
     with (
-        local_swarm(START, ["alice"], rounds=3, folder=tmp_path, rpc=chain_url) as swarm,
+        local_swarm(START, ["alice"], rounds=3, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm,
         BlockingSwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **swarm.options("alice")) as peer,
     ):
         loops = {"one": peer.rounds(), "other": peer.rounds(), "best": peer.watch_best(tmp_path / "best.safetensors")}
@@ -151,7 +151,7 @@ def test_blocking_peer_has_the_api_of_the_async_peer(tmp_path: Path, chain_url: 
 
     assert names(SwarmPeer) - names(BlockingSwarmPeer) == {"running", "export_held", "context"}
     with (
-        local_swarm(START, ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url) as swarm,
+        local_swarm(START, ["alice", "bob"], rounds=3, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm,
         BlockingSwarmPeer.open(swarm.manifest, learner=Average(1.0), weight=1, **swarm.options("alice")) as peer,
     ):
         events = peer.events()

@@ -130,7 +130,7 @@ async def test_a_member_with_a_huge_loss_is_left_out_and_told_once(tmp_path, cap
 def test_each_member_is_told_which_model_is_clearly_worse_on_its_own_data(tmp_path, caplog):
     scores = {"north": [0.5, 0.9, 0.6], "south": [0.5, 0.7, 0.8], "east": [0.5, 0.8, 0.77]}
     learners = {name: Scripted(own) for name, own in scores.items()}
-    result = run_memory_swarm(learners, folder=tmp_path, rounds=3, sync_interval=1)
+    result = run_memory_swarm(learners, folder=tmp_path, rounds=3, sync_interval=1, metric="accuracy")
     findings = {
         ("north", "latest"): "latest model is clearly worse than the best one: its accuracy is 0.6, against 0.9",
         ("south", "best"): "best model is clearly worse than the latest one: its accuracy is 0.7, against 0.8",
@@ -199,7 +199,9 @@ async def test_beyond_the_selected_senders_a_member_speaks_only_if_they_cannot_d
 @pytest.mark.parametrize("report", ["metric", "votes"])
 def test_a_simulation_hears_the_last_of_twenty_members(report):
     scores = [[0.9] * 4] * 19 + [[0.5, 0.8, 0.7, 0.9]]
-    history = simulate(lambda member: Scripted(scores[member]), members=20, rounds=4, report=report, patience=1)
+    history = simulate(
+        lambda member: Scripted(scores[member]), members=20, rounds=4, report=report, patience=1, metric="accuracy"
+    )
     assert (history.best_round, len(history.rounds)) == (2, 3)
 
 

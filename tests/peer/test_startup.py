@@ -69,7 +69,7 @@ def test_a_copied_home_does_not_run_beside_the_first(tmp_path: Path, chain_url: 
             pass
 
     copy = tmp_path / "copy"
-    with local_swarm(START, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice"], folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         trio.run(both, swarm)
 
 
@@ -88,7 +88,7 @@ async def test_reused_home_carries_no_state_into_a_new_swarm(tmp_path: Path) -> 
 
 def test_peer_keeps_its_port_across_restarts(tmp_path: Path, chain_url: str) -> None:
     """Otherwise each start would cost a transaction to publish the new port."""
-    with local_swarm(START, ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(START, ["alice"], folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         manifest, alice = load_manifest(swarm.manifest), swarm.options("alice")
 
         async def start(options: dict[str, Any]) -> tuple[str, ...]:

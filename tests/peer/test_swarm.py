@@ -46,7 +46,7 @@ with BlockingSwarmPeer.open({manifest!r}, learner=Average(3.0), weight=10, home=
 @pytest.mark.real_start
 def test_blocking_peer_exits_on_ctrl_c_and_can_resume(tmp_path: Path, chain_url: str) -> None:
     with local_swarm(
-        {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url
+        {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url, metric="accuracy"
     ) as swarm:
         home, invitation = str(swarm.home("bob")), str(swarm.invitation("bob"))
         here, manifest = str(Path(__file__).parents[2]), str(swarm.manifest)
@@ -101,7 +101,12 @@ def test_peer_resumes_after_cancellation_at_any_step(tmp_path: Path, chain_url: 
                 await until_a_new_step(swarm)
 
     with local_swarm(
-        {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=24, folder=tmp_path, rpc=chain_url
+        {"mean": np.zeros(3, np.float32)},
+        ["alice", "bob"],
+        rounds=24,
+        folder=tmp_path,
+        rpc=chain_url,
+        metric="accuracy",
     ) as swarm:
         trio.run(both, swarm)
     assert {"train", "publish", "submit", "fetch", "claim", "attest", "apply"} <= set(hit)
@@ -126,7 +131,7 @@ class Broken(Average):
 
 def test_blocking_peer_propagates_errors_unwrapped(tmp_path: Path, chain_url: str) -> None:
     zeros = {"mean": np.zeros(3, np.float32)}
-    with local_swarm(zeros, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(zeros, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
 
         def run(learner: Average, **options: Any) -> None:
             options = {**swarm.options("alice"), **options}
@@ -159,7 +164,7 @@ def test_user_errors_have_a_specific_type_and_a_hint(tmp_path: Path, chain_url: 
         assert caught.value.hint
 
     with local_swarm(
-        {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url
+        {"mean": np.zeros(3, np.float32)}, ["alice", "bob"], rounds=1, folder=tmp_path, rpc=chain_url, metric="accuracy"
     ) as swarm:
         stranger = {"home": tmp_path / "stranger", "invitation": None}
         refused(NotAMember, "not a member", Average(1.0), **stranger)

@@ -91,7 +91,9 @@ def run_sites(tmp_path):
             async with swarm.peer(name, site) as peers[name]:
                 await peers[name].run()
 
-        opening = open_memory_swarm(sites[0], names, rounds=rounds, folder=tmp_path, settings=PeerSettings(), **terms)
+        opening = open_memory_swarm(
+            sites[0], names, rounds=rounds, folder=tmp_path, settings=PeerSettings(), metric="accuracy", **terms
+        )
         async with opening as swarm, trio.open_nursery() as background:
             if run_last:
                 background.start_soon(run_last, swarm, names.pop(), sites[-1])

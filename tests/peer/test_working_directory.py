@@ -33,7 +33,9 @@ def test_peers_that_are_made_before_a_chdir_start_and_train_after_it(tmp_path, e
     save_file(START, "start.safetensors")
     Path("draft.toml").write_text('name = "moved"\n')
     paths = {"draft": "draft.toml", "initial_model": "start.safetensors", "manifest": "swarm.toml"}
-    founder = BlockingSwarmPeer.create(**member("north", **paths), members=2, rounds=2, rpc=chain_url)
+    founder = BlockingSwarmPeer.create(
+        metric="accuracy", **member("north", **paths), members=2, rounds=2, rpc=chain_url
+    )
     south = BlockingSwarmPeer.join("south.ticket", **member("south"))
     os.chdir(elsewhere)
     with founder:

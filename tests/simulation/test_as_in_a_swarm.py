@@ -102,7 +102,7 @@ async def test_simulation_matches_in_memory_peers(tmp_path: Path, settings: Mapp
 
 def compare(told: Mapping[str, Sequence[Round]], **settings: Any) -> None:
     """Assert that a simulation reproduces the peers' rounds. The peers must be ordered by address."""
-    history = simulate(Noisy, members=list(told), rounds=ROUNDS, sync_interval=1, **settings)
+    history = simulate(Noisy, members=list(told), rounds=ROUNDS, sync_interval=1, metric="accuracy", **settings)
     assert len({each.merged for each in history.rounds}) == ROUNDS
     for name, rounds in told.items():
         assert [(each.number, str(each.merged), each.included) for each in rounds] == [
@@ -113,7 +113,9 @@ def compare(told: Mapping[str, Sequence[Round]], **settings: Any) -> None:
 
 def test_simulation_matches_peers_on_a_real_chain_and_network(tmp_path: Path, chain_url: str) -> None:
     settings = {"rule": "fedavgm;momentum=0.5;wire=int8"}
-    with local_swarm(start(), NAMES, folder=tmp_path, rpc=chain_url, rounds=ROUNDS, min_updates=3, **settings) as swarm:
+    with local_swarm(
+        start(), NAMES, folder=tmp_path, rpc=chain_url, rounds=ROUNDS, min_updates=3, metric="accuracy", **settings
+    ) as swarm:
         names = sorted(NAMES, key=lambda name: load_key(swarm.home(name) / KEY_FILE).address)
 
         def run_learner(number: int) -> list[Round]:

@@ -100,18 +100,10 @@ def test_the_test_set_has_no_part_in_the_choice(caplog):
     assert "`patience`" in warning
 
 
-@pytest.mark.parametrize(
-    ("score", "options", "named"),
-    [
-        (lambda n: 1 / n, {}, "metric='loss'"),
-        (lambda n: {"objective": n}, {}, "maximize=False"),
-        (lambda n: {"loss": 1 / n}, {"metric": "los", "maximize": False}, "one of: loss"),
-    ],
-)
-def test_a_doubtful_metric_causes_one_warning(score, options, named, caplog):
-    run(score, **options)
+def test_a_metric_that_no_member_reports_causes_one_warning(caplog):
+    run(lambda n: {"loss": 1 / n}, metric="los", maximize=False)
     (warning,) = caplog.messages
-    assert named in warning
+    assert "one of: loss" in warning
 
 
 @pytest.mark.parametrize(
@@ -120,10 +112,3 @@ def test_a_doubtful_metric_causes_one_warning(score, options, named, caplog):
 def test_an_invalid_argument_is_named(options):
     with pytest.raises(ConfigError, match=f"`{next(iter(options))}`"):
         run(lambda n: n, **options)
-
-
-def test_a_loss_without_a_name_never_leads_to_the_advice_to_use_the_first_model():
-    history = run(lambda n: 1 / n)
-    assert history.best_round == 1
-    assert "direction is wrong" in history.model_warning("best")
-    assert history.model_warning("latest") == history.model_warning("best")

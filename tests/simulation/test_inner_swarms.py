@@ -27,7 +27,9 @@ def expected(members: int, size: int, rounds: int, inner_rounds: int, inner: Any
     ("members", "size", "rounds"), [(10, 4, 3), (258, 129, 1), pytest.param(4096, 64, 2, marks=pytest.mark.long)]
 )
 def test_inner_swarm_weight_is_the_sum_of_its_member_weights(members: int, size: int, rounds: int) -> None:
-    history = simulate(Towards, members=members, swarm_size=size, rounds=rounds, inner_rounds=2, sync_interval=1)
+    history = simulate(
+        Towards, members=members, swarm_size=size, rounds=rounds, inner_rounds=2, sync_interval=1, metric="accuracy"
+    )
     assert [each.included for each in history.rounds] == [-(-members // size)] * rounds
     assert history.final["batches"] == 2 * rounds
     assert history.final["mean"][0] == pytest.approx(expected(members, size, rounds, 2), rel=1e-5)
@@ -37,16 +39,21 @@ def test_inner_swarm_weight_is_the_sum_of_its_member_weights(members: int, size:
 
 def test_inner_and_outer_swarms_use_separate_rules() -> None:
     settings: dict[str, Any] = {"members": 9, "swarm_size": 3, "rounds": 2, "inner_rounds": 2, "sync_interval": 1}
-    median = simulate(Towards, inner_rule="coordinate_median", **settings)
+    median = simulate(Towards, inner_rule="coordinate_median", metric="accuracy", **settings)
     assert median.metric == pytest.approx(expected(9, 3, 2, 2, lambda values, weights: np.median(values)), rel=1e-5)
-    packed = simulate(Towards, inner_rule="weighted_mean;wire=masked", rule="weighted_mean;wire=int8", **settings)
+    packed = simulate(
+        Towards, inner_rule="weighted_mean;wire=masked", rule="weighted_mean;wire=int8", metric="accuracy", **settings
+    )
     assert packed.metric == pytest.approx(expected(9, 3, 2, 2), rel=1e-2)
-    assert simulate(Towards, rule="fedadam", **settings).final.keys() == {"mean", "batches"}
+    assert simulate(Towards, rule="fedadam", metric="accuracy", **settings).final.keys() == {"mean", "batches"}
 
 
 def test_results_ignore_the_process_count_and_baselines_train_equally_long() -> None:
     settings: dict[str, Any] = {"members": 4, "swarm_size": 2, "rounds": 2, "inner_rounds": 3, "sync_interval": 1}
-    one, two = simulate(Towards, compare=True, **settings), simulate(Towards, processes=2, **settings)
+    one, two = (
+        simulate(Towards, compare=True, metric="accuracy", **settings),
+        simulate(Towards, processes=2, **settings),
+    )
     assert [each.merged for each in one.rounds] == [each.merged for each in two.rounds]
     assert one.at_home["0"]["metric"] == pytest.approx(1 - 0.75**6)
 
@@ -57,7 +64,7 @@ def test_a_swarm_without_an_update_is_left_out() -> None:
         learner.number = np.float32("nan") if member >= 4 else learner.number
         return learner
 
-    history = simulate(make, members=6, swarm_size=2, rounds=2, inner_rounds=2, sync_interval=1)
+    history = simulate(make, members=6, swarm_size=2, rounds=2, inner_rounds=2, sync_interval=1, metric="accuracy")
     assert [each.included for each in history.rounds] == [2, 2]
     assert history.metric == pytest.approx(expected(4, 2, 2, 2), rel=1e-5)
 
@@ -86,4 +93,4 @@ def test_a_swarm_without_an_update_is_left_out() -> None:
 )
 def test_invalid_nested_settings_are_rejected(settings: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        simulate(Towards, rounds=1, **settings)
+        simulate(Towards, rounds=1, metric="accuracy", **settings)

@@ -14,7 +14,7 @@ def test_simulated_overlap_counts_every_batch_once(rule: str) -> None:
     told: list[int] = []
     history = simulate(
         lambda member: learners[member], members=3, rounds=ROUNDS, sync_interval=INTERVAL, rule=rule, overlap=True,
-        on_turn=lambda *_: told.append(learners[0].trained),
+        on_turn=lambda *_: told.append(learners[0].trained), metric="accuracy",
     )  # fmt: skip
     assert {learner.trained for learner in learners} == {ROUNDS * INTERVAL}
     assert told[3 * 1] == INTERVAL + INTERVAL // 2, "the second round begins with half an interval"
@@ -23,4 +23,4 @@ def test_simulated_overlap_counts_every_batch_once(rule: str) -> None:
 
 def test_elastic_averaging_cannot_be_combined_with_overlap() -> None:
     with pytest.raises(ConfigError, match="The setting `overlap` cannot be enabled"):
-        simulate(Steady, members=2, apply="elastic", overlap=True)
+        simulate(Steady, members=2, apply="elastic", overlap=True, metric="accuracy")

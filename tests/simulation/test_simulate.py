@@ -28,6 +28,7 @@ def test_swarm_matches_central_training_and_beats_local_training(
         evaluate=lambda learner: -abs(learner.weights["mean"][0] - 49.5),
         compare=True,
         on_round=seen.append,
+        metric="accuracy",
     )
     assert seen == history.rounds
     assert [each.number for each in seen] == [1, 2, 3]
@@ -56,7 +57,9 @@ def test_comparison_separates_local_from_cross_site_scores() -> None:
         def evaluate(self) -> dict[str, float]:
             return Average.evaluate(SimpleNamespace(weights=self.weights, numbers=NUMBERS.reshape(2, 50)[self.member]))
 
-    history = simulate(WithSeparateTests, NUMBERS, partition=by_column(NUMBERS // 50), rounds=4, compare=True)
+    history = simulate(
+        WithSeparateTests, NUMBERS, partition=by_column(NUMBERS // 50), rounds=4, compare=True, metric="accuracy"
+    )
     home, alone, swarm, central = [line.split() for line in history.comparison().splitlines()]
     assert [home[:2], alone[0], swarm[0], central[0]] == [["at", "home"], "alone", "swarm", "central"]
     assert float(home[2]) > 0.99

@@ -81,7 +81,7 @@ def test_roles_stay_true_when_callbacks_with_unequal_epochs_get_more_rounds(tmp_
             def start_small_site(name, ticket):
                 runs.append(pool.submit(train, name, 100, 2, ticket=ticket, listen="127.0.0.1:0"))
 
-            create = {"invite": ["small"], "rounds": rounds, "on_ticket": start_small_site}
+            create = {"invite": ["small"], "rounds": rounds, "on_ticket": start_small_site, "metric": "accuracy"}
             return train("founder", 900, 4, create=create, listen=address), runs[0].result()
 
     for rounds, role in ((4, "finished training before round 3"), (6, ""), (10, "finished training before round 9")):

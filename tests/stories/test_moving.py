@@ -136,7 +136,7 @@ async def create_until_warned(options, has_warned):
     """Start a founder, and interrupt it as its operator would after reading the warning."""
 
     async def create():
-        async with SwarmPeer.create(**options):
+        async with SwarmPeer.create(metric="accuracy", **options):
             raise AssertionError("The founder has started without a blockchain")
 
     async with trio.open_nursery() as nursery:

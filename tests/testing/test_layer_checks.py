@@ -256,7 +256,7 @@ def test_a_sound_learner_passes_with_its_apps_settings(options):
 
 @pytest.mark.integration
 def test_a_learner_that_exchanges_files_passes(tmp_path):
-    check_learner(lambda number: InFiles(number, tmp_path / f"{number}.safetensors"), rule="fedavgm")
+    check_learner(lambda number: InFiles(number, tmp_path / f"{number}.safetensors"), rule="fedavgm", metric="accuracy")
 
 
 @pytest.mark.integration
@@ -275,15 +275,15 @@ def test_a_learner_that_works_in_one_thread_only_is_refused():
             database.execute("SELECT 1")
 
     with closing(sqlite3.connect(":memory:")) as database, pytest.raises(AssertionError, match="thread") as raised:
-        check_learner(Querying)
+        check_learner(Querying, metric="accuracy")
     assert isinstance(raised.value.__cause__, LearnerFailed)
 
 
 def test_an_invalid_setting_is_not_blamed_on_the_learner():
     with pytest.raises(ConfigError, match="`codec`"):
-        check_learner(Weighted, codec="zip")
+        check_learner(Weighted, codec="zip", metric="accuracy")
     with pytest.raises(ConfigError, match="`make`"):
-        check_learner(Weighted(1))
+        check_learner(Weighted(1), metric="accuracy")
 
 
 @pytest.mark.integration

@@ -47,7 +47,7 @@ def test_every_argument_of_create_has_a_meaning_in_memory():
 
 async def test_the_learners_weights_count():
     learners = {"a": Weighted(2, weight=3), "b": Weighted(10, weight=1)}
-    async with open_memory_swarm(START, [*learners], rounds=1) as swarm:
+    async with open_memory_swarm(START, [*learners], rounds=1, metric="accuracy") as swarm:
         await run_all(swarm, learners)
     assert learners["a"].mean == pytest.approx(4.0, abs=1e-3)
 
@@ -99,7 +99,7 @@ def test_the_options_of_a_peer_apply_to_the_founder(tmp_path):
     learners = {"a": Weighted(2), "b": Weighted(10)}
     steps = []
     options = {"weight": 3, "content": EmbeddedStore, "on_step": lambda step, *_: steps.append(step)}
-    run_memory_swarm(learners, folder=tmp_path, rounds=1, **options)
+    run_memory_swarm(learners, folder=tmp_path, rounds=1, metric="accuracy", **options)
     assert load_weights(tmp_path / "b")["mean"] == pytest.approx(4.0, abs=1e-3)
     assert steps.count("submit") == 1
     assert [(tmp_path / name / "content").exists() for name in learners] == [True, False]
@@ -108,7 +108,14 @@ def test_the_options_of_a_peer_apply_to_the_founder(tmp_path):
 def test_no_round_waits_for_a_founder_without_a_learner(tmp_path):
     save_file({"mean": np.full(3, 8, np.float32)}, tmp_path / "first.safetensors")
     learners = {"founder": None, "a": Weighted(2), "b": Weighted(6)}
-    run_memory_swarm(learners, folder=tmp_path, rounds=1, sync_interval=1, initial_model=tmp_path / "first.safetensors")
+    run_memory_swarm(
+        learners,
+        folder=tmp_path,
+        rounds=1,
+        sync_interval=1,
+        initial_model=tmp_path / "first.safetensors",
+        metric="accuracy",
+    )
     assert load_weights(tmp_path / "founder")["mean"].tolist() == [6.0] * 3
 
 
@@ -116,13 +123,15 @@ def test_no_round_waits_for_a_founder_without_a_learner(tmp_path):
 @pytest.mark.parametrize(("numbers", "rounds"), [((2, 6), 2), ((2, 2), 2), ((2, 2), 1)])
 def test_a_folder_can_be_used_again(tmp_path, numbers, rounds):
     for number in numbers:
-        run_memory_swarm({"a": Weighted(number), "b": Weighted(number)}, folder=tmp_path, rounds=rounds)
+        run_memory_swarm(
+            {"a": Weighted(number), "b": Weighted(number)}, folder=tmp_path, rounds=rounds, metric="accuracy"
+        )
         assert load_weights(tmp_path / "b")["mean"] == pytest.approx(number, abs=1e-3)
 
 
 def test_learners_need_names():
     with pytest.raises(ConfigError, match="`learners` must be a dict"):
-        run_memory_swarm([Weighted(1), Weighted(2)])
+        run_memory_swarm([Weighted(1), Weighted(2)], metric="accuracy")
 
 
 async def test_a_stalled_peer_is_described_with_its_last_error():
@@ -130,7 +139,7 @@ async def test_a_stalled_peer_is_described_with_its_last_error():
         def train(self, interval):
             self.mean = self.mean * np.nan
 
-    async with open_memory_swarm(START, "a") as swarm, swarm.peer("a", Diverging(1)) as peer:
+    async with open_memory_swarm(START, "a", metric="accuracy") as swarm, swarm.peer("a", Diverging(1)) as peer:
         unread = peer.events()
         events = peer.events()
         for kind in ("trouble", "applied"):  # The status has no error once the peer has reloaded the head.
@@ -153,7 +162,7 @@ async def test_a_stalled_peer_is_described_with_its_last_error():
 )
 def test_errors_name_their_cause(options, error, named):
     with pytest.raises(error, match=named):
-        run_memory_swarm({"a": Weighted(1), "b": Weighted(2)}, **options)
+        run_memory_swarm({"a": Weighted(1), "b": Weighted(2)}, metric="accuracy", **options)
 
 
 def test_a_learners_error_is_raised_without_a_group():
@@ -162,14 +171,14 @@ def test_a_learners_error_is_raised_without_a_group():
             raise ZeroDivisionError
 
     with pytest.raises(LearnerFailed) as raised:
-        run_memory_swarm({"a": Weighted(1), "b": Failing(2)})
+        run_memory_swarm({"a": Weighted(1), "b": Failing(2)}, metric="accuracy")
     assert isinstance(raised.value.__cause__, ZeroDivisionError)
 
 
 @pytest.mark.parametrize("learners", [{"a": Average(1), "b": Weighted(2)}, {"a": Weighted(1), "b": Average(2)}])
 def test_a_learner_without_a_weight_is_refused(learners):
     with pytest.raises(ConfigError, match="`weight`"):
-        run_memory_swarm(learners)
+        run_memory_swarm(learners, metric="accuracy")
 
 
 async def test_calls_of_earlier_releases_keep_working(tmp_path):
@@ -181,7 +190,7 @@ async def test_calls_of_earlier_releases_keep_working(tmp_path):
     assert (manifest.f, manifest.k_max, manifest.fraction, manifest.grace) == (0, 2, 1.0, 0)
     assert (manifest.metric, manifest.settings.slack) == (metric, 0.1)
     learners = {"a": Average(2), "b": Average(10)}
-    async with open_memory_swarm(START, "ab", rounds=1) as swarm:
+    async with open_memory_swarm(START, "ab", rounds=1, metric="accuracy") as swarm:
         with pytest.warns(DeprecationWarning, match="`weight`"):
             await run_all(swarm, learners)
     assert learners["a"].mean == pytest.approx(6.0, abs=1e-3)
@@ -193,5 +202,5 @@ async def test_the_blocks_raise_a_learners_error_without_a_group(autojump_clock)
             raise ValueError("bad batch")
 
     with pytest.raises(LearnerFailed, match="bad batch"):
-        async with open_memory_swarm(START, ["a"]) as swarm, swarm.peer("a", Failing(1.0)) as peer:
+        async with open_memory_swarm(START, ["a"], metric="accuracy") as swarm, swarm.peer("a", Failing(1.0)) as peer:
             await peer.run()

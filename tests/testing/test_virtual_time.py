@@ -81,7 +81,7 @@ def test_timeouts_ignore_the_load_only_on_virtual_time(monkeypatch):
 @pytest.mark.integration
 async def test_the_contract_shares_the_virtual_clock_and_ends_its_grace_period(autojump_clock):
     names = ["north", "south", "away"]
-    async with open_memory_swarm(learner(1.0), names, rounds=1, min_updates=2, grace=30) as swarm:
+    async with open_memory_swarm(learner(1.0), names, rounds=1, min_updates=2, grace=30, metric="accuracy") as swarm:
         async with swarm.peer("away", learner(9.0)):
             pass
         async with swarm.peer("north", learner(1.0)) as north, swarm.peer("south", learner(3.0)):
@@ -90,7 +90,9 @@ async def test_the_contract_shares_the_virtual_clock_and_ends_its_grace_period(a
 
 def test_skipped_pauses_count_toward_the_timeout():
     with pytest.raises(SwarmWaiting, match="has not stopped after 5 s"):
-        run_memory_swarm({"north": learner(1.0), "south": learner(3.0)}, rounds=3, every=60, timeout=5)
+        run_memory_swarm(
+            {"north": learner(1.0), "south": learner(3.0)}, rounds=3, every=60, timeout=5, metric="accuracy"
+        )
 
 
 class Drawing(Average):
@@ -113,7 +115,7 @@ class Drawing(Average):
 def test_each_learner_draws_the_random_numbers_of_its_own_seed():
     learners = {"north": Drawing(), "south": Drawing()}
     before = np.random.get_state()[1:3]
-    run_memory_swarm(learners, rounds=2)
+    run_memory_swarm(learners, rounds=2, metric="accuracy")
     for seed, each in enumerate(learners.values()):
         generators = random.Random(seed), np.random.RandomState(seed)
         assert each.draws == [generator.random() for generator in 2 * generators]
@@ -130,5 +132,8 @@ def test_learners_that_wait_for_each_other_finish_with_a_warning(monkeypatch):
         if both_train.wait() == 1:  # The later learner is still running when the earlier one ends.
             has_warned.wait(10)
 
-    assert run_memory_swarm({"north": Drawing(wait), "south": Drawing(wait)}, rounds=1).reason == "max_rounds"
+    assert (
+        run_memory_swarm({"north": Drawing(wait), "south": Drawing(wait)}, rounds=1, metric="accuracy").reason
+        == "max_rounds"
+    )
     assert has_warned.is_set()

@@ -54,7 +54,7 @@ def main(home: str, port: str, ticket: str | None = None) -> None:
     options: dict[str, Any] = {"home": home, "learner": OneRoundLearner(), "listen": f"127.0.0.1:{port}"}
     if Path(home).name == FOUNDER:
         is_new = not Path(home).exists()
-        peer = BlockingSwarmPeer.create(members=2, rounds=None, **options).start()
+        peer = BlockingSwarmPeer.create(members=2, rounds=None, metric="accuracy", **options).start()
         report(started=True, ticket=peer.ticket(MEMBER) if is_new else None)
     else:
         BlockingSwarmPeer.join(ticket, **options).start()

@@ -155,6 +155,7 @@ def _run_swarm(config: SwarmConfiguration, links: Links | None, seed: int, timeo
             rule=rule_from_draft(config.rule).id, apply=parse_model_adoption_rule(config.apply, complete=False).id,
             min_updates=MEMBERS,
             collect_timeout=600, merge_timeout=600, settings=replace(PEER_SETTINGS, overlap=config.overlap),
+            metric="accuracy",
         ) as swarm,
     ):  # fmt: skip
         for index, name in enumerate(names):

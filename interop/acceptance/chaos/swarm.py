@@ -104,7 +104,9 @@ def _founded(folder: Path, members: int, preloaded: Preloaded) -> Path:
         new = folder.with_suffix(".new")
         new.mkdir()
         chain = _chain(new, preloaded)
-        with local_swarm(genesis(), NAMES[:members], rounds=ROUNDS, folder=new, rpc=URL, settings=PEER_SETTINGS):
+        with local_swarm(
+            genesis(), NAMES[:members], rounds=ROUNDS, folder=new, rpc=URL, settings=PEER_SETTINGS, metric="accuracy"
+        ):
             chain.kill()
         new.rename(folder)
     return folder

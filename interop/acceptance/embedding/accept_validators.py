@@ -85,7 +85,9 @@ def test_a_revoked_seat_that_the_chain_needs_is_handed_over_although_its_holder_
             time.sleep(0.2)
 
     with ExitStack() as stack:
-        founder = stack.enter_context(BlockingSwarmPeer.create(**options("north"), members=5, validators=True))
+        founder = stack.enter_context(
+            BlockingSwarmPeer.create(metric="accuracy", **options("north"), members=5, validators=True)
+        )
         tickets = {name: founder.ticket(name) for name in ("south", "east", "west")}
         others = [
             stack.enter_context(BlockingSwarmPeer.join(tickets[name], **options(name))) for name in ("east", "west")
@@ -117,7 +119,9 @@ def test_messages_name_the_validators_and_a_revoked_one_reports_no_outage(tmp_pa
         }
 
     with ExitStack() as stack:
-        founder = stack.enter_context(BlockingSwarmPeer.create(**options("north"), members=5, validators=True))
+        founder = stack.enter_context(
+            BlockingSwarmPeer.create(metric="accuracy", **options("north"), members=5, validators=True)
+        )
         south = BlockingSwarmPeer.join(founder.ticket("south"), **options("south")).start()
         stack.callback(south.close)
         for name in ("east", "west"):

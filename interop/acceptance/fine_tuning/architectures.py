@@ -114,7 +114,7 @@ def export(architecture, kind, size, folder):
     before = compute_logits(north.model.eval(), architecture, size)
     north.model.train()
     south.model.train()
-    run_memory_swarm({"north": north, "south": south}, folder=folder, rounds=1, sync_interval=3)
+    run_memory_swarm({"north": north, "south": south}, folder=folder, rounds=1, sync_interval=3, metric="accuracy")
     logits = compute_logits(south.model.eval(), architecture, size)
     save_file({"logits": logits.contiguous()}, folder / "expected.safetensors")
     cli.main(

@@ -68,7 +68,7 @@ def test_the_guides_script_trains_in_three_processes(tmp_path: Path) -> None:
 
 
 def test_swarm_of_three_backends_matches_the_numpy_reference(tmp_path: Path) -> None:
-    with local_swarm(initial_model(), list(PYTHONS), folder=tmp_path / "swarm", **SETTINGS) as swarm:
+    with local_swarm(initial_model(), list(PYTHONS), folder=tmp_path / "swarm", metric="accuracy", **SETTINGS) as swarm:
         members = [
             start(name, "-m", "interop.acceptance.frameworks.keras_member", str(swarm.folder), name) for name in PYTHONS
         ]

@@ -55,6 +55,7 @@ class Swarm:
             members=4,
             rounds=self.experiment.rounds,
             initial_model=biased_site.make_learner(self.experiment, 0).get_weights(),
+            metric="accuracy",
         ).best
 
 

@@ -49,7 +49,7 @@ def main() -> None:
         with BlockingSwarmPeer.join(sys.argv[3], listen="127.0.0.1:0", home=f"site{site}", learner=learner) as peer:
             peer.run()
         return
-    with BlockingSwarmPeer.create(home="site0", learner=learner, **json.loads(sys.argv[3])) as peer:
+    with BlockingSwarmPeer.create(home="site0", learner=learner, metric="accuracy", **json.loads(sys.argv[3])) as peer:
         for other in (1, 2, 3):
             print("ticket", other, peer.ticket(f"site{other}"), flush=True)
         print(peer.run().contributions)

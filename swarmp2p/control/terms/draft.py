@@ -351,6 +351,7 @@ def metric_arguments(metric: Metric) -> dict[str, Any]:
         "target": metric.target,
         "metric.min_delta": metric.min_delta,
         "metric.report": metric.report,
+        "metric.named_only": metric.named_only,
     }
     return {name: value for name, value in values.items() if value is not None}
 

@@ -21,7 +21,6 @@ from swarmp2p.control.terms.manifest_schema import METRIC_FIXED_POINT_SCALE as M
 from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY as SECONDS_PER_DAY
 from swarmp2p.control.terms.manifest_schema import colluders_by_default as colluders_by_default
 from swarmp2p.control.terms.manifest_schema import default_min_updates_to_merge as default_min_updates_to_merge
-from swarmp2p.control.terms.metric_direction import is_lower_better_for_metric as is_lower_better_for_metric
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION, Config, PeerSettings
 from swarmp2p.core.errors import ConfigError
@@ -63,6 +62,8 @@ class Metric:
 
     With None, `Manifest.only_votes` decides.
     """
+    named_only: bool | None = None
+    """Whether `evaluate` must return the metric by name, because the founder has not said what a bare number means."""
 
     def has_reached_target(self, score: float) -> bool:
         """Return whether there is a target, and `score` is at least as good."""

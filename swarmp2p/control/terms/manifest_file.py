@@ -23,7 +23,7 @@ from swarmp2p.control.terms.manifest import (
     validate_manifest,
 )
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, REQUIRED_KEY_SENTINEL, TomlKeySpec, format_cid
-from swarmp2p.control.terms.metric_direction import infer_direction
+from swarmp2p.control.terms.metric_direction import require_known_direction
 from swarmp2p.control.terms.rpc_override import resolve_rpc_endpoints
 from swarmp2p.control.terms.timeouts import DERIVED_TIMEOUTS, leave_timeouts_open
 from swarmp2p.core.config import PeerSettings
@@ -42,8 +42,10 @@ def build_draft(document: Mapping[str, Any], name: str, directory: Path) -> Mani
     """Validate the combined settings of a `Draft`, which errors call `name` and whose paths start at `directory`."""
     manifest = _build_draft_manifest(_parse_manifest_field_values(document, name), name)
     manifest = replace(manifest, rpc=resolve_rpc_endpoints(manifest.rpc))
-    if "direction" not in document.get("metric", {}):
-        manifest = replace(manifest, metric=replace(manifest.metric, maximize=infer_direction(manifest.metric.name)))
+    stated_metric = document.get("metric", {})
+    if "direction" not in stated_metric:
+        metric = replace(manifest.metric, maximize=require_known_direction(manifest.metric.name))
+        manifest = replace(manifest, metric=metric if "name" in stated_metric else replace(metric, named_only=True))
 
     def resolve_path(file: str | None) -> str | None:
         return None if file is None else str(directory / file)
@@ -124,6 +126,10 @@ def template_text(founder: bytes, others: Sequence[str] = ()) -> str:
     text = render(draft).removeprefix(f"{VERSION_MARKER_KEY} = true\n")
     for key in draft.open_timeouts:
         text = text.replace(f"\n{key} = ", f"\n# {key} = ")
+    # Only the founder knows what `evaluate` measures.
+    text = text.replace(
+        '\nname = "accuracy"\ndirection = "maximize"', '\n# name = "accuracy"\n# direction = "maximize"'
+    )
     for address, placeholder in placeholders.items():
         text = text.replace(address, placeholder)
     return text

@@ -525,6 +525,9 @@ min_delta is the smallest change that counts as an improvement.""",
 What members record on the blockchain: the value of the "metric", or only "votes" such as whether the model improved.
 The default is "votes" if the swarm has a privacy budget.""",
             signed=True, omit_default=True, example='"votes"'),
+        "named_only": TomlKeySpec(BOOL_FORMAT, "metric.named_only", None,
+            "Whether evaluate() must return the metric by name. That is so if the draft has no name and no direction.",
+            signed=True, omit_default=True, example="true"),
     },
     "merge": {
         "rule": TomlKeySpec(MERGE_RULE_ID_FORMAT, "rule", "weighted_mean/1", """\

@@ -1,9 +1,9 @@
-"""Whether higher or lower values of a metric are better, judged by its name."""
+"""Whether higher or lower values of a metric are better, judged by its name. A direction is never guessed."""
 
-import logging
 import re
+from collections.abc import Sequence
 
-_log = logging.getLogger(__name__)
+from swarmp2p.core.errors import ConfigError
 
 DEFAULT_METRIC_NAME = "accuracy"
 
@@ -31,7 +31,6 @@ _SCORES_NAMED_AFTER_LOSSES = re.compile(
 )
 """The names of scikit-learn's scorers, and those of skill scores."""
 _WORD = re.compile(r"[A-Z]?[a-z]+\d*|[A-Z]+(?![a-z])\d*|\d+")
-_LOOKS_LIKE_A_LOSS = re.compile(r"loss|err|perplexity|(^|[_\W])(r?mse|mae|mape|nll|brier|wer)([_\W]|$)", re.IGNORECASE)
 
 
 def known_direction(name: str) -> bool | None:
@@ -65,24 +64,42 @@ def _split_into_words(name: str) -> list[str]:
     return words
 
 
-def is_lower_better_for_metric(metric: str) -> bool:
-    """Return whether to minimize a metric whose direction is not stated. For an unknown name, this is a guess."""
-    direction = known_direction(metric)
-    return _LOOKS_LIKE_A_LOSS.search(metric) is not None if direction is None else not direction
-
-
-def infer_direction(name: str) -> bool:
-    """Return whether to maximize a metric whose direction is not stated, and log a warning if that is a guess."""
-    maximize = not is_lower_better_for_metric(name)
-    if known_direction(name) is None:
-        _log.warning(
-            "The metric %r is not a known loss or score, so %s values are taken as better. If that is wrong, the worst "
-            "model is kept as the best. To state the direction, pass maximize=True or maximize=False, or set "
-            'direction = "maximize" or "minimize" under [metric] in the draft.',
-            name,
-            "higher" if maximize else "lower",
+def require_known_direction(name: str) -> bool:
+    """Return whether to maximize a metric whose direction is not stated. Raise `ConfigError` if its name does not tell."""
+    direction = known_direction(name)
+    if direction is None:
+        raise ConfigError(
+            f"The name of the metric {name!r:.70} does not tell whether higher or lower values are better.",
+            'Pass maximize=True or maximize=False, or set direction = "maximize" or "minimize" under [metric] in the draft.',
         )
-    return maximize
+    return direction
+
+
+def choose_metric(names: Sequence[str], maximize: bool | None) -> str:
+    """Return the name of the metric that selects the best model, if the founder has named none.
+
+    That is "accuracy" if `evaluate` returns it, and otherwise its first metric with a known direction.
+
+    Args:
+        names: The names of the metrics that `evaluate` returns. A bare number has none.
+        maximize: The stated direction, if any. It applies to unknown names, and rules out those of the other direction.
+
+    Raises:
+        ConfigError: If the direction is neither stated nor known.
+    """
+    if not names and maximize is None:
+        raise ConfigError(
+            "evaluate() returns a bare number, so it is unknown whether higher or lower values are better.",
+            'Name the metric: pass metric="loss" or metric="accuracy", or return it as in {"loss": value}.',
+        )
+    if maximize is None:
+        suitable = [name for name in names if known_direction(name) is not None]
+    else:
+        suitable = [name for name in names if known_direction(name) in (None, maximize)]
+    chosen = DEFAULT_METRIC_NAME if DEFAULT_METRIC_NAME in suitable else [*suitable, *names, DEFAULT_METRIC_NAME][0]
+    if maximize is None:
+        require_known_direction(chosen)
+    return chosen
 
 
 def describe_reversed_direction(name: str, *, maximize: bool) -> str:

@@ -3,7 +3,7 @@
 The member stores it with its saved models, because they are often loaded or exported after the peer has closed.
 """
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Literal
 
@@ -25,21 +25,13 @@ class ModelComparison:
     best: str
     latest_score: float
     best_score: float
-    doubts_direction: bool = False
-    """Whether the score has got worse from the start, as it does if the metric's direction is reversed."""
 
     def warns_of(self, kind: str) -> bool:
         """Return whether a user of the "best" or of the "latest" model should hear of this comparison."""
-        return self.doubts_direction or kind == self.worse
+        return kind == self.worse
 
     def describe(self, subject: str = "this member's validation data") -> str:
-        if self.doubts_direction:
-            finding = (
-                f"the latest model's {self.metric} is {self.latest_score:.3g}, and the best model's is "
-                f"{self.best_score:.3g}. The swarm has taken that change for a decline from the start. If it is an "
-                "improvement, the metric's direction is wrong, and you should use the latest model"
-            )
-        elif self.worse == "best":
+        if self.worse == "best":
             finding = (
                 f"the best model is clearly worse than the latest one: its {self.metric} is {self.best_score:.3g}, "
                 f"against {self.latest_score:.3g}. The members chose it together, and the latest model may suit this site "
@@ -65,7 +57,8 @@ def save_comparison(home: Path, comparison: ModelComparison | None) -> None:
 def explain_worse_model(home: Path, latest: Digest, best: Digest, used: Digest | None = None) -> str:
     """Return the notice about these two models, or "" if there is none. With `used`, that one must be the worse."""
     try:
-        comparison = ModelComparison(**read_saved_command_state(home / SAVED_MODELS_FOLDER / COMPARISON_FILE))
+        stored = read_saved_command_state(home / SAVED_MODELS_FOLDER / COMPARISON_FILE)
+        comparison = ModelComparison(*(stored.get(field.name) for field in fields(ModelComparison)))
         is_current = (comparison.latest, comparison.best) == (latest.hex(), best.hex())
         is_concerned = used is None or any(
             used == model and comparison.warns_of(kind) for kind, model in (("latest", latest), ("best", best))

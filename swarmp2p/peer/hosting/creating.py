@@ -66,6 +66,7 @@ from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, 
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
+from swarmp2p.peer.metric_choice import with_learner_metric
 from swarmp2p.peer.options import require_true_or_false
 from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
@@ -107,6 +108,8 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         for address in listen:
             check_can_listen(parse_listen_address(address))
         earlier = next(iter(other_experiments(home.path)), None)
+        if stored is None:
+            stated.draft = await with_learner_metric(stated.draft, setup.options.learner)
         draft = stated.build(home.key.address, stored, earlier)
         peer_settings = setup.options.settings
         if stated.draft.states("local.*"):

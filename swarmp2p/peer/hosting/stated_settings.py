@@ -70,10 +70,10 @@ def inherit_settings(draft: Draft, source: Manifest, roster: Roster, trainers: i
         inherited = inherited.without("purpose")
     if draft.states("metric") and draft.value("metric") != source.metric.name:  # These describe the other metric.
         inherited = inherited.without("maximize", "target", "metric.min_delta")
-    elif not draft.states(
-        "metric"
-    ):  # An adapter's default must not replace the metric by which the best model was chosen.
-        inherited = inherited.with_stored(source, "metric")
+    else:  # An adapter's default must not replace the metric by which the best model was chosen.
+        inherited = inherited.with_stored(source, "metric", "maximize", "metric.named_only")
+    if draft.states("metric", "maximize"):
+        inherited = inherited.without("metric.named_only")
     if draft.states("rule"):
         names_codec = any(name in draft.value("rule") for name in ("codec=", "wire="))
         if source.masked and not (names_codec or draft.states("codec")):

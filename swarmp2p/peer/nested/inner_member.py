@@ -27,6 +27,7 @@ from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, parse_metrics
+from swarmp2p.peer.metric_choice import require_named_result
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient, OuterMembershipContractState
 from swarmp2p.peer.nested.outer_swarm import schema_mismatch_error
 from swarmp2p.peer.nested.speaker_state import (
@@ -505,11 +506,9 @@ class NestedSwarmCoordinator:
                 require_matching_learner(learner_thread, schema)
                 try:
                     load_into_learner(learner_thread, learner, path, schema, scratch)
-                    return (
-                        parse_metrics(learner.evaluate(), ctx.manifest.metric.name, learner_thread.warn)
-                        if validate
-                        else {}
-                    )
+                    returned = learner.evaluate() if validate else None
+                    require_named_result(returned, ctx.manifest.metric)
+                    return parse_metrics(returned, ctx.manifest.metric.name, learner_thread.warn)
                 finally:
                     scratch.remove_if_closed()
 

@@ -33,6 +33,7 @@ from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.model_comparison import ModelComparison, save_comparison
 from swarmp2p.peer.learner import Learner, extract_test_predictions, has_finished_training, parse_metrics
+from swarmp2p.peer.metric_choice import preview_evaluation, require_named_result
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.round.best_score import to_millionths
 from swarmp2p.peer.round.line import ModelLine
@@ -183,6 +184,7 @@ class ModelLoader:
         self._line = line
         self._requested_best: Digest | None = None
         self._may_have_comparison = True
+        self._has_previewed_evaluation = False
 
     async def apply(self, action: Apply) -> None:
         """Load a stored model into the learner and validate it, unless the learner already has it.
@@ -388,6 +390,10 @@ class ModelLoader:
             if validate:
                 with personal.loaded(model, state.capabilities, scratch.new_path):
                     returned = learner.evaluate()
+            if self._ctx.manifest.metric.named_only:  # A bare number is refused before any training.
+                is_first = not (validate or self._has_previewed_evaluation)
+                self._has_previewed_evaluation = True
+                require_named_result(preview_evaluation(learner) if is_first else returned, self._ctx.manifest.metric)
             state.metrics = parse_metrics(returned, reported, state.warn)
             state.cases = extract_test_predictions(returned)
             if reported in state.metrics and not self._ctx.is_nested:
@@ -472,7 +478,7 @@ class ModelLoader:
             improved = finding.is_better or (view.best == head and view.head_round > 1 and not view.judged_round)
             self._scores.share(finding.gain, finding.loss, is_record=finding.is_record)
             comparison = line.best_score.compare(head, view.best, is_final=self._may_be_last(head))
-            await self._save_comparison(line.monitor.add_doubt(comparison, view.best_round))
+            await self._save_comparison(comparison)
         reached = ctx.manifest.metric.has_reached_target(metric)
         flags = ValidationReportFlag.HAS_REPORT
         flags |= ValidationReportFlag.IMPROVED if improved else ValidationReportFlag(0)

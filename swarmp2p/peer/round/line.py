@@ -68,7 +68,7 @@ class LineState:
         self.residual = CompressionResidualStore(ctx.site.home.path)
         self.carried = CarryOver(ctx)
         self.best_score = BestScore(ctx.manifest.metric)
-        self.monitor = ScoreMonitor(ctx.manifest.metric, is_project=ctx.site.learner.capabilities.is_subprocess)
+        self.monitor = ScoreMonitor(ctx.manifest.metric)
         self.guard = create_update_guard(ctx)
         self.drift = DriftDetector(ctx.rule, parse_model_adoption_rule(ctx.manifest.apply))
 

@@ -3,13 +3,11 @@
 import logging
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import replace
 from itertools import pairwise
 
 from swarmp2p.control.terms.manifest import Metric
-from swarmp2p.control.terms.metric_direction import DEFAULT_METRIC_NAME, describe_reversed_direction, known_direction
+from swarmp2p.control.terms.metric_direction import describe_reversed_direction
 from swarmp2p.core.best_model import MAX_LOSS_RATIO, score_gain
-from swarmp2p.peer.files.model_comparison import ModelComparison
 
 _log = logging.getLogger(__name__)
 
@@ -31,27 +29,16 @@ By then, the merged model should be close to it, even if the members' data diffe
 
 
 class ScoreMonitor:
-    """A record of one member's recent scores, which warns if they collapse or only decline.
+    """A record of one member's recent scores, which warns if they collapse.
 
     It warns at once if the direction of `metric` contradicts its name. `subject` names the member's data in a warning.
-    `is_project` says that the name may be the "loss" of a new project's draft, although the script returns an accuracy.
     """
 
-    def __init__(
-        self, metric: Metric, subject: str = "this member's validation data", *, is_project: bool = False
-    ) -> None:
+    def __init__(self, metric: Metric, subject: str = "this member's validation data") -> None:
         self._metric = metric
         self._subject = subject
         self._scores = deque[float](maxlen=REMEMBERED_SCORES)
-        self._first: float | None = None
-        self._first_round = 0
         self._largest_magnitude = 0.0
-        self._is_drafted_loss = is_project and metric.name == "loss"
-        is_guess = metric.name == DEFAULT_METRIC_NAME or known_direction(metric.name) is None
-        self._may_be_reversed = is_guess or self._is_drafted_loss
-        """Whether the direction is a default, and the swarm's best model is one of the first two seen."""
-        self._doubted_best_round: int | None = None
-        """The round of the best model when this monitor warned that the direction may be reversed."""
         self._scores_by_round: dict[int, float | None] = {}
         """The scores of the best and of the latest model, as of the previous round."""
         self._peak: float | None = None
@@ -86,17 +73,10 @@ class ScoreMonitor:
         """
         if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
             self._warn_of_collapse(round_, score, suspects)
-            self._may_be_reversed = False
         self._check_best_model(best_round, best)
         self._scores_by_round = {best_round: best, round_: score}
         self._scores.append(score)
         self._largest_magnitude = max(self._largest_magnitude, abs(score))
-        self._check_direction(round_, score, best_round)
-
-    def add_doubt(self, comparison: ModelComparison | None, best_round: int) -> ModelComparison | None:
-        """Keep a comparison from recommending a best model that may owe its place to a reversed direction."""
-        is_doubted = comparison is not None and comparison.worse == "latest" and best_round == self._doubted_best_round
-        return replace(comparison, doubts_direction=True) if comparison and is_doubted else comparison
 
     def _gain(self, score: float, reference: float) -> float:
         return score_gain(score, reference, maximize=self._metric.maximize)
@@ -118,8 +98,8 @@ class ScoreMonitor:
             else "Check the members' data for an extreme value or another unit, and their learning rates."
         )
         _log.warning(
-            "Round %d: the merged model's %s on %s has collapsed from %.3g to %.3g. %s Until it recovers, use the best "
-            "model instead of the latest one. See docs/concepts/aggregation.md#oversized-updates",
+            "Round %d: the merged model's %s on %s has collapsed from %.3g to %.3g. %s "
+            "See docs/concepts/aggregation.md#oversized-updates",
             round_,
             self._metric.name,
             self._subject,
@@ -152,34 +132,6 @@ class ScoreMonitor:
             self._peak = None
         elif self._peak is None or not has_same_data or self._gain(best, self._peak) > 0:
             self._peak = best
-
-    def _check_direction(self, round_: int, score: float, best_round: int) -> None:
-        if self._first is None:
-            self._first = score
-            self._first_round = round_
-        self._may_be_reversed &= self._first_round <= best_round <= self._first_round + 1  # A loss may rise once.
-        self._may_be_reversed &= not self._is_drafted_loss or 0 <= score <= 1
-        if not self._may_be_reversed or len(self._scores) < REMEMBERED_SCORES or self._gain(score, self._first) >= 0:
-            return
-        steps = [self._gain(new, old) for old, new in pairwise(self._scores)]
-        declines = sum(step < 0 for step in steps)
-        has_fallen_far = -self._gain(score, self._first) >= LARGE_DROP * abs(self._first)
-        if declines == len(steps) or (declines == len(steps) - 1 and has_fallen_far):
-            self._may_be_reversed = False
-            self._doubted_best_round = best_round
-            name = "loss" if self._metric.maximize else "accuracy"  # These names imply their direction.
-            _log.warning(
-                "The metric on %s keeps %s, from %.3g to %.3g. The swarm calls it %r, and takes %s values as better, so "
-                "an early model may remain the best. If that is wrong, start a new swarm with metric=%r, or set name and "
-                "direction under [metric] in the draft.",
-                self._subject,
-                "falling" if self._metric.maximize else "rising",
-                self._first,
-                score,
-                self._metric.name,
-                "higher" if self._metric.maximize else "lower",
-                name,
-            )
 
 
 def describe_outlier(subject: str, metric: Metric) -> str:

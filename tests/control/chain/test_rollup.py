@@ -60,7 +60,7 @@ def test_swarm_trains_and_passes_the_audit_on_a_rollup(
 
     monkeypatch.setattr("swarmp2p.control.chain.rpc.ProxyAwareTransport", Rollup)
     start = {"mean": np.zeros(10, np.float32)}
-    with local_swarm(start, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:
+    with local_swarm(start, ["alice", "bob"], rounds=2, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarm:
         trio.run(both, swarm)
         result = CliRunner().invoke(cli, ["audit", str(swarm.manifest)])
     assert result.exit_code == 0, result.output

@@ -58,6 +58,7 @@ direction = "minimize"
 target = 0.0
 min_delta = 0.01
 report = "metric"
+named_only = true
 [merge]
 rule = "median/1"
 apply = "elastic/1;alpha=0.5"
@@ -276,7 +277,7 @@ RELEASED = {
     "members": "founders initial colluders invite_signatures",
     "rounds": "sync_interval leaders min_updates fraction max_missed max_rounds patience",
     "timing": "interval every collect_timeout grace merge_timeout abandon_after",
-    "metric": "name direction target min_delta report",
+    "metric": "name direction target min_delta report named_only",
     "merge": "rule apply max_abs",
     "privacy": "epsilon",
     "rewards": "token policy per_round attester_share min_stake unstake_delay notice treasury treasury_transaction "

@@ -4,7 +4,8 @@ import pytest
 
 from swarmp2p.control.terms.draft import load_draft
 from swarmp2p.control.terms.manifest_file import parse_manifest, template_text
-from swarmp2p.control.terms.metric_direction import describe_reversed_direction, infer_direction
+from swarmp2p.control.terms.metric_direction import describe_reversed_direction, require_known_direction
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 
 FOUNDER = b"\1" * 20
@@ -23,39 +24,39 @@ SCORES = [
 
 
 @pytest.mark.parametrize(("names", "maximize"), [(LOSSES, False), (SCORES, True)])
-def test_usual_names_need_no_warning(names, maximize, caplog):
-    assert [name for name in names if infer_direction(name) is not maximize] == []
-    assert caplog.messages == []
+def test_usual_names_tell_the_direction(names, maximize):
+    assert [name for name in names if require_known_direction(name) is not maximize] == []
     assert all(describe_reversed_direction(name, maximize=not maximize) for name in {*names} - {"accuracy"})
 
 
 @pytest.mark.parametrize(
-    ("name", "maximize"),
-    [
-        *((name, True) for name in ("score", "objective", "accuracy_drop", "hamming_score", "1-dice")),
-        *((name, False) for name in ("myloss", "error_free_rate", "hard_negative_loss", "neg_dice_loss")),
-    ],
+    "name", ["score", "accuracy_drop", "hamming_score", "1-dice", "myloss", "error_free_rate", "hard_negative_loss"]
 )
-def test_any_other_name_is_read_as_before_with_a_warning(name, maximize, caplog):
-    assert infer_direction(name) is maximize
-    (warning,) = caplog.messages
-    assert name in warning
-    assert "maximize=" in warning
-    assert not describe_reversed_direction(name, maximize=not maximize)
+def test_any_other_name_needs_a_stated_direction(name):
+    with pytest.raises(ConfigError, match=f"{name}.*maximize=True or maximize=False"):
+        SwarmDraft({"members": 2, "metric": name}).build(FOUNDER)
+    assert not describe_reversed_direction(name, maximize=True) + describe_reversed_direction(name, maximize=False)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "maximize", "warnings"),
+    ("arguments", "maximize", "named_only"),
     [
-        ({"metric": "cross_entropy", "target": 0.1}, False, 0),
-        ({"metric": "objective"}, True, 1),
-        ({"metric": "objective", "maximize": False}, False, 0),
-        ({}, True, 0),
+        ({"metric": "cross_entropy", "target": 0.1}, False, None),
+        ({"metric": "objective", "maximize": False}, False, None),
+        ({"maximize": False}, False, None),
+        ({}, True, True),
     ],
 )
-def test_create_infers_the_direction_unless_it_is_stated(arguments, maximize, warnings, caplog):
-    assert SwarmDraft({"members": 2, **arguments}).build(FOUNDER).metric.maximize is maximize
-    assert len(caplog.messages) == warnings
+def test_create_infers_the_direction_unless_it_is_stated(arguments, maximize, named_only):
+    metric = SwarmDraft({"members": 2, **arguments}).build(FOUNDER).metric
+    assert (metric.maximize, metric.named_only) == (maximize, named_only)
+
+
+@pytest.mark.parametrize(("name", "maximize"), [("accuracy", True), ("objective", True), ("myloss", False)])
+def test_a_stored_swarm_keeps_its_metric_without_any_argument(name, maximize):
+    stored = SwarmDraft({"members": 2, "metric": name, "maximize": maximize}).build(FOUNDER)
+    for arguments in ({}, {"metric": name}):
+        assert SwarmDraft(arguments).build(FOUNDER, stored).metric == stored.metric
 
 
 def test_a_resumed_swarm_keeps_its_direction():

@@ -43,7 +43,7 @@ def closed_ports() -> Iterator[list[int]]:
 def swarm(chain_url: str) -> Iterator[LocalSwarm]:
     wait_for_all = {"min_updates": len(NAMES), "settings": replace(LOCAL_SETTINGS, fetch_timeout=60.0)}
     with local_swarm(
-        {"mean": np.zeros(SIZE, np.float32)}, NAMES, rounds=ROUNDS, rpc=chain_url, **wait_for_all
+        {"mean": np.zeros(SIZE, np.float32)}, NAMES, rounds=ROUNDS, rpc=chain_url, metric="accuracy", **wait_for_all
     ) as swarm:
         yield swarm
 

@@ -10,6 +10,7 @@ from interop.support.cli_runner import wait_until
 from swarmp2p import BlockingSwarmPeer, SwarmError, load_weights
 from swarmp2p.common.ports import free_ports
 from swarmp2p.peer.hosting import following, founder_contact
+from swarmp2p.peer.hosting.keywords import DraftWithDefaults
 
 _FALSE_ALARM = re.compile(
     "out of date|--recover|already finished|blockchain node|Error while|founder continues|chosen again"
@@ -39,6 +40,7 @@ class Homes(ExitStack):
 
     def create(self, learner, **options):
         home = self.folder / "founder"
+        options["draft"] = DraftWithDefaults.of(options.get("draft"), metric="accuracy")
         return self._start(BlockingSwarmPeer.create(home=home, listen=self.address, learner=learner, **options))
 
     def join(self, name, learner, ticket=None, **options):

@@ -59,7 +59,9 @@ async def join_until_warned(options, has_warned):
 
 def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
     caplog.set_level(logging.DEBUG, "swarmp2p")
-    with BlockingSwarmPeer.create(**member(tmp_path / "a", 0), members=2, rounds=3, sync_interval=1) as founder:
+    with BlockingSwarmPeer.create(
+        metric="accuracy", **member(tmp_path / "a", 0), members=2, rounds=3, sync_interval=1
+    ) as founder:
         tickets = founder.ticket("south"), founder.ticket("screen")
         with pytest.raises(ContentUnavailable, match="no merged model"):
             load_weights(tmp_path / "a")
@@ -100,7 +102,9 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
 def test_async_members_train_and_read_models_without_the_rules_state(tmp_path, chain_url, run):
     async def main():
         async with (
-            SwarmPeer.create(**member(tmp_path / "a"), members=2, rounds=2, rpc=chain_url, rule="fedadam") as founder,
+            SwarmPeer.create(
+                metric="accuracy", **member(tmp_path / "a"), members=2, rounds=2, rpc=chain_url, rule="fedadam"
+            ) as founder,
             SwarmPeer.join(founder.ticket("south"), **member(tmp_path / "b", 3)) as south,
         ):
             return [merged async for merged in south.models()][-1], await founder.run()
@@ -140,7 +144,7 @@ def test_a_cell_can_be_run_again_but_not_with_other_settings(tmp_path, chain_url
     with pytest.raises(ConfigError, match="founder's home"):
         BlockingSwarmPeer.join(ticket, **member(tmp_path / "a")).start()
     assert stored_files(tmp_path / "a") == before
-    with BlockingSwarmPeer.create(home=tmp_path / "a", learner=settings["learner"]) as resumed:
+    with BlockingSwarmPeer.create(home=tmp_path / "a", learner=settings["learner"], metric="accuracy") as resumed:
         assert (resumed.ticket("south"), resumed.status().max_rounds) == (ticket, 5)
 
 
@@ -150,7 +154,9 @@ def test_bad_tickets_and_models_are_refused_before_enrolling(tmp_path, chain_url
             BlockingSwarmPeer.join(ticket, **member(tmp_path / home) | options).start()
         assert str(ticket)[6:20] not in str(refusal.value) or ticket is None
 
-    with BlockingSwarmPeer.create(**member(tmp_path / "a"), members=3, rpc=chain_url, purpose="A trial.") as founder:
+    with BlockingSwarmPeer.create(
+        metric="accuracy", **member(tmp_path / "a"), members=3, rpc=chain_url, purpose="A trial."
+    ) as founder:
         ticket = founder.ticket("south", max_weight=50)
         foreign = str(replace(InvitationTicket.read(ticket), inviter=Key.from_seed("other").public))
         store = TicketStore(tmp_path / "a")
@@ -171,7 +177,7 @@ def test_bad_tickets_and_models_are_refused_before_enrolling(tmp_path, chain_url
         refused(ticket, ConfigError, "already been used", home="c")
         refused(foreign, ConfigError, "not for the swarm in")
         with pytest.raises(ConfigError, match="was not created with"):
-            BlockingSwarmPeer.create(**member(tmp_path / "b"), members=2).start()
+            BlockingSwarmPeer.create(metric="accuracy", **member(tmp_path / "b"), members=2).start()
 
         old = founder.ticket("east")
         store.put(replace(store.all()["east"], last_day=1))
@@ -206,7 +212,7 @@ def test_a_failed_creation_names_its_cause_and_founds_nothing(tmp_path, monkeypa
             ({"hmoe": "x"}, TypeError, "Did you mean 'home'"),
         ]:
             with pytest.raises(error, match=message):
-                BlockingSwarmPeer.create(**member(tmp_path) | {"members": 2} | options).start()
+                BlockingSwarmPeer.create(**member(tmp_path) | {"members": 2, "metric": "accuracy"} | options).start()
     assert not (tmp_path / "swarm.toml").exists()
 
 
@@ -217,7 +223,7 @@ def test_the_founder_renews_revokes_and_stops_between_rounds(tmp_path, chain_url
 
     with ExitStack() as stack:
         settings = {"members": 3, "rounds": None, "every": 3600, "rpc": chain_url}
-        founder = stack.enter_context(BlockingSwarmPeer.create(**member(tmp_path / "a"), **settings))
+        founder = stack.enter_context(BlockingSwarmPeer.create(metric="accuracy", **member(tmp_path / "a"), **settings))
         south = stack.enter_context(BlockingSwarmPeer.join(founder.ticket("south", days=9), **member(tmp_path / "b")))
         stolen = BlockingSwarmPeer.join(founder.ticket("east"), **member(tmp_path / "c")).start()
         stack.callback(stolen._close)

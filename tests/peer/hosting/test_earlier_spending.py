@@ -78,7 +78,9 @@ async def test_the_record_exposes_an_outdated_ledger_in_the_next_experiment(tmp_
 
     async def train(experiment):
         learner = Spender(tmp_path)
-        async with SwarmPeer.create(home=tmp_path / "home", learner=learner, experiment=experiment, **options) as peer:
+        async with SwarmPeer.create(
+            home=tmp_path / "home", learner=learner, experiment=experiment, metric="accuracy", **options
+        ) as peer:
             await peer.run()
         return learner.ledger.path
 

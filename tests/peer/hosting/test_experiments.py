@@ -83,11 +83,13 @@ def test_members_of_an_earlier_experiment_hear_of_the_next_one_and_of_revocation
     monkeypatch.setattr(following._log, "warning", lambda _, message: warnings.put(str(message)))
     settings = {"listen": f"127.0.0.1:{free_ports(1)[0]}", "members": 3}
     with ExitStack() as stack:
-        with BlockingSwarmPeer.create(**member(tmp_path / "a") | settings) as founder:
+        with BlockingSwarmPeer.create(metric="accuracy", **member(tmp_path / "a") | settings) as founder:
             BlockingSwarmPeer.join(founder.ticket("east"), **member(tmp_path / "c")).start().close()
             south = stack.enter_context(BlockingSwarmPeer.join(founder.ticket("south"), **member(tmp_path / "b")))
         FounderRecords(tmp_path / "a", key_of(tmp_path / "a")).revoke(["east"])
-        stack.enter_context(BlockingSwarmPeer.create(**member(tmp_path / "a") | settings, experiment="next"))
+        stack.enter_context(
+            BlockingSwarmPeer.create(metric="accuracy", **member(tmp_path / "a") | settings, experiment="next")
+        )
         assert "restart this member with experiment='next'" in warnings.get()
         assert {info.name: info.state for info in south.members()}["east"] == "revoked"
 
@@ -96,7 +98,9 @@ def test_members_of_an_earlier_experiment_hear_of_the_next_one_and_of_revocation
 def test_an_experiment_with_the_same_settings_is_another_swarm(tmp_path, chain_url):
     contracts = set()
     for name in ("first", "again"):
-        with BlockingSwarmPeer.create(**member(tmp_path), members=2, rpc=chain_url, experiment=name) as founder:
+        with BlockingSwarmPeer.create(
+            metric="accuracy", **member(tmp_path), members=2, rpc=chain_url, experiment=name
+        ) as founder:
             contracts.add(founder._peer.context.manifest.contract)
     assert len(contracts) == 2
 

@@ -164,7 +164,7 @@ def test_callbacks_that_ran_out_of_epochs_continue(tmp_path):
             def start_member(name, ticket, runs=runs, pool=pool):
                 runs.append(pool.submit(train, 2, 3, ticket=ticket, home=tmp_path / name, listen="127.0.0.1:0"))
 
-            create = {"invite": ["south"], "rounds": rounds, "on_ticket": start_member}
+            create = {"invite": ["south"], "rounds": rounds, "on_ticket": start_member, "metric": "accuracy"}
             assert train(1, 3, create=create, home=tmp_path / "founder", listen=homes.address) == expected
             assert runs[0].result() == expected
 
@@ -185,7 +185,7 @@ def test_a_private_callback_records_its_updates_for_the_swarm_to_which_it_has_fo
     with homes:
         learner = TorchLearner(model, [torch.ones(1, 2)], lambda _: None, weight=1)
         homes.create(learner, members=1, rounds=2, sync_interval=1, weight=lambda: 0)
-    with SwarmCallback(None, model, create={"invite": [], "rounds": 4}, **options) as callback:
+    with SwarmCallback(None, model, create={"invite": [], "rounds": 4, "metric": "accuracy"}, **options) as callback:
         data = callback.make_private(optimizer, torch.utils.data.DataLoader(torch.ones(8, 2), batch_size=8))
         while not callback.stopped:
             optimizer.zero_grad()

@@ -60,7 +60,7 @@ def test_a_restored_member_obeys_an_order_that_the_command_gives_for_an_app(tmp_
 @pytest.mark.parametrize("public", [True, False])
 def test_run_resumes_while_its_ipfs_node_is_down(tmp_path, chain_url, public):
     settings = {"members": 1, "rounds": 1, "rpc": chain_url, "public": public, "draft": {"local": {"linger": 0}}}
-    with BlockingSwarmPeer.create(**member(tmp_path), **settings) as peer:
+    with BlockingSwarmPeer.create(metric="accuracy", **member(tmp_path), **settings) as peer:
         peer.run()
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))

@@ -27,7 +27,9 @@ async def test_facts_reach_a_member_in_each_experiment(tmp_path, chain_url, capl
     swarm = {"members": 3, "rpc": chain_url}
     draft = {"local": {"round_trip": 0.6, "keep_rounds": 4}}
     async with (
-        SwarmPeer.create(**swarm, draft=draft, settings=PeerSettings(slack=3), **options("north")) as north,
+        SwarmPeer.create(
+            metric="accuracy", **swarm, draft=draft, settings=PeerSettings(slack=3), **options("north")
+        ) as north,
         SwarmPeer.join(north.ticket("south"), settings=PeerSettings(merge=False), **options("south")) as south,
     ):
         assert_settings(north, round_trip=0.6, keep_rounds=4, slack=3)
@@ -36,7 +38,9 @@ async def test_facts_reach_a_member_in_each_experiment(tmp_path, chain_url, capl
     path = tmp_path / "south" / "swarm.toml"
     path.write_text(render(replace(load_manifest(path), settings=PeerSettings(round_trip=0.6, relay_rate=0))))
     async with (
-        SwarmPeer.create(**swarm, experiment="far", settings=PeerSettings(round_trip=1), **options("north")) as north,
+        SwarmPeer.create(
+            metric="accuracy", **swarm, experiment="far", settings=PeerSettings(round_trip=1), **options("north")
+        ) as north,
         SwarmPeer.join(north.ticket("south"), experiment="far", **options("south")) as south,
     ):
         assert_settings(north, round_trip=1, keep_rounds=4)

@@ -58,5 +58,5 @@ def swarms_with_delegate(contract, *arguments, **options):
     compiled = delegate_contract._load_contract(contract)
     with ExitStack() as stack:
         with patch.object(delegate_contract, "_load_contract", lambda: compiled):
-            swarms = stack.enter_context(local_swarms(*arguments, **options))
+            swarms = stack.enter_context(local_swarms(*arguments, **{"metric": "accuracy"} | options))
         yield swarms

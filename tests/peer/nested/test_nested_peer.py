@@ -82,7 +82,9 @@ def learners(*swarms: Mapping[str, list[str]]) -> dict[str, Towards]:
 
 def test_speaker_that_exits_before_publishing_is_replaced(tmp_path: Path, chain_url: str) -> None:
     inner = {"grace": 1}
-    with local_swarms(start(), NORTH, rounds=2, folder=tmp_path, rpc=chain_url, inner=inner) as swarms:
+    with local_swarms(
+        start(), NORTH, rounds=2, folder=tmp_path, rpc=chain_url, inner=inner, metric="accuracy"
+    ) as swarms:
         run, gone = Run(swarms, learners(NORTH), patience=3.0), list[str]()
 
         def on_step(member: str, step: str, round_: int) -> None:
@@ -118,14 +120,24 @@ def test_nested_peers_produce_the_same_models_as_a_simulation(
         "inner": {"rule": rule_from_draft(inner).id, **waiting},
         "outer": {"rule": rule_from_draft(outer).id, **waiting},
     }
-    with local_swarms(start(), names, rounds=3, inner_rounds=2, folder=tmp_path, rpc=chain_url, **terms) as swarms:
+    with local_swarms(
+        start(), names, rounds=3, inner_rounds=2, folder=tmp_path, rpc=chain_url, metric="accuracy", **terms
+    ) as swarms:
         addresses = {name: key_of(swarms.inner[swarm].home(name)).address for swarm in names for name in names[swarm]}
         # Updates are merged in the order of addresses; a sum of two is the same in both.
         ordered = {swarm: sorted(members, key=addresses.__getitem__) for swarm, members in names.items()}
         run = Run(swarms, learners(ordered))
         trio.run(run.all)
     history = simulate(
-        Towards, members=6, swarm_size=3, rounds=3, inner_rounds=2, sync_interval=1, rule=outer, inner_rule=inner
+        Towards,
+        members=6,
+        swarm_size=3,
+        rounds=3,
+        inner_rounds=2,
+        sync_interval=1,
+        rule=outer,
+        inner_rule=inner,
+        metric="accuracy",
     )
     run.one_model()
     for told in run.rounds.values():
@@ -147,7 +159,9 @@ def test_connected_speaker_that_never_submits_is_replaced(
         await honest(self, *arguments)
 
     monkeypatch.setattr(OuterSwarmRepresentative, "_wait_for_inner_result", await_result)
-    with local_swarms(start(), NORTH, rounds=1, folder=tmp_path, rpc=chain_url, outer={"merge_timeout": 20}) as swarms:
+    with local_swarms(
+        start(), NORTH, rounds=1, folder=tmp_path, rpc=chain_url, outer={"merge_timeout": 20}, metric="accuracy"
+    ) as swarms:
         run = Run(swarms, learners(NORTH), patience=20.0)
         trio.run(run.all)
     reason = (
@@ -191,7 +205,9 @@ def test_inner_swarm_catches_up_after_losing_a_model_with_its_speaker(
     monkeypatch.setattr(NestedSwarmCoordinator, "fetch", fetch_but_the_first)
     monkeypatch.setattr(OuterSwarmRepresentative, "_enroll_delegate", after_the_next)
     names = NORTH | SOUTH | {"west": ["eve"]}
-    with local_swarms(start(), names, rounds=3, folder=tmp_path, rpc=chain_url, outer={"grace": 20}) as swarms:
+    with local_swarms(
+        start(), names, rounds=3, folder=tmp_path, rpc=chain_url, outer={"grace": 20}, metric="accuracy"
+    ) as swarms:
         run = Run(swarms, {name: Waiting(number) for number, name in enumerate(learners(names))}, patience=10.0)
         trio.run(run.all)
     assert caught_up.is_set()
@@ -212,7 +228,7 @@ def test_speaker_that_cannot_listen_is_replaced(
                 nursery.start_soon(run.member, "bob")
                 nursery.start_soon(run.member, "cat")
 
-    with local_swarms(start(), NORTH, rounds=1, folder=tmp_path, rpc=chain_url) as swarms:
+    with local_swarms(start(), NORTH, rounds=1, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarms:
         run, speaks = Run(swarms, learners(NORTH), patience=5.0), trio.Event()
         run.on_step = lambda member, step, round_: speaks.set()
         trio.run(play, run)
@@ -241,7 +257,9 @@ def test_finished_inner_swarm_follows_the_outer_swarm_to_its_end(tmp_path: Path,
                 return peer.result
 
     terms: dict[str, Any] = {"inner": {"settings": PATIENT}, "outer": {"settings": PATIENT, "grace": 300}}
-    with local_swarms(start(), NORTH | SOUTH, rounds=4, folder=tmp_path, rpc=chain_url, **terms) as swarms:
+    with local_swarms(
+        start(), NORTH | SOUTH, rounds=4, folder=tmp_path, rpc=chain_url, metric="accuracy", **terms
+    ) as swarms:
         alone = f"0x{key_of(swarms.outer.home('south')).address.hex()}"
         assert swarmp2p(tmp_path, "invite", alone, "--max-weight", 5, "--home", "north", "--out", "alone.json") == 0
         run = Run(swarms, {name: Once(number) for number, name in enumerate(NORTH["north"])})
@@ -261,7 +279,9 @@ def test_inner_owners_can_vote_to_reopen_the_outer_swarm(
         assert swarmp2p(tmp_path, *arguments) == 0, capsys.readouterr().err
         return capsys.readouterr().out.strip()
 
-    with local_swarms(start(), NORTH, rounds=1, folder=tmp_path, rpc=chain_url, inner={"rounds": 9}) as swarms:
+    with local_swarms(
+        start(), NORTH, rounds=1, folder=tmp_path, rpc=chain_url, inner={"rounds": 9}, metric="accuracy"
+    ) as swarms:
         trio.run(Run(swarms, learners(NORTH)).all)
         north = swarms.inner["north"]
         owner = ("--owner", f"0x{Invitation.load(swarms.outer.invitation('north')).invite.invitee.hex()}")
@@ -288,7 +308,7 @@ def test_mismatched_or_forged_outer_invitation_is_rejected(tmp_path: Path, chain
         async with NestedPeer.open(learner=Towards(0), weight=1, **options):
             pass
 
-    with local_swarms(start(), {"west": ["eve"]} | SOUTH, folder=tmp_path, rpc=chain_url) as swarms:
+    with local_swarms(start(), {"west": ["eve"]} | SOUTH, folder=tmp_path, rpc=chain_url, metric="accuracy") as swarms:
         with pytest.raises(InvitationRefused, match="not for the outer swarm 'the outer swarm'"):
             trio.run(opened, swarms, swarms.inner["south"].invitation("dan"))
         with pytest.raises(WrongChain, match="does not link the inner swarm 'south'"):

@@ -82,5 +82,5 @@ async def test_peer_warns_once_about_a_nan_metric(tmp_path: Path, caplog: pytest
 
 
 def test_simulation_warns_once_about_a_nan_metric(caplog: pytest.LogCaptureFixture) -> None:
-    simulate(Undefined, members=3, rounds=3, compare=True)
+    simulate(Undefined, members=3, rounds=3, compare=True, metric="accuracy")
     assert caplog.text.count("returned nan") == 1

@@ -118,7 +118,7 @@ async def test_no_member_receives_more_than_four_percent_of_the_model(tmp_path: 
     assert len({learner.weights["w"].tobytes() for learner in learners.values()}) == 1
     assert 0.12 < np.mean(learners["alice"].weights["w"] != INITIAL["w"]) <= ROUNDS * len(NAMES) / 32 + 0.01
 
-    history = simulate(RandomWalk, members=len(NAMES), rule=RULE, rounds=ROUNDS, sync_interval=1)
+    history = simulate(RandomWalk, members=len(NAMES), rule=RULE, rounds=ROUNDS, sync_interval=1, metric="accuracy")
     assert np.mean([each.bytes for each in history.rounds]) == pytest.approx(
         np.mean([*received.values()]) / ROUNDS, rel=0.05
     )
@@ -152,4 +152,4 @@ def test_rules_that_would_discard_sparse_updates_are_refused(tmp_path: Path, rul
     with pytest.raises(ConfigError, match=f"{rule} cannot be used with wire=topk"):
         complete_draft_manifest(draft, tmp_path / "model")
     with pytest.raises(ConfigError, match=f"{rule} cannot be used with wire=topk"):
-        simulate(RandomWalk, members=5, rule=draft.rule, rounds=1, sync_interval=1)
+        simulate(RandomWalk, members=5, rule=draft.rule, rounds=1, sync_interval=1, metric="accuracy")

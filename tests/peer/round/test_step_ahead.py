@@ -67,7 +67,7 @@ class FileDescent(Descent):
 def simulated(rate: float = 0.3, **options: Any) -> list[Descent]:
     learners = [Descent(member, rate) for member in range(len(NAMES))]
     defaults: dict[str, Any] = {"members": len(NAMES), "rule": RULE, "rounds": ROUNDS, "sync_interval": 2}
-    simulate(lambda member: learners[member], **defaults | options)
+    simulate(lambda member: learners[member], metric="accuracy", **defaults | options)
     return learners
 
 

@@ -38,7 +38,8 @@ class Swarm(Deployment):
         with local_swarm(
             workload.initial_model(), [f"member{member}" for member in range(workload.members)], rounds=workload.rounds + 1,
             folder=self.directory, rpc=f"http://{self.address}:{CHAIN_PORT}", f=self.scenario.f, rule=rule,
-            min_updates=workload.members, settings=PeerSettings(round_trip=self.scenario.round_trip), **TIMING,
+            min_updates=workload.members, settings=PeerSettings(round_trip=self.scenario.round_trip),
+            metric="accuracy", **TIMING,
         ) as self._swarm:  # fmt: skip
             pass
 
