@@ -102,10 +102,12 @@ def test_spectral_normalization_trains_on_a_frozen_base(caplog: pytest.LogCaptur
     assert not caplog.records
 
 
-@pytest.mark.parametrize(("seed", "share", "is_warned"), [(0, "trainable", 0), (1, "trainable", 1), (1, "!000.*", 0)])
-def test_another_frozen_base_causes_a_warning(
-    seed: int, share: str, is_warned: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    schema = infer_weights_schema(on_frozen_base(0, share).get_weights())
-    require_weights_match_schema(schema, on_frozen_base(seed, share).get_weights())
-    assert caplog.text.count("constant tensor 000.dense.kernel") == is_warned
+def test_another_frozen_base_is_refused_unless_it_is_personal() -> None:
+    def join(seed: int, share: str) -> None:
+        schema = infer_weights_schema(on_frozen_base(0, share).get_weights())
+        require_weights_match_schema(schema, on_frozen_base(seed, share).get_weights())
+
+    join(0, "trainable")
+    join(1, "!000.*")
+    with pytest.raises(SchemaMismatch, match=r"constant tensor 000\.dense\.kernel"):
+        join(1, "trainable")

@@ -1,6 +1,7 @@
 """Constant buffers and quantized layers, which members must have in common without exchanging them."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ from torch import nn
 
 from swarmp2p import TorchLearner, save_initial_model, simulate
 from swarmp2p.adapters.torch_weights import TorchModel
+from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.ml.merge.tensors import read_schema, require_weights_match_schema, write_weights
 
 RELEASED = Path(__file__).parents[2] / "interop/released/constants"
@@ -26,27 +28,29 @@ def with_buffer(values: torch.Tensor, name: str = "projection") -> nn.Module:
 
 
 @pytest.fixture
-def compare(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Callable[..., str]:
-    """Return a function that returns the warnings of a member in a swarm that another model has founded."""
+def compare(tmp_path: Path) -> Callable[..., str]:
+    """Return a function that returns the refusal of a member in a swarm that another model has founded."""
 
-    def warnings_of(founder: nn.Module, member: nn.Module, share: Any = "trainable") -> str:
+    def refusal_of(founder: nn.Module, member: nn.Module, share: Any = "trainable") -> str:
         save_initial_model(founder, tmp_path / "initial", share)
         write_weights(TorchModel(member, share).get_weights(), tmp_path / "from_script")
-        caplog.clear()
-        require_weights_match_schema(read_schema(tmp_path / "initial"), tmp_path / "from_script")
-        return caplog.text
+        try:
+            require_weights_match_schema(read_schema(tmp_path / "initial"), tmp_path / "from_script")
+        except SchemaMismatch as error:
+            return str(error)
+        return ""
 
-    return warnings_of
+    return refusal_of
 
 
-@pytest.mark.parametrize("is_seeded", [True, False])
-def test_members_with_their_own_random_buffer_are_warned(is_seeded: bool, caplog: pytest.LogCaptureFixture) -> None:
-    def make(member: int) -> TorchLearner:
-        torch.manual_seed(0 if is_seeded else member)
+def test_members_with_their_own_random_buffer_are_refused() -> None:
+    def make(seed: int) -> TorchLearner:
+        torch.manual_seed(seed)
         return TorchLearner(with_buffer(torch.randn(4, 4)), [0], lambda _: None, weight=1, share="trainable")
 
-    simulate(make, members=3, rounds=1, sync_interval=1)
-    assert sum("constant tensor projection" in message for message in caplog.messages) == (0 if is_seeded else 2)
+    simulate(lambda member: make(0), members=3, rounds=1, sync_interval=1)
+    with pytest.raises(SchemaMismatch, match="constant tensor projection"):
+        simulate(lambda member: make(member), members=3, rounds=1, sync_interval=1)
 
 
 @pytest.mark.parametrize("share", ["trainable", "head.*", lambda name: "head" in name])
@@ -58,13 +62,14 @@ def test_other_values_are_detected_even_with_the_same_signs(compare: Any, values
 
 @pytest.mark.parametrize(
     "same",
-    [VALUES.double(), VALUES.half(), VALUES.bfloat16(), VALUES.bfloat16().float(), VALUES.to(torch.float8_e5m2),
-     VALUES.to("meta"), VALUES.T.contiguous().T, VALUES.to_sparse()],
+    [VALUES.double(), VALUES.half(), VALUES.bfloat16(), VALUES.bfloat16().float(), VALUES.half().float(),
+     VALUES.to(torch.float8_e5m2), VALUES.to("meta"), VALUES.T.contiguous().T, VALUES.to_sparse()],
 )  # fmt: skip
 def test_another_precision_or_layout_is_no_difference(compare: Any, same: torch.Tensor) -> None:
     assert not compare(with_buffer(VALUES), with_buffer(same))
     assert not compare(with_buffer(same), with_buffer(VALUES))
     assert not compare(with_buffer(same), with_buffer(VALUES.bfloat16()))
+    assert not compare(with_buffer(same), with_buffer(VALUES.bfloat16().float()))
 
 
 def test_buffers_that_may_differ_are_not_compared(compare: Any) -> None:
@@ -89,8 +94,8 @@ def test_released_initial_models_are_compared_only_if_they_have_digests(
     for same in (VALUES, VALUES.half(), VALUES.bfloat16()):
         require_weights_match_schema(schema, TorchModel(with_buffer(same), "trainable").get_weights())
     assert not caplog.records
-    require_weights_match_schema(schema, TorchModel(with_buffer(2 * VALUES), "trainable").get_weights())
-    assert ("projection" in caplog.text) == is_compared
+    with pytest.raises(SchemaMismatch, match="projection") if is_compared else nullcontext():
+        require_weights_match_schema(schema, TorchModel(with_buffer(2 * VALUES), "trainable").get_weights())
 
 
 def on_quantized_backbone(kind: str, seed: int = 0) -> nn.Sequential:

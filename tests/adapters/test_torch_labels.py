@@ -1,4 +1,4 @@
-"""Class folders that shift a site's labels are reported, and correct programs with other folders are left alone."""
+"""Class folders that shift a site's labels are refused, and correct programs with other folders are left alone."""
 
 from itertools import count
 
@@ -43,17 +43,31 @@ def test_a_founder_without_a_folder_is_named(folders):
         join(learner(folders("cat", "fox")), learner(folders(*CLASSES)))
 
 
-def test_declaring_all_classes_does_not_hide_a_missing_folder(folders, caplog):
+def test_declaring_all_classes_does_not_hide_a_missing_folder(folders):
     founder = learner(folders("cat", "fox"), classes=CLASSES)
-    join(founder, founder)
-    assert "This site lacks 'dog'" in caplog.text
+    with pytest.raises(SchemaMismatch, match="This site lacks 'dog'"):
+        join(founder, founder)
 
 
-def test_folders_that_may_not_be_classes_are_neither_sent_nor_refused(folders, caplog):
-    founder = learner(folders("jones", "smith"), outputs=16)
-    assert b"smith" not in infer_weights_schema(founder.get_weights()).head
-    join(founder, learner(folders("smith"), outputs=16))
-    assert "has the label 0 at this site, but 1" in caplog.text
+@pytest.mark.parametrize(
+    ("own", "problem"), [(["fox", "owl"], "label 0 at this site, but 1"), (["elk", "owl"], "label 0 stands for")]
+)
+def test_sites_that_all_lack_classes_are_refused_without_sending_their_names(folders, own, problem):
+    founder = learner(folders("cat", "fox"), outputs=16)
+    assert b"fox" not in infer_weights_schema(founder.get_weights()).head
+    with pytest.raises(SchemaMismatch, match=problem + r".*pass classes=\[\]"):
+        join(founder, learner(folders(*own), outputs=16))
+    join(founder, learner(folders(*own), outputs=16, classes=[]))
+
+
+def test_folders_with_other_names_are_refused(folders):
+    with pytest.raises(SchemaMismatch, match="stands for the class 'cancer' at this site, but for 'benign'"):
+        join(learner(folders("benign", "malignant"), outputs=2), learner(folders("cancer", "healthy"), outputs=2))
+
+
+def test_the_only_folder_of_unlabeled_images_may_have_any_name(folders, caplog):
+    join(learner(folders("north"), outputs=16), learner(folders("south"), outputs=16))
+    assert "The label 0 stands for" in caplog.text
 
 
 def test_too_few_folders_are_reported_if_the_swarm_has_no_classes(folders, caplog):
@@ -73,6 +87,7 @@ def test_correct_programs_get_no_warning(folders, caplog):
         learner(folders("Cat", "Dog", "Fox")),
         learner(folders("cat", "fox", target_transform=lambda label: 2 * label)),
         learner(folders("cat", "fox"), classes=[]),
+        learner(folders("0", "1", "2")),
         learner(renumbered),
         learner(mapped),
         learner([0]),
@@ -105,7 +120,7 @@ def test_weights_from_a_home_keep_their_description_through_a_plain_pytorch_chec
     assert other.model[1].weight.equal(weights["1.weight"])
 
 
-def test_the_float_layers_of_a_quantized_base_are_compared(caplog):
+def test_the_float_layers_of_a_quantized_base_are_compared():
     def quantized(seed):
         torch.manual_seed(seed)
         model = torch.nn.Sequential(torch.nn.Embedding(4, 2).requires_grad_(False), torch.nn.Linear(2, 3))
@@ -113,6 +128,5 @@ def test_the_float_layers_of_a_quantized_base_are_compared(caplog):
         return TorchLearner(model, [0], print, weight=1, share="trainable")
 
     join(quantized(0), quantized(0))
-    assert not caplog.messages
-    join(quantized(0), quantized(1))
-    assert "0.weight" in caplog.text
+    with pytest.raises(SchemaMismatch, match=r"0\.weight"):
+        join(quantized(0), quantized(1))

@@ -29,17 +29,18 @@ def network() -> torch.nn.Sequential:
     return net
 
 
-def test_different_frozen_base_model_causes_a_warning(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
-    """There is no warning if only the precision differs, or if the values cannot be compared."""
+def test_different_frozen_base_model_is_refused(tmp_path: Path) -> None:
+    """A base passes if only the precision differs, or if the values cannot be compared."""
     net, kept = network(), torch.nn.Parameter(torch.linspace(-2, 1, 6).reshape(3, 2) / 3, requires_grad=False)
     net[0].weight = kept
     save_initial_model(net, tmp_path / "first.safetensors", share="trainable")
     schema = read_schema(tmp_path / "first.safetensors")
-    same = kept.half(), kept.to(torch.float8_e5m2), kept.char(), kept.to("meta")
-    for weight, is_told in (*((each, False) for each in same), (-kept, True)):
+    for weight in (kept.half(), kept.bfloat16(), kept.to(torch.float8_e5m2), kept.char(), kept.to("meta")):
         net[0].weight = torch.nn.Parameter(weight, requires_grad=False)
         require_weights_match_schema(schema, TorchModel(net, "trainable").get_weights())
-        assert ("load the same checkpoint" in caplog.text) == is_told
+    net[0].weight = torch.nn.Parameter(-kept, requires_grad=False)
+    with pytest.raises(SchemaMismatch, match="load the same checkpoint"):
+        require_weights_match_schema(schema, TorchModel(net, "trainable").get_weights())
 
 
 @pytest.mark.parametrize(

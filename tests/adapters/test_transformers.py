@@ -101,7 +101,7 @@ def test_tokenizers_are_compared_with_the_first_models(tmp_path: Path, chain_url
         "SchemaMismatch: The local chat template differs from that of the swarm's model."
     )
     assert said["no template"].startswith("The local model does not record its chat template")
-    assert said["case"].startswith("The local tokenizer has the swarm's vocabulary, but tokenizes text differently")
+    assert said["case"].startswith("SchemaMismatch: The local tokenizer has the swarm's vocabulary, but tokenizes text")
 
 
 def test_two_ddp_ranks_train_as_one_member(tmp_path: Path, chain_url: str) -> None:

@@ -44,21 +44,21 @@ MISTAKES = {
 # A dash means that the mistake does not apply. The model has no such part, or it owns its optimizer. XGBoost's labels
 # are numbers without names.
 TABLE = """
-adapter                missing  renamed  columns  words    base    alpha    optimizer  correct
-torch_learner          refused  warned   refused  refused  warned  refused  warned     silent
-torch_callback         refused  warned   refused  refused  warned  refused  warned     silent
-lightning_callback     refused  warned   refused  refused  warned  refused  warned     silent
-transformers_callback  refused  warned   refused  refused  warned  refused  warned     silent
-keras_learner          refused  warned   refused  refused  warned  -        -          silent
-keras_callback         refused  warned   refused  refused  warned  -        -          silent
-numpy_learner          refused  warned   refused  refused  -       -        warned     silent
-numpy_callback         refused  warned   refused  refused  -       -        warned     silent
-jax_callback           refused  warned   refused  refused  -       -        warned     silent
-sklearn_learner        refused  warned   refused  refused  -       -        -          silent
-sklearn_callback       refused  warned   refused  refused  -       -        warned     silent
-bayes_learner          refused  warned   refused  -        -       -        -          silent
-boosting_learner       refused  warned   refused  -        -       -        -          silent
-xgboost_learner        -        -        refused  -        -       -        -          silent
+adapter                missing  renamed  columns  words    base     alpha    optimizer  correct
+torch_learner          refused  refused  refused  refused  refused  refused  warned     silent
+torch_callback         refused  refused  refused  refused  refused  refused  warned     silent
+lightning_callback     refused  refused  refused  refused  refused  refused  warned     silent
+transformers_callback  refused  refused  refused  refused  refused  refused  warned     silent
+keras_learner          refused  refused  refused  refused  refused  -        -          silent
+keras_callback         refused  refused  refused  refused  refused  -        -          silent
+numpy_learner          refused  refused  refused  refused  -        -        warned     silent
+numpy_callback         refused  refused  refused  refused  -        -        warned     silent
+jax_callback           refused  refused  refused  refused  -        -        warned     silent
+sklearn_learner        refused  refused  refused  refused  -        -        -          silent
+sklearn_callback       refused  refused  refused  refused  -        -        warned     silent
+bayes_learner          refused  refused  refused  -        -        -        -          silent
+boosting_learner       refused  refused  refused  -        -        -        -          silent
+xgboost_learner        -        -        refused  -        -        -        -          silent
 """
 HEADER, *ROWS = map(str.split, TABLE.strip().splitlines())
 CASES = [

@@ -7,7 +7,6 @@ so that a cast changes at most one of them.
 
 import hashlib
 import json
-import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -15,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-_log = logging.getLogger(__name__)
+from swarmp2p.core.errors import SchemaMismatch
 
 CONSTANT_DIGESTS_METADATA_KEY = "swarmp2p.constants"
 """The metadata key of a JSON list of entries. Their sample, rounding and hash must never change."""
@@ -58,10 +57,15 @@ def describe_constant(name: str, shape: Sequence[int], dtype: str, sample: NDArr
     else:
         with np.errstate(over="ignore", invalid="ignore"):
             values = sample.astype(np.float32)
-            digests = [
-                UNKNOWN_DIGEST if dtype == "float16" else _digest_floats(_round_to_bfloat16(values)),
-                UNKNOWN_DIGEST if dtype == "bfloat16" else _digest_floats(values.astype(np.float16)),
-            ]
+            as_bfloat16 = _round_to_bfloat16(values)
+            as_float16 = values.astype(np.float16)
+        # The values show an earlier cast even after their conversion back to float32, as in QLoRA.
+        was_bfloat16 = dtype != "float16" and np.array_equal(values, as_bfloat16, equal_nan=True)
+        was_float16 = not was_bfloat16 and np.array_equal(values, as_float16, equal_nan=True)
+        digests = [
+            UNKNOWN_DIGEST if was_float16 else _digest_floats(as_bfloat16),
+            UNKNOWN_DIGEST if was_bfloat16 else _digest_floats(as_float16),
+        ]
     return " ".join([name, "x".join(map(str, shape)), *digests])
 
 
@@ -71,8 +75,8 @@ def constants_metadata(entries: Iterable[str]) -> dict[str, str]:
     return {CONSTANT_DIGESTS_METADATA_KEY: json.dumps(listed)} if listed else {}
 
 
-def warn_if_constants_differ(local_entries: Iterable[str], swarm_entries: Iterable[str]) -> None:
-    """Warn if a tensor has the same name and shape in both lists, but other values."""
+def require_same_constants(local_entries: Iterable[str], swarm_entries: Iterable[str]) -> None:
+    """Raise `SchemaMismatch` if a tensor has the same name and shape in both lists, but other values."""
     swarm = _parse_entries(swarm_entries)
     differing = []
     for (name, shape), digests in _parse_entries(local_entries).items():
@@ -82,14 +86,12 @@ def warn_if_constants_differ(local_entries: Iterable[str], swarm_entries: Iterab
         if pairs and all(own != other for own, other in pairs):
             differing.append(name)
     if differing:
-        _log.warning(
-            "The constant tensor %.200s%s, which members do not exchange, differs from that of the swarm's initial "
-            "model, so the merged weights may not work with it. Give it the same values at every site, such as with a "
-            "fixed seed, or create a swarm whose `share` includes it. If it is meant to be personal, exclude it by "
-            'name, as in share="!%.200s".',
-            differing[0],
-            f" (and {len(differing) - 1} more)" if differing[1:] else "",
-            differing[0],
+        others = f" (and {len(differing) - 1} more)" if differing[1:] else ""
+        raise SchemaMismatch(
+            f"The constant tensor {differing[0]:.200}{others}, which members do not exchange, differs from that of the "
+            "swarm's initial model.",
+            "Give it the same values at every site, such as with a fixed seed, or create a swarm whose `share` includes "
+            f'it. If it is meant to be personal, exclude it by name, as in share="!{differing[0]:.200}".',
         )
 
 

@@ -4,7 +4,7 @@
 its foxes as dogs, whereas a site without `fox` is right. So only the label of each class matters, and not their number.
 
 A list is complete if it has one name for each of the model's outputs. Any other list holds digests, because its folders
-may not be classes at all, but patients whose images train an encoder. Only a complete list justifies a refusal.
+may not be classes at all, but patients whose images train an encoder.
 """
 
 import hashlib
@@ -18,8 +18,8 @@ _log = logging.getLogger(__name__)
 
 _DIGEST_PREFIX = "sha256:"
 _HINT = (
-    "Number the classes alike at every site. With ImageFolder, create an empty folder for each missing class, and pass "
-    "allow_empty=True. If your training does not use the dataset's labels as they are, pass classes=[] to swarmp2p."
+    "Name and number the classes alike at every site. With ImageFolder, create an empty folder for each missing class, and "
+    "pass allow_empty=True. If your training does not use the dataset's labels as they are, pass classes=[] to swarmp2p."
 )
 
 
@@ -49,16 +49,11 @@ def warn_if_labels_may_be_shifted(local: Sequence[str]) -> None:
         )
 
 
-def compare_labels(local: Sequence[str], swarm: Sequence[str], *, may_refuse: bool) -> None:
-    """Raise `SchemaMismatch` or warn if a class has two labels, and warn if a label has two names."""
+def compare_labels(local: Sequence[str], swarm: Sequence[str]) -> None:
+    """Raise `SchemaMismatch` if a class has two labels, or a label has two names."""
     local_labels = _labels_by_digest(local)
     swarm_labels = _labels_by_digest(swarm)
     names = {_digest(entry): entry for entry in (*swarm, *local) if _is_name(entry)}
-    differing = [
-        label
-        for label, pair in enumerate(zip(local, swarm, strict=False))
-        if all(pair) and len({*map(_digest, pair)}) > 1
-    ]
     moved = [digest for digest, labels in local_labels.items() if labels.isdisjoint(swarm_labels.get(digest, labels))]
     if moved:
         subject = f"The class {names[moved[0]]!r:.200}" if moved[0] in names else "A class"
@@ -69,19 +64,17 @@ def compare_labels(local: Sequence[str], swarm: Sequence[str], *, may_refuse: bo
         for owner, labels in (("This site", local_labels), ("The founder's dataset", swarm_labels)):
             if missing := [repr(name) for digest, name in names.items() if digest not in labels]:
                 problem += f" {owner} lacks {', '.join(missing):.500}."
-        if may_refuse and (is_complete(local) or is_complete(swarm)):
+        raise SchemaMismatch(problem, _HINT)
+    for label, (own, other) in enumerate(zip(local, swarm, strict=False)):
+        # A folder that is named after its label says nothing about the class.
+        if len({_digest(own), _digest(other)} - {"", _digest(str(label))}) < 2:
+            continue
+        own_class = f"the class {own!r:.200}" if _is_name(own) else "one class"
+        other_class = f"{other!r:.200}" if _is_name(other) else "a class with another name"
+        problem = f"The label {label} stands for {own_class} at this site, but for {other_class} in the swarm's model."
+        if len(local) > 1 or len(swarm) > 1:
             raise SchemaMismatch(problem, _HINT)
-        _log.warning("%s %s", problem, _HINT)
-    elif differing:
-        label = differing[0]
-        _log.warning(
-            "The label %d stands for %.200s at this site, but for %.200s in the swarm's model. Make sure that they mean "
-            "the same thing. %s",
-            label,
-            f"the class {local[label]!r}" if _is_name(local[label]) else "one class",
-            repr(swarm[label]) if _is_name(swarm[label]) else "a class with another name",
-            _HINT,
-        )
+        _log.warning("%s %s", problem, _HINT)  # ImageFolder needs one folder even for images without any class.
 
 
 def _is_name(entry: str) -> bool:

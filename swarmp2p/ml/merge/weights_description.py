@@ -17,7 +17,7 @@ import numpy as np
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.core.untrusted_json import parse_untrusted_json
 from swarmp2p.ml.merge.buffers import parse_json_string_list
-from swarmp2p.ml.merge.constant_digests import CONSTANT_DIGESTS_METADATA_KEY, warn_if_constants_differ
+from swarmp2p.ml.merge.constant_digests import CONSTANT_DIGESTS_METADATA_KEY, require_same_constants
 from swarmp2p.ml.merge.dataset_labels import compare_labels, have_common_class, warn_if_labels_may_be_shifted
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
 
@@ -69,14 +69,15 @@ _METADATA_MISMATCH_ERRORS = {
         "The local chat template differs from that of the swarm's model.",
         "Set the tokenizer's `chat_template` to the one that was used to save the initial model.",
     ),
-}
-_METADATA_MISMATCH_WARNINGS = {
-    BASE_MODEL_DIGEST_METADATA_KEY: "The local model's base weights, which members do not exchange, differ from "
-    "those of the swarm's initial model. Make sure that all members load the same checkpoint. Train or share "
-    "any layers that the checkpoint lacks, because randomly initialized layers differ for each member.",
-    TOKENIZER_METADATA_KEY: "The local tokenizer has the swarm's vocabulary, but tokenizes text differently "
-    "from the initial model's tokenizer. Make sure that all members load it with the same settings, such as "
-    "`do_lower_case` and `add_bos_token`.",
+    TOKENIZER_METADATA_KEY: (
+        "The local tokenizer has the swarm's vocabulary, but tokenizes text differently from the initial model's.",
+        "Load it with the founder's settings, such as `do_lower_case` and `add_bos_token`.",
+    ),
+    BASE_MODEL_DIGEST_METADATA_KEY: (
+        "The local model's frozen weights, which members do not exchange, differ from those of the swarm's initial model.",
+        "At every site, load the same checkpoint, and call torch.manual_seed(0) before you create any other frozen layer. "
+        'If a frozen layer is meant to be personal, exclude it by name, as in share="!encoder.*".',
+    ),
 }
 _TOKENIZER_PROBE_TEXT = "The patient's café, 2nd floor:  1234.5 mg\nTHE END"
 """A text that reveals how a tokenizer treats case, accents, digits and spaces.
@@ -225,12 +226,10 @@ def _to_sorted_index_name_pairs(names: Any) -> list[tuple[int, str]]:
 def compare_model_metadata(own: Mapping[str, str], swarm: Mapping[str, str], *, warns_if_unknown: bool = True) -> None:
     """Check a learner's description against that of the swarm's model, ignoring case and spaces in names.
 
-    A difference that may be harmless, such as a site's own names for the same columns, only logs a warning. With
-    `warns_if_unknown`, so do names or a vocabulary that only one side has.
+    With `warns_if_unknown`, names or a vocabulary that only one side has cause a warning, because they cannot be compared.
 
     Raises:
-        SchemaMismatch: The number or order of the columns or classes differs, or a vocabulary, the chat template or an
-            adapter's setting differs.
+        SchemaMismatch: A part that both descriptions have differs.
     """
     local_lists = _parse_lists(own)
     swarm_lists = _parse_lists(swarm)
@@ -243,10 +242,8 @@ def compare_model_metadata(own: Mapping[str, str], swarm: Mapping[str, str], *, 
             continue
         if key in _METADATA_MISMATCH_ERRORS:
             raise SchemaMismatch(*_METADATA_MISMATCH_ERRORS[key])
-        if key in _METADATA_MISMATCH_WARNINGS:
-            _log.warning(_METADATA_MISMATCH_WARNINGS[key])
-        elif key == CONSTANT_DIGESTS_METADATA_KEY:
-            warn_if_constants_differ(local, expected)
+        if key == CONSTANT_DIGESTS_METADATA_KEY:
+            require_same_constants(local, expected)
         elif key in (COLUMN_NAMES_METADATA_KEY, CLASS_NAMES_METADATA_KEY):
             _compare_names(_subject_of(key), local, expected)
     _compare_adapter_settings(*(parse_json_object(each.get(ADAPTER_METADATA_KEY, "{}")) for each in (own, swarm)))
@@ -294,11 +291,11 @@ def _compare_names(kind: str, local: Sequence[str], swarm: Sequence[str]) -> Non
             f"Use these {kind}, in this order: {', '.join(swarm):.1000}.",
         )
     if pairs:
-        _log.warning(
-            "The local %s have different names than those of the swarm's model: %.1000s. Make sure that the "
-            "names at each position mean the same thing.",
-            kind,
-            differences,
+        # Equal positions prove nothing, because libraries sort the names: "benign" and "cancer" both come first.
+        raise SchemaMismatch(
+            f"The local {kind} have other names than those of the swarm's model: {differences:.1000}.",
+            f"Rename each one in this site's data to the swarm's name with the same meaning, which may have another "
+            f"position. The swarm's {kind} are, in this order: {', '.join(swarm):.1000}.",
         )
 
 
@@ -321,13 +318,13 @@ def _compare_dataset_labels(local: Mapping[str, list[str]], swarm: Mapping[str, 
     classes = local.get(CLASS_NAMES_METADATA_KEY, [])
     swarm_labels = swarm.get(LABELS_METADATA_KEY, [])
     swarm_classes = swarm.get(CLASS_NAMES_METADATA_KEY, [])
-    # A program that declares its classes may translate its dataset's labels, and may call its folders otherwise.
+    # A program that declares its classes may call its folders otherwise, if all sites do.
     if have_common_class(labels, swarm_classes) or not (classes or swarm_labels):
-        compare_labels(labels, swarm_classes, may_refuse=not classes)
+        compare_labels(labels, swarm_classes)
     elif labels:
-        compare_labels(labels, swarm_labels, may_refuse=not classes)
+        compare_labels(labels, swarm_labels)
     elif not swarm_classes:
-        compare_labels(classes, swarm_labels, may_refuse=True)
+        compare_labels(classes, swarm_labels)
 
 
 def _warn_of_unknown_parts(local: Mapping[str, list[str]], swarm: Mapping[str, list[str]]) -> None:

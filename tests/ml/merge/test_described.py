@@ -32,6 +32,7 @@ from swarmp2p.ml.merge.weights_description import (
     compare_model_metadata,
 )
 from swarmp2p.testing.local_swarm import local_swarm
+from swarmp2p.testing.memory_swarm import run_memory_swarm
 
 NAMES = ["age", "pressure"]
 
@@ -77,17 +78,30 @@ def test_columns_in_another_order_are_refused(make: Callable[[Table, int], Any])
         simulate(hospital(["pressure", "age"]), members=2, rounds=1)
 
 
-def test_entirely_different_column_names_log_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_entirely_different_column_names_are_refused(caplog: pytest.LogCaptureFixture) -> None:
     swarm = WeightsWithMetadata({}, columns=NAMES, classes=np.array([False, True])).metadata
     with caplog.at_level(logging.WARNING):
         compare_model_metadata(WeightsWithMetadata({}, columns=np.array(NAMES)).metadata, swarm)
         compare_model_metadata(WeightsWithMetadata({}, columns=["Ａge", " PRESSURE "], classes=[0, 1]).metadata, swarm)
         assert not caplog.messages
+    with pytest.raises(SchemaMismatch, match=r"'Alter' instead of 'age', 'Druck' instead of 'pressure'\. Rename"):
         compare_model_metadata(WeightsWithMetadata({}, columns=["Alter", "Druck"]).metadata, swarm)
-    assert (
-        "'Alter' instead of 'age', 'Druck' instead of 'pressure'. Make sure that the names at each position "
-        "mean the same thing" in caplog.messages[0]
-    )
+
+
+def test_other_class_names_are_refused_until_they_are_renamed() -> None:
+    """Both sites list the sick class first, but scikit-learn sorts the names, which would invert the model."""
+    x = np.random.default_rng(0).normal(size=(800, 5))
+    is_sick = x.sum(axis=1) > 0
+
+    def site(rows: slice, sick: str, well: str) -> SklearnLearner:
+        estimator = SGDClassifier(loss="log_loss", random_state=0)
+        return SklearnLearner(estimator, x[rows], np.where(is_sick[rows], sick, well), classes=[sick, well])
+
+    north = site(slice(150), "malignant", "benign")
+    with pytest.raises(SchemaMismatch, match=r"'cancer' instead of 'benign'.* Rename .* order: benign, malignant"):
+        run_memory_swarm({"north": north, "south": site(slice(150, 600), "cancer", "healthy")}, rounds=5)
+    run_memory_swarm({"north": north, "south": site(slice(150, 600), "malignant", "benign")}, rounds=5)
+    assert north.estimator.score(x[600:], np.where(is_sick[600:], "malignant", "benign")) > 0.9
 
 
 @pytest.mark.parametrize("said", [{}, {COLUMN_NAMES_METADATA_KEY: "[" * 100_000}])
