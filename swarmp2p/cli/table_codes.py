@@ -11,7 +11,7 @@ from swarmp2p.core.errors import ConfigError
 
 
 def ask_about_codes(folder: ProjectDir) -> None:
-    """Store the answers in `own.toml`. Without a terminal, the warnings of each read give the lines to add instead."""
+    """Store the answers in `own.toml`. Without a terminal, each read gives the lines to add instead."""
     if not (sys.stdin and sys.stdin.isatty() and sys.stdout.isatty()):
         return
     from swarmp2p.ml.tabular.decisions import store_decision

@@ -4,7 +4,7 @@ import logging
 import os
 from collections.abc import Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -162,7 +162,7 @@ class TrainedModel:
                 folder, [each.name for each in folder.own_data if each.resolve() == new.resolve()]
             )
             site = read_site_settings(own, dictionary) if (own := reader.find_site_settings(path)) else SiteSettings()
-            return [reader.read_table(path, DataDictionary(dictionary.fields), site)]
+            return [reader.read_table(path, DataDictionary(dictionary.fields), replace(site, tolerates_codes=True))]
         return []
 
     def _predict_in_script(self, rows: "DataFrame", path: Path) -> tuple["DataFrame", NDArray[Any]]:

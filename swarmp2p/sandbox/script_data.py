@@ -76,7 +76,7 @@ def read_table(
     path = _find_sole_data_table_file() if path is None else Path(path)
     if labeled and context is not None and "new_rows" in context.peer_settings:
         with reader.silence_table_read_warnings():  # They would seem to concern the rows to predict for.
-            context.tables.append(reader.table(path, dictionary_path, own, read=read))
+            context.tables.append(reader.table(path, dictionary_path, own, tolerates_codes=True, read=read))
         return context.tables[-1].copy()
     frame = reader.table(path, dictionary_path, own, labeled=labeled, read=read)
     if by_patient and context is not None and (earlier_fits := context.peer_settings.get("earlier_fits")):

@@ -83,19 +83,21 @@ def test_twelve_visits_count_as_one_patient(tmp_path, treatment):
     assert model.coefficients[1].standard_error == pytest.approx(pooled.bse["age"] * correction)
 
 
-def test_a_site_maps_its_identifier_and_hears_of_gaps_and_undeclared_repeats(tmp_path, caplog):
+def test_a_site_maps_its_identifier_and_is_refused_for_gaps_and_undeclared_repeats(tmp_path):
     project, _ = create_project(tmp_path, table := export_visits(), "ill", '[cohort]\ncolumns = ["hiv"]')
     table.assign(MRN=table.pop("record_id").mask(table.hiv)).to_csv(tmp_path / "patients.csv", index=False)
     (project / "data/own.toml").write_text('record_id.column = "MRN"')
     with pytest.raises(ConfigError, match="'record_id' has no value in 12 of the rows"):
         simulate_project(project)
     (project / "data/own.toml").write_text('record_id.column = ""')
-    assert "rows n 1440 " in simulate_project(project)
-    caplog.clear()
+    with pytest.raises(ConfigError, match=r"""'MRN' has repeated values.* record_id\.column = "MRN" in"""):
+        simulate_project(project)
     (project / "data/own.toml").unlink()
     edit(project / "program/data.toml", "patientId", "# patientId")
-    assert "each row counts as one patient" in simulate_project(project)
-    assert "'MRN' has repeated values" in caplog.text
+    with pytest.raises(ConfigError, match=r"""patientId = "MRN" in data\.toml.* MRN\.column = "" in"""):
+        simulate_project(project)
+    (project / "data/own.toml").write_text('MRN.column = ""')
+    assert "rows n 1440 " in simulate_project(project)
 
 
 @pytest.mark.parametrize(

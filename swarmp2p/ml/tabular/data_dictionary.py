@@ -153,6 +153,8 @@ class SiteSettings:
     """The codes of the built-in analyses for which the site sends sums over its small groups."""
     private_columns: tuple[str, ...] = ()
     """The names in the site's table of the columns that no data dictionary may list."""
+    tolerates_codes: bool = False
+    """Whether an undecided code such as 999 is read as a number. No key sets it: it is for reads that train nothing."""
 
     def local_name(self, name: str) -> str:
         """Return the name that a field has in the site's table, or an empty string if the site lacks it."""

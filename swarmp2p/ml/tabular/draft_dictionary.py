@@ -5,7 +5,7 @@ column's minimum is one person's value. Every decision is explained in notes, wh
 """
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -105,7 +105,8 @@ def draft_data_dictionary_from_table(
             )
         text += "fields = [\n" + "".join(f"  {{ {line} }},\n" for line in lines) + "]\n"
         dictionary = parse_data_dictionary_text(text)
-        read_table(path, dictionary, read_site_settings(settings, dictionary) if settings else SiteSettings())
+        site = read_site_settings(settings, dictionary) if settings else SiteSettings()
+        read_table(path, dictionary, replace(site, tolerates_codes=True))  # The notes have the lines that settle them.
     return DataDictionaryDraft(text, target.name, (*notes, *_format_drafting_notes(profiles), *code_notes))
 
 

@@ -2,7 +2,6 @@
 
 import csv
 import io
-import logging
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,8 +24,6 @@ from swarmp2p.ml.tabular.header_detection import FOOTER_SEARCH_ROWS, HEADER_SEAR
 from swarmp2p.ml.tabular.number_parsing import parse_number
 from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, ReadRequest, RowBatch, require_memory
 from swarmp2p.ml.tabular.site_schema import CSV_SEPARATORS
-
-log = logging.getLogger(__name__)
 
 MAX_ROWS_PER_BATCH = 200_000
 """The maximum number of rows that are converted at a time."""
@@ -54,6 +51,7 @@ class CsvFile:
 
     def __init__(self, path: Path, names: Mapping[str, str] | None, settings: SiteSettings) -> None:
         self._path, self._settings, self._quoting = path, settings, settings.quoting != "none"
+        self._ends_with_line_break = True
         self.metadata: Mapping[int, ColumnMetadata] = {}
         head = self._read_head()
         self._separator = settings.separator or self._detect_separator(head, names)
@@ -147,8 +145,7 @@ class CsvFile:
         records = CsvBlockRowIndex(data, self._separator, quoting=self._quoting)
         if records.size < len(data):
             raise self._stray_quote_error(rows_before + len(records) + 1)
-        if not ends_line and len(records) > 2 and 1 < records.widths[-1] < records.widths[-10:-1].min():
-            log.warning("%s ends in the middle of a row. Check that the file was copied completely.", self._path)
+        self._ends_with_line_break = ends_line
         yield records, rows_before, True
 
     def read_batches(self, request: ReadRequest) -> Iterator[RowBatch]:
@@ -179,10 +176,22 @@ class CsvFile:
             keep = (numbers >= first) & self._is_record(records, request.keep_empty, is_last)
             if is_last:
                 keep &= ~np.isin(numbers, self._trailing_rows(records, rows_before, first, request))
+                self._require_whole_last_row(records, keep, rows_before + len(records))
             kept = np.flatnonzero(keep)
             for start in range(0, len(kept), MAX_ROWS_PER_BATCH):
                 rows = kept[start : start + MAX_ROWS_PER_BATCH]
                 yield self._select_and_validate(records, rows, numbers[rows]), numbers[rows]
+
+    def _require_whole_last_row(self, records: CsvBlockRowIndex, keep: Any, number: int) -> None:
+        """Refuse a last row without a line break that is shorter than all others. Some programs omit empty last cells."""
+        if self._ends_with_line_break or not keep[-1]:
+            return
+        cells = records.widths[-1]
+        if cells < records.widths[keep][:-1].min(initial=self.header.width):
+            raise ConfigError(
+                f"{self._path} ends in the middle of row {number}, after {cells} of its {self.header.width} cells.",
+                "Copy or export the file again. If the row's other cells are really empty, end the file with a line break.",
+            )
 
     def _is_record(self, records: CsvBlockRowIndex, keep_empty: bool, is_last: bool) -> Any:
         filled, has_cells = ~records.blank_rows(), (records.widths > 1) | (records.ends - records.starts == 2)

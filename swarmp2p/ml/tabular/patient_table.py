@@ -18,6 +18,7 @@ from swarmp2p.ml.tabular.data_dictionary import (
 from swarmp2p.ml.tabular.extreme_values import describe_extreme_columns
 from swarmp2p.ml.tabular.identifier_detection import find_patient_id_column, is_certain_patient_id_column
 from swarmp2p.ml.tabular.patient_split import number_patients
+from swarmp2p.ml.tabular.repeated_patients import refuse_uncounted_repeats
 
 _IDENTIFIER = "patient identifier"
 
@@ -62,6 +63,7 @@ def _find_identifier(path: Path, dictionary: DataDictionary, site: SiteSettings)
     unused = (name for name in header if normalize_text(name) not in taken)
     found = find_patient_id_column(filter(is_certain_patient_id_column, unused))
     if dictionary.patient_id and not found:
+        refuse_uncounted_repeats(path, dictionary, site, "")
         reader.log.warning(
             "%s lacks the patient identifier %r, so each row counts as another patient. If patients have several rows, "
             'the test metrics will be too good. Set %s.column in own.toml to your identifier, or to "" if there is none.',
@@ -74,7 +76,7 @@ def _find_identifier(path: Path, dictionary: DataDictionary, site: SiteSettings)
 
 def _warn_of_extreme_values(reading: reader.TableReading, dictionary: DataDictionary, path: Path) -> None:
     rows = reading.frame.index.to_numpy()
-    suspected = {suspicion.column for suspicion in reading.suspicions}  # The reader has warned of their codes.
+    suspected = {suspicion.column for suspicion in reading.suspicions}  # The reader has named their codes.
     names = [field.name for field in dictionary.fields if field.is_numeric and field.name not in suspected]
     for finding in describe_extreme_columns(((name, reading.frame[name]) for name in names), rows):
         reader.log.warning("%s: the %s.", path, finding)

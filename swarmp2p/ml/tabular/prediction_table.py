@@ -176,6 +176,7 @@ def read_prediction_table(
     definitions = (*fields, *(ColumnDefinition(key, "string", is_identifier=True) for key in kept))
     columns = {**site.columns, **{key: SiteColumnSettings(name) for key, name in kept.items()}}
     reading = reader.read_cells(path, DataDictionary(definitions), replace(site, columns=columns))
+    reader.raise_column_errors(reading.code_errors)
     frame = reading.frame
     is_usable = _find_usable_rows(reading)
     identifiers = frame[[*kept]].rename(columns=kept)

@@ -48,6 +48,8 @@ class TableReading:
     frame: pd.DataFrame
     unexpected: list[UnexpectedCells]
     suspicions: list[Suspicion]
+    code_errors: list[ConfigError]
+    """The refusals of those suspicions that would falsify the results."""
     lost_values: Mapping[str, int]
     """For each column, how many distinct values the dictionary has merged with others or made missing. Words in
     `missingValues` may not count, because the parser drops them."""
@@ -59,11 +61,12 @@ def table(
     own: str | Path | None = None,
     *,
     labeled: bool = True,
+    tolerates_codes: bool = False,
     read: Callable[[Path, DataDictionary, SiteSettings], pd.DataFrame] | None = None,
 ) -> pd.DataFrame:
     """Read a table file into a DataFrame that follows the data dictionary, as `swarmp2p.read_table` documents.
 
-    `read` takes the place of this module's `read_table`.
+    `read` takes the place of this module's `read_table`. See `SiteSettings` for `tolerates_codes`.
 
     Raises:
         ConfigError: The table does not fit the dictionary. The error gives the row, column, value and fix.
@@ -72,6 +75,7 @@ def table(
     data_dictionary, text = read_data_dictionary(Path(dictionary)), Path(dictionary).read_bytes()
     settings_path = Path(own) if own else find_site_settings(path)
     site = read_site_settings(settings_path, data_dictionary) if settings_path else SiteSettings()
+    site = replace(site, tolerates_codes=tolerates_codes)
     check_unused_settings(path, data_dictionary, site, is_whole_dataset=labeled)
     read = read or read_table
     if not labeled:
@@ -228,15 +232,15 @@ def read_table(path: Path, dictionary: DataDictionary, settings: SiteSettings) -
 
 
 def finish_reading(reading: TableReading, dictionary: DataDictionary, path: Path) -> pd.DataFrame:
-    """Return the usable rows of the file at `path`, or raise `ConfigError` for its unexpected cells."""
-    raise_column_errors([cells.error for cells in reading.unexpected])
+    """Return the usable rows of the file at `path`, or raise `ConfigError` for its unexpected cells and codes."""
+    raise_column_errors([*(cells.error for cells in reading.unexpected), *reading.code_errors])
     frame = _without_unlabeled_rows(reading.frame, dictionary, path)
     frame.index = pd.RangeIndex(len(frame))
     return frame
 
 
 def read_cells(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> TableReading:
-    """Read a table for any purpose, and warn of each suspicion. The caller must handle the unexpected cells."""
+    """Read a table for any purpose. The caller must handle the unexpected cells and `code_errors`."""
     columns = [ColumnReadState.from_settings(definition, settings) for definition in dictionary.fields]
     present = [column for column in columns if column.settings.column != ""]
     source = open_table(
@@ -253,9 +257,14 @@ def read_cells(path: Path, dictionary: DataDictionary, settings: SiteSettings) -
     frame = _build_dataframe(columns, collected, converter)
     frame.index = collected.rows
     settings_file = settings.path or (path.with_name(SITE_SETTINGS_FILENAME) if path.parent.name == "data" else None)
+    code_errors = []
     for suspicion in converter.suspicions:
-        log.warning("%s, %s", path, suspicion.describe(settings_file))
-    return TableReading(frame, converter.unexpected, converter.suspicions, converter.lost_values)
+        message = f"{path}, {suspicion.describe(settings_file)}"
+        if suspicion.would_falsify and not settings.tolerates_codes:
+            code_errors.append(ConfigError(message))
+        else:
+            log.warning("%s", message)
+    return TableReading(frame, converter.unexpected, converter.suspicions, code_errors, converter.lost_values)
 
 
 def raise_column_errors(errors: Sequence[ConfigError | None]) -> None:

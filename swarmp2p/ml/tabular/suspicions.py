@@ -24,6 +24,7 @@ class Suspicion:
         finding: Why they are suspicious and how they are read.
         settings: The site's settings for the column, which a decision must retain.
         guessed: The numbers that release 0.2.0 read as missing without being told to.
+        would_falsify: Whether a number is so unlike the measurements that the table is refused until the site decides.
     """
 
     column: str
@@ -31,6 +32,7 @@ class Suspicion:
     finding: str
     settings: SiteColumnSettings
     guessed: tuple[str, ...] = ()
+    would_falsify: bool = False
 
     def describe(self, settings_file: Path | None) -> str:
         """Return the finding with the two lines of `own.toml` that settle it."""
@@ -63,12 +65,15 @@ def suspect_undeclared_codes(column: ColumnReadState, values: FloatArray) -> Sus
     texts = tuple(map(cell_text, codes))
     count = np.isin(values, codes).sum()
     guessed = [code for code in codes if code in isolated]
+    would_falsify = suspicious_numbers.would_falsify(codes, values)
+    consequence = "and would count" if would_falsify else "but is read"
     return Suspicion(
         definition.name,
         texts,
-        f"{' or '.join(texts)} looks like a code, but is read as a measurement in {count:,} of the rows.",
+        f"{' or '.join(texts)} looks like a code, {consequence} as a measurement in {count:,} of the rows.",
         column.settings,
         tuple(map(cell_text, guessed)) if suspicious_numbers.has_customary_code(guessed) else (),
+        would_falsify,
     )
 
 

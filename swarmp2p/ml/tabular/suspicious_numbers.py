@@ -4,7 +4,7 @@ The functions take a column's values without NaN, unless they say otherwise.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -61,11 +61,35 @@ def _is_isolated(code: float, count: int, rest: FloatArray) -> bool:
     gap, span = max(code - rest[-1], rest[0] - code), rest[-1] - rest[0]
     if gap < 3 * np.median(np.diff(rest)):
         return False
+    is_frequent = (count >= 5 and (gap > span / 4 or code in _NINES[1:])) or (count > 2 and code < 0 <= rest[0])
+    return _is_far(code, count, rest) or bool(is_frequent)
+
+
+def _is_far(code: float, count: int, rest: FloatArray) -> bool:
+    gap = max(code - rest[-1], rest[0] - code)
     # A single 9 or 99 is often the true maximum of a skewed column.
-    is_far = gap > span * (1 if count > 2 or not -10 < code < 100 else 3)
-    return bool(
-        is_far or (count >= 5 and (gap > span / 4 or code in _NINES[1:])) or (count > 2 and code < 0 <= rest[0])
-    )
+    return bool(gap > (rest[-1] - rest[0]) * (1 if count > 2 or not -10 < code < 100 else 3))
+
+
+def would_falsify(codes: Collection[float], values: FloatArray) -> bool:
+    """Return whether one of the suspected `codes` cannot be a measurement like the other `values`, which may include NaN.
+
+    It must lie beyond all of them, and be either far away or frequent. A 999 among survival times, a 99 after a 98 and
+    a single 99 among ages are plausible.
+    """
+    rest, counts = np.unique(values[np.isfinite(values) & ~np.isin(values, [*codes])], return_counts=True)
+    if len(rest) < 2 or counts.sum() < _MIN_VALUES:
+        return False
+    span = rest[-1] - rest[0]
+    for code in codes:
+        gap = max(code - rest[-1], rest[0] - code)
+        if not has_customary_code([code]) or gap < 3 * np.median(np.diff(rest)):
+            continue
+        count = int((values == code).sum())
+        is_heap = count > max(2 * counts[-1 if code > rest[-1] else 0], counts.sum() / 100)
+        if _is_far(code, count, rest) or (count >= 5 and (is_heap or gap > span / 4)):
+            return True
+    return False
 
 
 def find_possible_codes(values: FloatArray) -> list[float]:

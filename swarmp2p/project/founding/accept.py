@@ -374,6 +374,8 @@ class _SwarmJoinSession:
         terms, model = proposal.terms, proposal.files[INITIAL_MODEL_FILE]
 
         def check() -> None:
+            if reviewer.ask_about_table is not None:
+                reviewer.ask_about_table()
             require_runnable_script(self._runner, proposal.program, terms, model, reviewer.say)
 
         def ask() -> None:

@@ -114,12 +114,14 @@ class ApprovalPrompter:
         ask: Asks a question, and raises SwarmError unless the answer is yes.
         unattended: Whether `ask` agrees without asking anybody, as with `--yes`.
         code: The short hash of the document that was approved in advance, as with `--yes CODE`.
+        ask_about_table: Asks what the codes in the site's table mean, before the script's check would refuse them.
     """
 
     say: Callable[[str], None]
     ask: Callable[[str], None]
     unattended: bool = False
     code: str | None = None
+    ask_about_table: Callable[[], None] | None = None
 
 
 class ReviewDocumentHistory:

@@ -63,7 +63,7 @@ def _read_site(dictionary: DataDictionary, path: Path | None, notes: list[str]) 
             raise ConfigError("There is no table.")
         own = read_table_settings(path, dictionary)
         with silence_table_read_warnings():
-            table = read_site_table(path, dictionary, own)
+            table = read_site_table(path, dictionary, replace(own, tolerates_codes=True))
     except ConfigError as error:
         notes.append(f"The drafted predictors could not be checked for small groups. {error.args[0]}")
         return None

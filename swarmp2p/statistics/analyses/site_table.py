@@ -1,35 +1,31 @@
 """A site's table as the built-in analyses need it: with all rows, and with a number for each patient."""
 
-import logging
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 
-from swarmp2p.common.toml_output import toml_key, toml_string
+from swarmp2p.common.toml_output import toml_key
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular import reader
 from swarmp2p.ml.tabular.data_dictionary import ColumnDefinition, DataDictionary, SiteSettings, normalize_text
-from swarmp2p.ml.tabular.identifier_detection import find_patient_id_column
+from swarmp2p.ml.tabular.repeated_patients import refuse_uncounted_repeats
 from swarmp2p.simulation.partitions import partition_data
 from swarmp2p.statistics.analyses.recoded_columns import mark_selecting_columns
-
-_log = logging.getLogger(__name__)
 
 
 def read_site_table(path: Path, dictionary: DataDictionary, own: SiteSettings) -> pd.DataFrame:
     """Read a table without skipping any row, and replace the patients' identifiers with serial numbers.
 
     Raises:
-        ConfigError: If the table does not fit the dictionary, or a row has no identifier.
+        ConfigError: If the table does not fit the dictionary, a row has no identifier, or a patient would count twice.
     """
     reader.warn_of_missing_booleans(dictionary, own, own.path)
     reader.check_unused_settings(path, dictionary, own)
     _require_unambiguous_columns(path, dictionary, own)
     rows = _read_with_column(path, dictionary, own, name := dictionary.patient_id)
-    _warn_of_undeclared_repeats(path, own, own.local_name(name))
+    refuse_uncounted_repeats(path, dictionary, own, own.local_name(name))
     if not name:
         return rows
     if not own.local_name(name):
@@ -84,17 +80,3 @@ def _read_with_column(path: Path, dictionary: DataDictionary, own: SiteSettings,
     extended = replace(dictionary, fields=fields, keeps_unlabeled=keeps_unlabeled)
     reading = reader.read_cells(path, extended, own)
     return mark_selecting_columns(reader.finish_reading(reading, extended, path), reading.lost_values, dictionary, own)
-
-
-def _warn_of_undeclared_repeats(path: Path, own: SiteSettings, declared: str) -> None:
-    with suppress(ConfigError):  # A column that the analyses do not use must not stop them.
-        name = find_patient_id_column(reader.open_table(path, None, own).header.positions)
-        if normalize_text(name) in ("", normalize_text(declared)):
-            return
-        if _read_with_column(path, DataDictionary(()), own, name)[name].dropna().duplicated().any():
-            _log.warning(
-                "The column %r has repeated values, but patients are not counted by it. If it identifies patients, the "
-                "results and the minimum counts are wrong. Ask the proposer to set patientId = %s in data.toml.",
-                name,
-                toml_string(name),
-            )

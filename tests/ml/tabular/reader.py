@@ -4,6 +4,7 @@ import tomllib
 
 from swarmp2p import read_table
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
+from swarmp2p.ml.tabular.reader import table
 
 SUFFIXES = ("csv", "xlsx", "parquet", "sav", "dta", "xpt")
 
@@ -25,7 +26,7 @@ def draft_fields(path):
     draft = draft_data_dictionary_from_table(path)
     (dictionary := path.with_name("data.toml")).write_text(draft.text, encoding="utf-8")
     fields = {each.pop("name"): each for each in tomllib.loads(draft.text)["fields"]}
-    return fields, "\n".join(draft.notes), read_table(path, dictionary)
+    return fields, "\n".join(draft.notes), table(path, dictionary, tolerates_codes=True)
 
 
 def read(folder, content, fields, own="", *, name="t.csv", head="", **options):

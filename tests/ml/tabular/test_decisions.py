@@ -5,10 +5,11 @@ import sys
 import click
 import pytest
 
-from swarmp2p import ConfigError, read_table
+from swarmp2p import ConfigError
 from swarmp2p.cli.table_codes import ask_about_codes
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.decisions import store_decision
+from swarmp2p.ml.tabular.reader import table
 from swarmp2p.ml.tabular.site_schema import read_site_file
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 
@@ -46,7 +47,7 @@ def create_project(path):
 
 def read_maximum(folder):
     migrate_guessed_codes(folder, folder / "me")
-    return read_table(folder / "data/t.csv", folder / "program/data.toml").a.max()
+    return table(folder / "data/t.csv", folder / "program/data.toml", tolerates_codes=True).a.max()
 
 
 def test_answers_in_a_terminal_are_stored(tmp_path, monkeypatch):

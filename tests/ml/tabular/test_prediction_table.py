@@ -132,10 +132,16 @@ def test_undeclared_code_does_not_widen_the_range_and_a_rare_low_value_does():
 
 @pytest.mark.parametrize("ages", [[], [*range(40, 80)]])
 def test_an_extreme_value_is_marked_and_never_replaced(tmp_path, ages):
-    path = save(pd.DataFrame({"age": [999, *ages], "creatinine": 1}), tmp_path / "t.csv")
+    path = save(pd.DataFrame({"age": [650, *ages], "creatinine": 1}), tmp_path / "t.csv")
     output = predict(path, tables=[TRAINING.shift()])
-    assert [*output.prediction] == [999, *ages]
+    assert [*output.prediction] == [650, *ages]
     assert [*output.warning] == ["age is far above this site's training data", *[""] * len(ages)]
+
+
+def test_an_undeclared_code_is_refused(tmp_path):
+    path = save(pd.DataFrame({"age": [999, *range(40, 80)], "creatinine": 1}), tmp_path / "t.csv")
+    with pytest.raises(ConfigError, match=r'age\.missing_values = \["999"\]'):
+        predict(path, tables=[TRAINING])
 
 
 def test_a_row_with_an_unexpected_value_does_not_stop_the_others(tmp_path):

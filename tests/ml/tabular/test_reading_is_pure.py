@@ -50,6 +50,9 @@ def datasets(draw):
         f"missing_values = {everywhere}\ngrade.missing_values = {in_grade}\nweight.factor = {factor}\n"
         'egfr.value_map = { "<5" = 2.5 }\nsmokes.value_map = { ja = "yes" }'
     )
+    for name, missing in (("grade", in_grade), ("weight", [-9])):
+        real = ", ".join(f'"{code}" = {code}' for code in CODES if code not in (*everywhere, *missing))
+        own += f"\n{name}.value_map = {{ {real} }}"
     expected = rows.assign(
         grade=rows.grade.mask(rows.grade.isin([*everywhere, *in_grade])),
         weight=rows.weight.mask(rows.weight.isin([*everywhere, -9])) * factor,

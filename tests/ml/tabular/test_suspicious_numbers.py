@@ -72,18 +72,33 @@ def test_a_site_can_overrule_a_shared_code_that_is_ordinary_there(tmp_path, capl
 
 
 @pytest.mark.parametrize(
-    ("cells", "is_suspicious"),
+    ("cells", "outcome"),
     [
-        *(([*range(1, 7)] * 20 + [9] * count, True) for count in (1, 4, 5)),
-        ([70, 80, 999], True),
-        ([*range(18, 92)] * 3 + [99] * 30, True),
-        ([0] * 50 + [1] * 20 + [2, 2, 3, 5, 9], False),
-        ([*range(90, 100)] * 9, False),
+        ([*WEIGHTS, *[999] * 30], "refused"),
+        ([*WEIGHTS, 999], "refused"),
+        ([*WEIGHTS, *[-1] * 5], "refused"),
+        ([0, 1] * 20 + [9], "refused"),
+        ([*range(1, 7)] * 20 + [9] * 5, "refused"),
+        ([*range(18, 92)] * 3 + [99] * 30, "refused"),
+        *(([*range(1, 7)] * 20 + [9] * count, "warned") for count in (1, 4)),
+        ([70, 80, 999], "warned"),
+        ([*range(50, 2000, 21), *[999] * 9], "warned"),
+        ([*range(18, 99)] * 3 + [99] * 30, "warned"),
+        ([0] * 50 + [1] * 20 + [2, 2, 3, 5, 9], "silent"),
+        ([*range(90, 100)] * 9, "silent"),
+        ([*range(40, 90), 99], "silent"),
+        ([*range(50, 700, 7), 999], "silent"),
+        ([0, 33, 66, 99] * 20, "silent"),
     ],
 )
-def test_near_misses_are_read_alike_and_reported(tmp_path, caplog, cells, is_suspicious):
-    assert values(read(tmp_path, "\n".join(map(str, ["a", *cells])), '{ name = "a" }').a) == cells
-    assert ("a.missing_values" in caplog.text) == is_suspicious
+def test_a_code_is_refused_only_if_it_cannot_be_a_measurement(tmp_path, caplog, cells, outcome):
+    content = "\n".join(map(str, ["a", *cells]))
+    if outcome == "refused":
+        with pytest.raises(ConfigError, match=r"a\.missing_values"):
+            read(tmp_path, content, '{ name = "a" }')
+    else:
+        assert values(read(tmp_path, content, '{ name = "a" }').a) == cells
+    assert ("a.missing_values" in caplog.text) == (outcome == "warned")
 
 
 def test_groups_that_look_like_limits_stay_distinct(tmp_path):
@@ -100,12 +115,12 @@ def test_doubtful_numbers_stay_measurements_and_get_the_line_that_changes_that(t
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-def test_codes_that_only_a_partner_uses_are_reported_until_it_decides(tmp_path, caplog, suffix):
+def test_codes_that_only_a_partner_uses_are_refused_until_it_decides(tmp_path, caplog, suffix):
     draft(tmp_path)
     partner = save(pd.DataFrame({"weight": [*WEIGHTS, -99, 999], "ill": 1}), tmp_path / f"partner.{suffix}")
-    assert values(read_table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, -99, 999]
-    confirm, keep = re.findall(r"set (weight.*?[]}])", caplog.text)
-    caplog.clear()
+    with pytest.raises(ConfigError, match="-99 or 999 looks like a code") as refusal:
+        read_table(partner, tmp_path / "data.toml")
+    confirm, keep = re.findall(r"set (weight.*?[]}])", str(refusal.value))
     for line, expected in ((confirm, [None, None]), (keep, [-99, 999])):
         (tmp_path / "own.toml").write_text(line)
         assert values(read_table(partner, tmp_path / "data.toml").weight) == [*WEIGHTS, *expected]

@@ -57,9 +57,18 @@ def test_a_transport_file_without_a_row_count_must_end_after_a_row_of_its_only_t
             read(tmp_path, damaged, '{ name = "age" }', name="t.xpt")
 
 
-def test_a_csv_file_that_ends_within_a_row_gets_a_warning(tmp_path, caplog):
-    read(tmp_path, "a,b,c\n1,20,3\n4,5", '{ name = "b" }')
-    assert "ends in the middle of a row" in caplog.text
+@pytest.mark.parametrize("last_row", ["4,5", "4"])
+def test_a_csv_file_that_ends_within_a_row_is_refused(tmp_path, last_row):
+    with pytest.raises(ConfigError, match=r"ends in the middle of row 3.* end the file with a line break"):
+        read(tmp_path, f"a,b,c\n1,20,3\n{last_row}", '{ name = "a" }')
+    assert values(read(tmp_path, f"a,b,c\n1,20,3\n{last_row}\n", '{ name = "a" }').a) == [1, 4]
+
+
+@pytest.mark.parametrize(
+    "rows", ["1,20,3\n4,5,6", "1,20,3\n4,5,", "1,20\n4,5", "1,20,3\r\n4,5,6\r", "1,20,3\n4,5,6\n\nExported on Monday"]
+)
+def test_a_complete_csv_file_needs_no_final_line_break(tmp_path, rows):
+    assert values(read(tmp_path, f"a,b,c\n{rows}", '{ name = "b" }').b) == [20, 5]
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
