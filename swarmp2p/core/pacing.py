@@ -146,6 +146,9 @@ def record_waiting_time(view: View, store: LocalState, config: Config, now: floa
     if wait.stage != current_stage(view):
         wait.stage = current_stage(view)
         wait.stage_seconds = 0.0
+    if view.round == 1 and wait.first_members < min(view.active.bit_count(), config.initial_members):
+        wait.first_members = view.active.bit_count()
+        wait.last_joined_at = now
     if not store.max_submission_delay:
         return
     for member in view.members:

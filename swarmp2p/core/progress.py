@@ -90,6 +90,10 @@ class WaitRecord:
     checked_at: float = 0.0
     busy_until: float = -math.inf
     """The latest time at which this member, or one that it waited for, was working."""
+    first_members: int = 0
+    """The number of members that this peer has seen in the first round."""
+    last_joined_at: float = -math.inf
+    """The time at which `first_members` last grew."""
     interval: float = 0.0
     """The seconds that the swarm has declared for one round's training."""
     score_timeout: float = SCORE_TIMEOUT

@@ -72,9 +72,19 @@ def test_the_first_round_waits_for_a_member_that_has_joined_but_is_offline():
     assert summary(find(first_round(3), store, LATER, THREE)) == (WaitReason.PROMISED_MEMBERS, [2], None)
 
 
-def test_a_swarm_with_a_deadline_starts_without_a_promised_member():
-    assert advances(first_round(2), a_store())
-    assert summary(find(first_round(2), a_store(), config=THREE)) == (WaitReason.JOINING, [], 600)
+def test_a_swarm_with_a_deadline_waits_until_a_promised_member_has_joined_or_is_given_up():
+    store = a_store()
+    assert summary(find(first_round(2), store, config=THREE)) == (WaitReason.JOINING, [], None)
+    assert not advances(first_round(2), store)
+    store.withdrawn_places = 1
+    assert advances(first_round(2), store)
+
+
+def test_a_deadline_counts_from_the_last_promised_members_joining():
+    store = a_store()
+    find(first_round(2), store, config=THREE)
+    assert find(first_round(3), store, LATER, THREE).until == LATER + THREE.collect_timeout
+    assert find(first_round(4), store, LATER + 1, THREE).until == LATER + THREE.collect_timeout
 
 
 def test_a_later_round_goes_on_without_offline_members():

@@ -6,7 +6,7 @@ round lacks something from others. `find_wait` names the first cause in the orde
 ```text
 phase       reason              the peer waits for                          the limit
 not STOPPED HANDOVER            the founder's next contract                 the end of the founder's pause
-COLLECTING  JOINING             promised members to join                    none, or collect_timeout with a deadline
+COLLECTING  JOINING             promised members to join                    none
 any         see holds           whatever holds back its submission
 any         MODEL               the download of the latest model            none
 COLLECTING  PAUSE               the end of the pause                        every
@@ -24,6 +24,8 @@ both        TRANSACTION         the chain                                   merg
 STOPPED     WORK, FINAL_MODEL   members to get the last model               a day, or linger
 ```
 """
+
+import math
 
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config, PeerSettings
@@ -75,16 +77,18 @@ def lacks_promised_members(view: View, store: LocalState, config: Config, now: f
     """Return whether the first round must not continue without the members that the swarm was founded for.
 
     The contract would allow that after `collect_timeout`, but sites often start days apart, and a short training could
-    be over by then. A swarm with a deadline does not wait. Neither does any swarm wait for a member that says that it
-    cannot train, that has used up the limit, or that the others have given up.
+    be over by then. No swarm waits for a member that the others have given up, that says that it cannot train, or that
+    has used up the limit. In a swarm with a deadline, members say nothing of their work, so it is enough that they join.
     """
-    if not store.wait.limit or view.round != 1 or view.phase is not Phase.COLLECTING or view.seal_at:
+    if view.round != 1 or view.phase is not Phase.COLLECTING or view.seal_at:
         return False
     trainers = [member for member in view.members if not member.is_observer]
     present = [member for member in trainers if not has_left(store, member, now)]
     # In round 1, a vote that has passed is an expulsion. Its target is not in the view if it has never joined.
     given_up = max(len(trainers) - len(present), view.ballot, store.withdrawn_places)
     expected = min(config.initial_members, max(config.initial_members - given_up, len(present)))
+    if not store.wait.limit:
+        return len(present) < expected
     answered = sum(
         1
         for member in present
@@ -106,8 +110,13 @@ def collection_deadline(view: View, store: LocalState, config: Config, now: floa
             return None
         # This member is slow, or it refuses the roster, which only a new round can change.
         due = max(due, view.opened_at + config.collect_timeout)
-    if view.closed or not store.wait.limit:
+    if view.closed:
         return due - store.unix_offset
+    if not store.wait.limit:
+        # The contract counts the first round's timeout from the founding, which would leave the last member no time.
+        is_incomplete_start = view.round == 1 and not view.seal_at
+        earliest = store.wait.last_joined_at + config.collect_timeout if is_incomplete_start else -math.inf
+        return max(due - store.unix_offset, earliest)
     if store.wait.own_phase in BUSY_PHASES or working_members(view, store, now):
         return None
     return max(due - store.unix_offset, store.wait.busy_until + config.grace)  # The last to finish still has to submit.

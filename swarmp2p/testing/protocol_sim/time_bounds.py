@@ -187,9 +187,11 @@ class TimeBoundChecker:
     def _lacks_promised_member(self) -> bool:
         """Return whether the first round waits without a limit for a member that is neither online nor given up."""
         world = self._world
-        if not world.plan.wait_limit or self._model.round > 1 or self._model.phase is not Phase.COLLECTING:
+        if self._model.round > 1 or self._model.phase is not Phase.COLLECTING:
             return False
         absent = [peer for peer in self._trainers() if not peer.live and peer.address not in world.revoked]
+        if not world.plan.wait_limit:
+            absent = [peer for peer in absent if peer.address not in self._model.members]
         withdrawn_places = world.withdrawn_places if world.peers[0].live else 0
         return len(absent) > withdrawn_places
 

@@ -97,7 +97,7 @@ class SwarmSimulation(SimEnvironment):
         self.loop.call_at(joins + peer.chain_latency, self.chain.submit, Transaction(peer.address, invite))
         self.loop.call_at(joins + 2 * peer.chain_latency + plan.starts_at, peer.start)
         self._schedule_notices(peer)
-        if self.plan.wait_limit and plan.joins_at == math.inf:
+        if plan.joins_at == math.inf:
             self.loop.call_later(OPERATOR_REACTION_TIME, give_up_member, self, peer)
         for jump in plan.jumps:
             self.loop.call_at(self.start + jump.at_time, peer.set_clock_error, jump.ahead)

@@ -38,6 +38,17 @@ async def test_the_first_round_waits_for_the_third_site(tmp_path, virtual_time, 
     assert [each.merges for each in result.contributions] == [2, 2, 2]
 
 
+async def test_the_first_round_of_a_paced_swarm_includes_members_that_join_much_later(tmp_path, virtual_time):
+    async with open_fleet(tmp_path, members=4, every=5, collect_timeout=10) as fleet:
+        await fleet.join("south")
+        for name in ("east", "west"):
+            await trio.sleep(100)
+            assert fleet.merges == 0
+            await fleet.join(name)
+        await fleet.merge()
+        assert merges_of(fleet.swarm)[0].included.bit_count() == 4
+
+
 @pytest.mark.parametrize("has_joined", [False, True])
 async def test_revoking_the_third_site_starts_the_first_round(tmp_path, virtual_time, has_joined):
     async with open_fleet(tmp_path, rounds=2, members=3, **NO_DEADLINE) as fleet:
