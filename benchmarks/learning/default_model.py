@@ -45,9 +45,9 @@ from swarmp2p.adapters import boosting
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 from swarmp2p.ml.tabular.draft_dictionary import draft_data_dictionary_from_table
+from swarmp2p.peer.options import round_to_two_significant_digits
 from swarmp2p.project.script_drafts import BOOSTING_TEMPLATE, build_script_project_files
 from swarmp2p.sandbox.dry_run import load_project_draft_manifest, placeholder_founder_address
-from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits
 from swarmp2p.simulation.standard_models import predict_with_standard_models
 
 MAX_LINEAR_GAP = 0.003

@@ -113,7 +113,7 @@ def _start_dashboard(stack: ExitStack, folder: ProjectDir, home: Path, command: 
 @click.option(
     "--max-weight",
     type=options.IntegerRange(1, 2**32 - 1),
-    help="Maximum aggregation weight (number of samples) that each member may declare.  [default: 1000000]",
+    help="Maximum aggregation weight (number of samples) that each member may declare.  [default: no limit]",
 )
 @click.option(
     "--renew", multiple=True, metavar="PARTNER", help="Revoke this partner's invitation ticket and issue a new one."

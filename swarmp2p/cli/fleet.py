@@ -71,7 +71,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 @click.option(
     "--max-weight",
     type=options.IntegerRange(1, 2**32 - 1),
-    help="For new tickets: maximum aggregation weight (number of samples) of the device.  [default: 1000000]",
+    help="For new tickets: maximum aggregation weight (number of samples) of the device.  [default: no limit]",
 )
 @click.option(
     "--ticket-days",

@@ -384,6 +384,23 @@ class BatchesPerRoundProvider:
             )
 
 
+def round_to_two_significant_digits(number: int) -> int:
+    """Round a sample count to two significant digits.
+
+    The count is the aggregation weight of a member's update, which the blockchain stores forever. It should not reveal
+    individual records.
+    """
+    return round(number, min(0, 2 - len(str(number))))
+
+
+def describe_excessive_weight(weight: int, max_weight: int) -> tuple[str, str]:
+    """Return the problem and the hint of the error for a weight that the member's invitation does not allow."""
+    return (
+        f"The aggregation weight {weight} exceeds the maximum of {max_weight} in this member's invitation.",
+        "Pass a smaller `weight`, or ask for an invitation with a larger --max-weight.",
+    )
+
+
 class AggregationWeightProvider:
     """The provider of the weight with which this member's model update counts in the aggregation, usually its number of
     samples. It wraps a constant or a function, and is queried once per update.
@@ -391,7 +408,6 @@ class AggregationWeightProvider:
 
     def __init__(self, option: AggregationWeightOption, *, is_paced: bool = False) -> None:
         self._option = option
-        self._warned = False
         self.is_read_first = callable(option) and (is_paced or isinstance(option, _LearnerWeight))
         """Whether the weight is read before the training, which may empty a buffer.
 
@@ -410,15 +426,20 @@ class AggregationWeightProvider:
         self._before_training = self._read()
         return self._before_training > 0
 
-    def next_weight(self, max_weight: int, *, has_trained: bool = True) -> int:
+    def next_weight(self, max_weight: int | None, *, has_trained: bool = True, is_rounded: bool = False) -> int:
         """Return the aggregation weight, usually the number of samples, of the model update that is being created. Call
         this in the thread that runs the user's training code.
 
-        A function's result is capped at `max_weight`, the limit in the member's invitation, with a single warning. It
-        is 0 if the member has no data.
+        Args:
+            max_weight: The limit in the member's invitation, or None if it is not a member at the moment.
+            has_trained: Whether the update has new training.
+            is_rounded: Whether the weight has two significant digits, and so may exceed a limit that the exact one keeps.
+
+        Returns:
+            The weight, which is 0 if the member has no data.
 
         Raises:
-            LearnerFailed: If the user's function fails or does not return a count.
+            LearnerFailed: If the user's function fails, or does not return a count within the limit.
         """
         if not callable(self._option):
             return self._option
@@ -426,12 +447,9 @@ class AggregationWeightProvider:
         # A training loop's weight depends on what it has trained, and a learner may have just spent its budget.
         if not (weight and has_trained) or hasattr(self._option, "declared"):
             weight = self._read() or weight
-        if weight > max_weight and not self._warned:
-            self._warned = True
-            _log.warning(
-                "The aggregation weight %d exceeds the maximum of %d in this member's invitation, so the "
-                "maximum is used instead. Ask for an invitation with a larger --max-weight",
-                weight,
-                max_weight,
-            )
+        if max_weight is None:
+            return weight
+        is_rounded_up = is_rounded and weight == round_to_two_significant_digits(max_weight)
+        if weight > max_weight and not is_rounded_up:
+            raise LearnerFailed(*describe_excessive_weight(weight, max_weight))
         return min(weight, max_weight)

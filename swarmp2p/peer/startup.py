@@ -94,7 +94,12 @@ from swarmp2p.peer.connections.transfers import (
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
-from swarmp2p.peer.options import AggregationWeightProvider, BatchesPerRoundProvider, PeerOptions
+from swarmp2p.peer.options import (
+    AggregationWeightProvider,
+    BatchesPerRoundProvider,
+    PeerOptions,
+    describe_excessive_weight,
+)
 from swarmp2p.peer.round.line import LinePosition
 from swarmp2p.peer.round.residual import CompressionResidualStore
 from swarmp2p.peer.state.clock import ChainCorrectedClock
@@ -524,10 +529,7 @@ async def _ensure_enrolled(
     # An observer has no weight, regardless of what its script declares.
     weight = max_weight if declared_weight is None or not max_weight else declared_weight
     if weight > max_weight:
-        raise ConfigError(
-            f"The aggregation weight {weight} exceeds the maximum of {max_weight} in this member's invitation.",
-            "Pass a smaller `weight`, or ask for an invitation with a larger --max-weight.",
-        )
+        raise ConfigError(*describe_excessive_weight(weight, max_weight))
     if me is not None and is_member and weight <= me.max_weight:
         if (await read_multiaddrs(contract, [contract.account])).get(contract.account) == tuple(addresses):
             return view

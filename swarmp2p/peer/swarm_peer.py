@@ -480,7 +480,7 @@ class SwarmPeer:
         Args:
             name: A name for the member, of up to 40 letters, digits, underscores, dots and dashes.
             **options: `seat` says whether the member runs a validator. With `validators=True`, the first three do.
-                `max_weight` (1,000,000) limits its weight, `days` (365) a membership without a seat, and `ticket_days`
+                `max_weight` (no limit) limits its weight, `days` (365) a membership without a seat, and `ticket_days`
                 (30) the time to join. `renew=True` withdraws an unused ticket and issues another. In a swarm without an
                 end, a membership is renewed automatically unless you pass `days`.
 

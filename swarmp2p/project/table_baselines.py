@@ -14,7 +14,7 @@ from swarmp2p.ml.tabular import reader
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 from swarmp2p.ml.tabular.patient_split import split_patients
 from swarmp2p.ml.tabular.patient_table import read_patient_table
-from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits
+from swarmp2p.peer.options import round_to_two_significant_digits
 from swarmp2p.sandbox.script_data import add_column_for_member_partitioning, find_project_table
 from swarmp2p.simulation.data import Metrics
 from swarmp2p.simulation.partitions import partition_data

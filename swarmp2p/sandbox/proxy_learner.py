@@ -24,6 +24,7 @@ from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
+from swarmp2p.peer.options import round_to_two_significant_digits
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, PersonalWeightsFinder, TrainingPlan
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.devices import ScriptDevices, parse_device_report
@@ -79,15 +80,6 @@ MAX_PREDICTIONS_BYTES = 1 << 30
 
 ScriptStarter = Callable[[Path, PrivacyLedgerService, ModelExporter], TrainingScriptIpcChannel]
 """A function that starts a training script, given a directory for its channel, and returns the channel."""
-
-
-def round_to_two_significant_digits(number: int) -> int:
-    """Round a sample count to two significant digits.
-
-    The count is the aggregation weight of a member's update, which the blockchain stores forever. It should not reveal
-    individual records.
-    """
-    return round(number, min(0, 2 - len(str(number))))
 
 
 class _ScriptCrashError(Exception):

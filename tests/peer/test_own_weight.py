@@ -1,6 +1,5 @@
 """Aggregation weights that change between rounds."""
 
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -27,15 +26,19 @@ async def weights_of(swarm: MemorySwarm, name: str, weight: Any) -> list[int]:
 
 
 @pytest.mark.integration
-async def test_weight_function_is_called_per_update_and_capped_by_the_invitation(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    grows = iter([4, np.int64(9), 11, 10**12])
+async def test_weight_function_is_called_per_update_and_refused_above_the_invitation(tmp_path: Path) -> None:
+    grows = iter([4, np.int64(9), 10, 11])
     async with open_quick_swarm({"mean": np.zeros(3, np.float32)}, ["alice"], rounds=4, folder=tmp_path) as swarm:
         swarm.max_weight = 10
-        with trio.fail_after(30), caplog.at_level(logging.WARNING):
-            assert await weights_of(swarm, "alice", lambda: next(grows)) == [4, 9, 10, 10]
-    assert caplog.text.count("exceeds the maximum of 10 in this member's invitation") == 1
+        with trio.fail_after(30), pytest.raises(LearnerFailed, match="weight 11 exceeds the maximum of 10"):
+            await weights_of(swarm, "alice", lambda: next(grows))
+        assert [each.weight for each in swarm.chain.evidence().records if isinstance(each, Updated)] == [4, 9, 10]
+
+
+def test_a_scripts_weight_is_not_refused_because_of_its_rounding() -> None:
+    assert AggregationWeightProvider(lambda: 1300).next_weight(1260, is_rounded=True) == 1260
+    with pytest.raises(LearnerFailed, match="weight 1300 exceeds the maximum of 1240"):
+        AggregationWeightProvider(lambda: 1300).next_weight(1240, is_rounded=True)
 
 
 @pytest.mark.integration

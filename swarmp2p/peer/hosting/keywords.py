@@ -9,6 +9,7 @@ from typing import Any, TypedDict
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.summary import review
 from swarmp2p.dataplane.dialing.relay_access import RelayArgument
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.options import MemberKeywords
 
 _ORDERS_TEXT = (
@@ -36,7 +37,9 @@ class Terms:
     seat: bool
 
     def __str__(self) -> str:
-        own = f"You join as {self.name} for {self.days:g} days, with a weight of at most {self.max_weight:,}."
+        is_limited = self.max_weight < MAX_MEMBER_AGGREGATION_WEIGHT
+        limit = f", with a weight of at most {self.max_weight:,}" if is_limited else ""
+        own = f"You join as {self.name} for {self.days:g} days{limit}."
         return "\n".join([*review(self.manifest), own + " This machine runs a validator." * self.seat, _ORDERS_TEXT])
 
 

@@ -18,6 +18,7 @@ from swarmp2p.dataplane.network.addresses import (
     parse_listen_address,
 )
 from swarmp2p.peer.hosting.stored_role import require_no_lost_file
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.options import EvaluationDisclosureSettings, resolve_evaluation_disclosure
 
 NODE_SETTINGS_FILE, INVITATION_FILE = "node.json", "invitation.json"
@@ -49,7 +50,7 @@ class NodeSettings:
     rpc: list[str] = field(default_factory=list)
     days: float = 365.0
     """The duration of each founder's membership in days."""
-    max_weight: int = 1_000_000
+    max_weight: int = MAX_MEMBER_AGGREGATION_WEIGHT
     """The largest sample count with which a founder may weight its updates."""
     chain_port: int = 0
     """The port of the embedded chain in this home directory, or 0 if there is none."""

@@ -178,7 +178,7 @@ class LocalUpdateTrainer:
             keeps_weights=await self._line.state.carried.needs_trained_weights(),
         )
         me = ctx.view.member(ctx.store.me)
-        max_weight = ctx.store.weight if me is None else me.max_weight
+        max_weight = None if me is None else me.max_weight
         with ScratchFiles(ctx.content.scratch) as scratch:
             with self._discard_if_invalid():
                 result = await ctx.site.learner.call(lambda _: self._weigh_and_write(writer, scratch, max_weight))
@@ -202,11 +202,13 @@ class LocalUpdateTrainer:
                 ctx.site.learner.state.on_batches_consumed()
 
     def _weigh_and_write(
-        self, writer: UpdateWriter, scratch: ScratchFiles, max_weight: int
+        self, writer: UpdateWriter, scratch: ScratchFiles, max_weight: int | None
     ) -> tuple[UnpublishedUpdateFile | IO[bytes], int] | None:
         """Return the update and its aggregation weight, or None without data. This runs in the learner's thread."""
         learner = self._ctx.site.learner
-        weight = self._ctx.site.weight.next_weight(max_weight, has_trained=writer.has_trained)
+        weight = self._ctx.site.weight.next_weight(
+            max_weight, has_trained=writer.has_trained, is_rounded=learner.capabilities.is_subprocess
+        )
         if not weight:
             if writer.has_trained:
                 return None
