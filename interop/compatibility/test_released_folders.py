@@ -21,11 +21,12 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 
 assert ARCHIVES
+LONG_ARCHIVES = ("714c5f95", "116b3d5b")
 
 
 @pytest.mark.parametrize(
     "path",
-    [pytest.param(path, marks=pytest.mark.long) if path.name.startswith("714c5f95") else path for path in ARCHIVES],
+    [pytest.param(path, marks=pytest.mark.long) if path.name[:8] in LONG_ARCHIVES else path for path in ARCHIVES],
     ids=lambda path: path.name.partition(".")[0],
 )
 def test_folders_resume_admit_the_holder_of_a_ticket_and_finish(tmp_path, path):

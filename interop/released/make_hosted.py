@@ -42,6 +42,7 @@ PACE = "timing.every = 1\ntiming.grace = 60\ntiming.offline_grace = 30\ntiming.c
 SEATS = ("--validators", "--seat", "press", "--seat", "spare")
 OPEN_PORTS = NAMES[:2]
 APP_MEMBERS = NAMES[:3]
+DEFAULT_APP = str(Path(__file__).with_name("default_app.py"))
 
 
 def start_fleet(founder: Hospital, *options: str) -> Command:
@@ -75,21 +76,19 @@ def start_site(site: Hospital) -> Command:
     return site.start("serve" if site.name == "west" else "run", *(["--listen", site.address] if site.address else []))
 
 
-def start_founding_app(founder: Hospital, *options: str) -> Command:
-    return founder.start(
-        "python", "-P", app.__file__, "--listen", founder.address, "--invite", *APP_MEMBERS[1:], *options
-    )
+def start_founding_app(founder: Hospital, *options: str, script: str = app.__file__) -> Command:
+    return founder.start("python", "-P", script, "--listen", founder.address, "--invite", *APP_MEMBERS[1:], *options)
 
 
-def start_joining_app(member: Hospital, founding_app: Command, *options: str) -> Command:
+def start_joining_app(member: Hospital, founding_app: Command, *options: str, script: str = app.__file__) -> Command:
     ticket = founding_app.until(rf"ticket {member.name} (\S+)\n")[1]
-    return member.start("python", "-P", app.__file__, "--ticket", ticket, *options)
+    return member.start("python", "-P", script, "--ticket", ticket, *options)
 
 
-def start_apps(sites: Sequence[Hospital], *options: str) -> list[Command]:
+def start_apps(sites: Sequence[Hospital], *options: str, script: str = app.__file__) -> list[Command]:
     founder, *members = sites
-    founding_app = start_founding_app(founder, *options)
-    return [founding_app, *(start_joining_app(member, founding_app, *options) for member in members)]
+    founding_app = start_founding_app(founder, *options, script=script)
+    return [founding_app, *(start_joining_app(member, founding_app, *options, script=script) for member in members)]
 
 
 def save_status(site: Site, disks: Path, *arguments: str) -> None:
@@ -150,6 +149,21 @@ def train_continued_apps(stack: ExitStack, disks: Path, code: Path) -> list[str]
         command.ends()
     save_file(load_weights(sites[0].folder / app.HOME, framework="numpy"), disks / "finished.safetensors")
     return [*APP_MEMBERS, "finished.safetensors"]
+
+
+def train_default_apps(stack: ExitStack, disks: Path, code: Path, *, api: str) -> list[str]:
+    """Stop three apps that pass neither a method nor a metric, after two rounds of training."""
+    sites = Consortium(stack, disks, APP_MEMBERS, namespaces=True).sites
+    for site in sites:
+        use_code(site, code)
+    north, south, east = start_apps(sites, "--api", api, "--pause-after", "2", script=DEFAULT_APP)
+    for command in (north, south, east):
+        command.until("(?m)^waiting$")
+    save_status(sites[0], disks, f"{app.HOME}/swarm.toml")
+    east.kill()
+    south.interrupt()
+    north.interrupt()
+    return [*APP_MEMBERS]
 
 
 def found_fleet(
@@ -254,6 +268,8 @@ def main(kind: str, commit: str) -> None:
         "apps": train_apps,
         "apps_with_experiments": partial(train_apps, experiment="second"),
         "continued_apps": train_continued_apps,
+        "learner_apps": partial(train_default_apps, api="learner"),
+        "callback_apps": partial(train_default_apps, api="callback"),
         "fleets": train_fleet,
         "relayed_fleets": partial(train_fleet, relayed=True),
         "paced_fleets": partial(train_fleet, paced=True),
@@ -266,8 +282,6 @@ def main(kind: str, commit: str) -> None:
         disks = Path(temporary)
         with ExitStack() as stack:
             names = trainers[kind](stack, disks, code)
-        for cache in [*disks.rglob("__pycache__")]:
-            shutil.rmtree(cache)
         write_archive(Path(__file__).parent / kind / f"{commit}.tar.xz", disks, [*names, "status.json"], code)
 
 

@@ -25,7 +25,7 @@ def replace_paths(disks: Path, paths: dict[str, str]) -> None:
     """Replace each key of `paths` with its value in all text files and symbolic links."""
     for file in [*disks.rglob("*")]:
         # A numbered log belongs to a validator's database.
-        is_text = file.suffix in (".md", ".json") or (file.suffix == ".log" and not file.stem.isdigit())
+        is_text = file.suffix in (".md", ".json", ".jsonl") or (file.suffix == ".log" and not file.stem.isdigit())
         if file.is_symlink() or (file.is_file() and is_text):
             original = text = str(file.readlink()) if file.is_symlink() else file.read_text()
             for path, replacement in paths.items():
@@ -40,6 +40,8 @@ def replace_paths(disks: Path, paths: dict[str, str]) -> None:
 def write_archive(target: Path, disks: Path, names: Iterable[str], code: Path = ROOT) -> None:
     """Archive the entries `names` of `disks`, without caches and without paths of this machine."""
     for cache in (path for name in CACHES for path in [*disks.rglob(f"me/{name}")]):
+        shutil.rmtree(cache)
+    for cache in [*disks.rglob("__pycache__")]:
         shutil.rmtree(cache)
     paths = {str(disks): NEUTRAL_HOME, sys.prefix: "/opt/venv", sys.base_prefix: "/usr"}
     paths |= dict.fromkeys([str(code), str(ROOT)], "/opt/swarmp2p")

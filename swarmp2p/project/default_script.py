@@ -9,9 +9,10 @@ _RELEASED_DIGESTS = frozenset(
         "fb4794d9d09148a9db7c8e91d644497ca0ba75cddd99cf0320d5cdee2137d027",
         "4af2499537aaff05ff322bdcc62c19911357e8013e0e11ab4a373aa3858af73a",
         "609bf6003837b0780bd56779a6160ba785f559882434b66ebd2804136284b9c8",
+        "6fff955c21a995d316e8f4336be4720b0a43c890215682145cf5b9afcdcbddd3",
     }
 )
-"""The results of `_digest` for the templates of earlier releases, which are so far those of 0.3.0, 0.4.0 and 0.5.0."""
+"""The results of `_digest` for the templates of earlier releases, from 0.3.0 to 0.6.0."""
 _IGNORED_PATTERN = re.compile(
     r'#[^\n"]*$|^ *#.*$|(?<=^label = patients\.pop\()"(?:[^"\\]|\\.)*"(?=\)$)'
     r"|^    (?:l2|max_trees|learning_rate|max_depth|min_samples_leaf|validation_fraction)=.*$",
