@@ -46,8 +46,8 @@ class StepLearner:
     def train(self, interval: int) -> None:
         self.values = self.values + interval * self.step
 
-    def evaluate(self) -> float:
-        return float(self.values[0])
+    def evaluate(self) -> dict[str, float]:
+        return {"accuracy": float(self.values[0])}
 
     def get_weights(self) -> Mapping[str, Any]:
         return {"values": self.values}

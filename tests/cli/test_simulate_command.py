@@ -128,7 +128,7 @@ def test_a_pipe_gets_the_progress_of_scripts_on_stderr_but_not_with_json(
 @pytest.mark.integration
 @pytest.mark.real_start
 def test_ctrl_c_prints_the_completed_rounds(tmp_path: Path) -> None:
-    done = simulate(tmp_path, "averages:Interrupted", "--data", "averages:data", "--json", metric="accuracy")
+    done = simulate(tmp_path, "averages:Interrupted", "--data", "averages:data", "--json")
     assert done.returncode == 0
     assert [each["number"] for each in json.loads(done.stdout)["rounds"]] == [
         1,

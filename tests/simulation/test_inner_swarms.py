@@ -52,7 +52,7 @@ def test_results_ignore_the_process_count_and_baselines_train_equally_long() -> 
     settings: dict[str, Any] = {"members": 4, "swarm_size": 2, "rounds": 2, "inner_rounds": 3, "sync_interval": 1}
     one, two = (
         simulate(Towards, compare=True, metric="accuracy", **settings),
-        simulate(Towards, processes=2, **settings),
+        simulate(Towards, processes=2, metric="accuracy", **settings),
     )
     assert [each.merged for each in one.rounds] == [each.merged for each in two.rounds]
     assert one.at_home["0"]["metric"] == pytest.approx(1 - 0.75**6)

@@ -28,7 +28,6 @@ def test_swarm_matches_central_training_and_beats_local_training(
         evaluate=lambda learner: -abs(learner.weights["mean"][0] - 49.5),
         compare=True,
         on_round=seen.append,
-        metric="accuracy",
     )
     assert seen == history.rounds
     assert [each.number for each in seen] == [1, 2, 3]
@@ -57,9 +56,7 @@ def test_comparison_separates_local_from_cross_site_scores() -> None:
         def evaluate(self) -> dict[str, float]:
             return Average.evaluate(SimpleNamespace(weights=self.weights, numbers=NUMBERS.reshape(2, 50)[self.member]))
 
-    history = simulate(
-        WithSeparateTests, NUMBERS, partition=by_column(NUMBERS // 50), rounds=4, compare=True, metric="accuracy"
-    )
+    history = simulate(WithSeparateTests, NUMBERS, partition=by_column(NUMBERS // 50), rounds=4, compare=True)
     home, alone, swarm, central = [line.split() for line in history.comparison().splitlines()]
     assert [home[:2], alone[0], swarm[0], central[0]] == [["at", "home"], "alone", "swarm", "central"]
     assert float(home[2]) > 0.99
@@ -123,7 +120,7 @@ def test_recreated_learners_match_persistent_ones() -> None:
     apart = simulate(Counted, NUMBERS, members=4, rounds=2, keep_learners=False, apply="elastic;alpha=0.5")
     made, Counted.made = Counted.made, 0
     kept = simulate(Counted, NUMBERS, members=4, rounds=2, apply="elastic;alpha=0.5")
-    assert (made, Counted.made) == (4 * 3 + 1, 4)  # one extra learner provides the initial model
+    assert (made, Counted.made) == (4 * 3 + 2, 4)  # Two more provide the initial model and the metric.
     assert apart.metric == pytest.approx(kept.metric, abs=0.01)
 
 
@@ -311,7 +308,7 @@ class Memorizer:
 @pytest.mark.parametrize("members", [1, 5])
 @pytest.mark.parametrize("make", [Memorizer, lambda rows, member: Memorizer(rows, 9 if member is None else member)])
 def test_the_pooled_model_is_never_tested_on_its_training_rows(make: Any, members: int) -> None:
-    history = simulate(make, np.arange(100), members=members, rounds=2, compare=True)
+    history = simulate(make, np.arange(100), members=members, rounds=2, compare=True, maximize=False)
     assert history.central == [{"leaked": 0, "known": 75}] * 2
     assert history.rounds[-1].metrics == {"leaked": 0, "known": 75}
 

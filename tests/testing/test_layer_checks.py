@@ -251,7 +251,7 @@ class InFiles(Weighted):
     "options", [{}, {"members": 2, "rounds": 500, "every": 3600, "rule": "fedadam", "codec": "int8", "metric": "loss"}]
 )
 def test_a_sound_learner_passes_with_its_apps_settings(options):
-    check_learner(Weighted, **options)
+    check_learner(Weighted, **{"metric": "accuracy"} | options)
 
 
 @pytest.mark.integration

@@ -65,7 +65,7 @@ def test_a_resumed_swarm_keeps_its_direction():
 
 
 def test_only_a_local_draft_is_completed_and_never_terms_that_are_stored_or_received(tmp_path):
-    text = template_text(FOUNDER).replace('name = "accuracy"', 'name = "loss"').replace('direction = "maximize"', "")
+    text = template_text(FOUNDER).replace('# name = "accuracy"', 'name = "loss"')
     (tmp_path / "draft.toml").write_text(text)
     assert not load_draft(tmp_path / "draft.toml").metric.maximize
     assert parse_manifest(text).metric.maximize
