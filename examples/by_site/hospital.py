@@ -47,6 +47,4 @@ def learner(hospital: str | None = None) -> SklearnLearner:
         )
         return tested.with_metrics({METRIC: validated["loss"]})
 
-    return SklearnLearner(
-        model, x.iloc[train], y[train], classes=CLASSES, batch_size=8, evaluate=evaluate, method="auto"
-    )
+    return SklearnLearner(model, x.iloc[train], y[train], classes=CLASSES, batch_size=8, evaluate=evaluate)

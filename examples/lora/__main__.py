@@ -19,7 +19,7 @@ def main() -> None:
         base = Path(folder) / "base"
         train_base(base)
         recipe = Recipe(
-            build=partial(with_adapters, base), share="trainable", method="auto",
+            build=partial(with_adapters, base), share="trainable",
             batch=32, learning_rate=1.5e-2, rounds=30, interval=8, pause_every=2,
         )  # fmt: skip
         comparison = compare(recipe, make_offices(), Path(folder))

@@ -104,7 +104,7 @@ def train_together(recipe: Recipe, sites: Mapping[str, SiteData], folder: Path, 
     """
     folder.mkdir(parents=True)
     initial_model, names = folder / "first.safetensors", list(sites)
-    save_initial_model(recipe.model(), initial_model, recipe.share, method=recipe.method, vocabulary=recipe.tokenizer)
+    save_initial_model(recipe.model(), initial_model, recipe.share, vocabulary=recipe.tokenizer)
     # Updates are summed in the order of the members' addresses. A fixed order gives the same rounding in every run.
     for name, key in zip(names, sorted((Key.generate() for _ in names), key=lambda key: key.address), strict=True):
         save_key(key, folder / "peers" / name / KEY_FILE)

@@ -32,8 +32,6 @@ class Recipe:
     """A function that creates the model."""
     share: Literal["trainable"] | None = None
     """The tensors to share with the swarm, or `None` for all."""
-    method: str = "fedavg"
-    """The swarm's training method."""
     tokenizer: Any = None
     collator: Any = None
     """The function that collates samples into a batch, or `None` for the `Trainer`'s default."""
@@ -91,7 +89,7 @@ def train(
         trainer.train()
     else:
         member = SwarmTrainerCallback(
-            swarm.manifest, trainer, share=recipe.share, method=recipe.method, on_round=lambda _: None,
+            swarm.manifest, trainer, share=recipe.share, on_round=lambda _: None,
             **swarm.options(folder.name),
         )  # fmt: skip
         trainer.add_callback(member)

@@ -26,8 +26,6 @@ class JaxModel(LoopModel):
         weights: The pytree of weights. Merging replaces the `weights` attribute with a new pytree.
     """
 
-    trains_plain_network = True
-
     def __init__(self, weights: Any = None) -> None:
         self.weights = weights
 
@@ -64,13 +62,13 @@ class JaxModel(LoopModel):
         self.weights = jax.tree.unflatten(jax.tree.structure(self.weights), merged)
 
 
-def save_initial_model(weights: Any, path: str | Path, *, method: str = "fedavg", **names: Any) -> None:
+def save_initial_model(weights: Any, path: str | Path, *, method: str = "auto", **names: Any) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
     Args:
         weights: The pytree of weights, in the structure that the members' training steps return.
         path: The file to write.
-        method: The members' training method, `"fedavg"` or `"auto"`.
+        method: The swarm's training method, `"auto"` or `"fedavg"`.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
     """
@@ -86,8 +84,8 @@ class SwarmCallback:
     Args:
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         evaluate: A function that takes merged weights and returns the manifest's metric, or several metrics by name.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
+            swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `weight`, and of `SwarmPeer.open`.
 
     Example:
@@ -107,7 +105,7 @@ class SwarmCallback:
         manifest: str | Path | None = None,
         *,
         evaluate: Callable[[Any], Any] | None = None,
-        method: str = "fedavg",
+        method: str = "auto",
         **options: Unpack[LoopKeywords],
     ) -> None:
         self._model = JaxModel()

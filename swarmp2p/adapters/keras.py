@@ -132,9 +132,9 @@ class KerasModel:
         self.use_method(method)
 
     def use_method(self, method: str) -> None:
-        """Switch to the training method `"fedavg"` or `"auto"` before any training. `simulate` calls this."""
+        """Switch to the training method `"fedavg"` or `"auto"` before any training. Peers and simulations call this."""
         self.method = require_general_method(method, "Keras")
-        self.trains_plain_network = self.method.is_plain
+        self.has_open_method = False
         self._auto = None if self.method.is_plain else create_auto_training(self._model(), self.variables)
         self._extra_names = sorted(AUTO_TENSORS) if self._auto else []
 
@@ -264,7 +264,7 @@ class KerasModel:
 
 
 def save_initial_model(
-    model: keras.Model, path: str | Path, share: SharedTensorSelector = None, *, method: str = "fedavg", **names: Any
+    model: keras.Model, path: str | Path, share: SharedTensorSelector = None, *, method: str = "auto", **names: Any
 ) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
 
@@ -275,7 +275,7 @@ def save_initial_model(
         model: The Keras model, which must already have weights.
         path: The file to write.
         share: The tensors to share, by default all. Every member must pass the same value to its callback.
-        method: The members' training method.
+        method: The swarm's training method, `"auto"` or `"fedavg"`.
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
 
@@ -295,8 +295,8 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         metric: The evaluation result to report as the swarm's metric, such as `"loss"` or `"val_loss"`. Defaults to the
             result that has the name of the swarm's metric.
         share: The tensors to share, as in `save_initial_model`.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
+            swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `on_train_end` defaults to `"inactive"`.
 
@@ -322,7 +322,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         validation_data: Any = None,
         metric: str | None = None,
         share: SharedTensorSelector = None,
-        method: str = "fedavg",
+        method: str = "auto",
         **options: Unpack[CallbackKeywords],
     ) -> None:
         super().__init__()

@@ -40,12 +40,6 @@ class _KerasAccess:
     def has_momentum(self) -> bool:
         return bool(getattr(self._find_optimizer(), "momentum", True))
 
-    def list_adaptive_optimizers(self) -> dict[str, list[str]]:
-        optimizer = self._find_optimizer()
-        if optimizer is None or isinstance(optimizer, keras.optimizers.SGD) or not self.read(optimizer.iterations):
-            return {}
-        return {type(optimizer).__name__: [*self._variables]}
-
     def adam_state(self, name: str) -> AdamState | None:
         optimizer = self._find_optimizer()
         if not isinstance(optimizer, keras.optimizers.Adam | keras.optimizers.Nadam) or not optimizer.built:

@@ -26,8 +26,8 @@ class KerasLearner(KerasModel):
         validation_data: The inputs and targets on which the model's metrics are reported. With `None`, no metrics are
             reported.
         share: The tensors to share with the swarm, by default all.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
+            swarm's (see docs/guides/training/non-iid-data.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
 
     Raises:
@@ -49,10 +49,11 @@ class KerasLearner(KerasModel):
         batch_size: int = 32,
         validation_data: tuple[Any, Any] | None = None,
         share: SharedTensorSelector = None,
-        method: str = "fedavg",
+        method: str | None = None,
         **names: Any,
     ) -> None:
-        super().__init__(lambda: model, share, names=names, method=method)
+        super().__init__(lambda: model, share, names=names, method="fedavg" if method is None else method)
+        self.has_open_method = method is None
         self.model = model
         self._x, self._y = x, y
         self._require_samples()

@@ -36,8 +36,8 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         metric: The logged validation value to report as the swarm's metric, such as `"val_loss"`. With `None`, no
             metrics are reported unless `evaluate` is given.
         share: The tensors to share with the swarm, as in `SwarmCallback`.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
+            swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `weight` defaults to the number of
             training samples and `on_train_end` to `"inactive"`.
@@ -61,7 +61,7 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         *,
         metric: str | None = None,
         share: SharedTensorSelector = None,
-        method: str = "fedavg",
+        method: str = "auto",
         **options: Unpack[CallbackKeywords],
     ) -> None:
         super().__init__(manifest, metric, share, options, method)

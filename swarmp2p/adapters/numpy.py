@@ -83,8 +83,8 @@ class SwarmCallback(TrainingLoop):
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         weights: The model's arrays by name. Merged values are written in place, so other references to the arrays see
             them too. A value that cannot be written in place, such as a number, is replaced in the dict.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm. Pass `"auto"` if gradients train the weights, and none of them is a sum
+            or a count. A joining member takes the swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `weight` and `evaluate`, and of `SwarmPeer.open`.
 
     Raises:
@@ -122,8 +122,8 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         evaluate: A function that takes the weights and returns the manifest's metric on local validation data. With
             `None`, no metrics are reported.
         weight: This member's weight in the merge, usually its number of samples.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm. Pass `"auto"` if gradients train the weights, and none of them is a sum
+            or a count. A joining member takes the swarm's (see docs/guides/training/non-iid-data.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
 
     Example:

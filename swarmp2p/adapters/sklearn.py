@@ -56,11 +56,11 @@ _UNMERGEABLE_FULL_BATCH_REASON = (
 )
 _CANNOT_AVERAGE_SUMS_REASON = (
     "its parameters are derived from sums, so averaging them gives wrong results",
-    "Aggregate the sums and counts with a NumpyLearner",
+    "Aggregate the sums and counts with a NumpyLearner, and set its shares_statistics = True",
 )
 _UNMERGEABLE_COMPONENT_ORDER_REASON = (
     "each member's clusters or components would be in a different order",
-    "Aggregate sums and counts with a NumpyLearner",
+    "Aggregate sums and counts with a NumpyLearner, and set its shares_statistics = True",
 )
 _UNMERGEABLE_DEFAULT_REASON = "it has no weights that swarmp2p can average", "Use SGDClassifier, SGDRegressor or an MLP"
 _UNMERGEABLE_ESTIMATOR_REASONS = {
@@ -148,17 +148,10 @@ class FittedEstimatorAdapter(GeneralMethods, LoopModel):
         method: The training method, `"fedavg"` or `"auto"`.
     """
 
-    trains_plain_network = True
-
     def __init__(self, estimator: Any, method: str = "fedavg") -> None:
         self.estimator = estimator
         if method != "fedavg":  # A subclass may have an attribute `method` of its own.
             self.use_method(method)
-
-    def use_method(self, method: str) -> None:
-        """Switch to the training method `"fedavg"` or `"auto"` before any training. `simulate` calls this."""
-        super().use_method(method)
-        self.trains_plain_network = self.method.is_plain
 
     def find_trained_model(self) -> object:
         """Return the estimator. Peers and simulations call this."""
@@ -223,8 +216,8 @@ class SwarmCallback(TrainingLoop):
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         estimator: An estimator that `SklearnLearner` supports, but not a pipeline. It must have been fitted on one
             batch, so that it knows its columns.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
+            swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `weight` and `evaluate`, and of `SwarmPeer.open`.
 
     Raises:
@@ -245,7 +238,7 @@ class SwarmCallback(TrainingLoop):
         manifest: str | Path | None = None,
         estimator: Any = None,
         *,
-        method: str = "fedavg",
+        method: str = "auto",
         **options: Unpack[CallbackKeywords],
     ) -> None:
         require_averageable_estimator(require_callback_argument(estimator, "estimator"))
@@ -282,8 +275,8 @@ class SklearnLearner(FittedEstimatorAdapter):
             The estimator's `random_state` shuffles the samples in each epoch, unless it has `shuffle=False`.
         evaluate: A function that returns the manifest's metric on local validation data. With `None`, no metrics are
             reported.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
+            swarm's (see docs/guides/training/non-iid-data.md).
         send_small_groups: Whether this member consents to a scaler's statistics of fewer than ten rows.
 
     Raises:
@@ -306,7 +299,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         classes: Iterable[Any] | None = None,
         batch_size: int | None = None,
         evaluate: Callable[[], Any] | None = None,
-        method: str = "fedavg",
+        method: str | None = None,
         send_small_groups: bool = False,
     ) -> None:
         classes = get_pandas_column_categories(y) if classes is None else classes
@@ -337,7 +330,8 @@ class SklearnLearner(FittedEstimatorAdapter):
         require_matching_feature_count(estimator, self._preprocessing.zero_row)
         if not hasattr(estimator, "n_features_in_"):
             _initialize_coefficients(estimator, self._preprocessing.zero_row, y, fit_arguments)
-        super().__init__(estimator, method)
+        super().__init__(estimator, "fedavg" if method is None else method)
+        self.has_open_method = method is None
         # Rows that the caller drops from a DataFrame in place must not shift the others against their targets.
         self._x, self._y = x.copy(deep=False) if hasattr(x, "iloc") else x, y
         self._batches = _batch_indices(estimator, len(y), size) if len(y) else None

@@ -34,9 +34,6 @@ class _AdamAccess:
     def has_momentum(self) -> bool:
         return True
 
-    def list_adaptive_optimizers(self) -> dict[str, list[str]]:
-        return {"Adam": self._names} if hasattr(self._estimator, "_optimizer") else {}
-
     def read(self, tensor: TensorElementArray, block: Block = ()) -> TensorElementArray:
         return tensor[block]
 

@@ -47,9 +47,9 @@ class SwarmCallback(MultiRankTrainingLoop):
         share: The tensors to share, by default all. Pass `"trainable"` for a model with frozen parts or LoRA adapters,
             patterns such as `["!*bn*"]` or `"head.*"`, or a function of a tensor's name.
         privacy: A differential privacy budget. With a budget, you must call `make_private` before training.
-        method: The training method of all members. `"auto"` suits sites whose data differ. For `"fedprox"`,
-            `"scaffold"` and `"fedbn"`, see docs/guides/training/non-iid-data.md.
-        optimizer: The loop's optimizer, which `"auto"`, `"fedprox"` and `"scaffold"` need.
+        method: The training method of a new swarm. A joining member takes the swarm's, but must pass `"scaffold"` or
+            `"fedbn"` itself. For those, `"fedavg"` and `"fedprox"`, see docs/guides/training/non-iid-data.md.
+        optimizer: The loop's optimizer. Only `"fedprox"` and `"scaffold"` need it.
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`.
 
@@ -79,7 +79,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         *,
         share: SharedTensorSelector = None,
         privacy: PrivacyBudget | None = None,
-        method: str = "fedavg",
+        method: str = "auto",
         optimizer: torch.optim.Optimizer | None = None,
         **options: Unpack[CallbackKeywords],
     ) -> None:

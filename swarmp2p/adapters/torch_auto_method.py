@@ -1,6 +1,7 @@
 """The access to a PyTorch module and its optimizers that the training method `auto` needs."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -8,15 +9,16 @@ from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
+from swarmp2p.adapters.torch_distributed import is_sharded
 from swarmp2p.adapters.torch_names import to_shared_name
 from swarmp2p.adapters.torch_non_iid_methods import FedAvg
-from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.auto_method.batch_norm import BatchNormTensors
 from swarmp2p.ml.auto_method.local_training import AdamState, AutoTraining
 from swarmp2p.ml.auto_method.second_moments import Block, BlockReader, iter_blocks
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.training_methods import TrainingMethod
+from swarmp2p.ml.torch_step_hook import list_used_optimizers, watch_all_optimizers
 
 _BATCH_NORM_ATTRIBUTES = ("weight", "bias", "running_mean", "running_var")
 
@@ -24,7 +26,9 @@ _BATCH_NORM_ATTRIBUTES = ("weight", "bias", "running_mean", "running_var")
 class TorchAutoMethod(FedAvg):
     """The method `auto` for an unwrapped `module` whose tensors `shared_names` are shared.
 
-    With `is_private`, nothing is read that could have seen the data without noise.
+    It finds the module's optimizers when they take their first step. With `is_private`, it reads only the attached one,
+    and nothing else that could have seen the data without noise. A sharded module has neither whole moments nor whole
+    BatchNorm layers, so it passes on the swarm's.
     """
 
     def __init__(self, module: torch.nn.Module, shared_names: Collection[str], *, is_private: bool) -> None:
@@ -34,35 +38,41 @@ class TorchAutoMethod(FedAvg):
         )
         self.extra_names = self.optional_names = AUTO_TENSORS
         self._is_private = is_private
+        self._attached: Sequence[Optimizer] = ()
         self._optimizers: Sequence[Optimizer] = ()
+        watch_all_optimizers()
         self._attributes: dict[str, tuple[torch.nn.Module, str]] = {}
         batch_norms = {}
-        for names, layer in () if is_private else _find_batch_norms(module):
+        for names, layer in () if is_private or is_sharded(module) else _find_batch_norms(module):
             if all(name in shared_names for name in names):
                 batch_norms[names] = layer.eps
                 self._attributes.update(zip(names, ((layer, key) for key in _BATCH_NORM_ATTRIBUTES), strict=True))
         self._training = AutoTraining(self, {name: value.shape for name, value in self._shared.items()}, batch_norms)
 
     def attach(self, optimizer: Optimizer | Sequence[Optimizer] | None) -> None:
-        optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer] if optimizer else []
-        if not optimizers or not all(isinstance(each, Optimizer) for each in optimizers):
-            raise ConfigError(
-                "The training method auto requires the `optimizer` argument.",
-                "Pass the optimizer that trains the model: optimizer=….",
-            )
-        trained = {parameter for each in optimizers for group in each.param_groups for parameter in group["params"]}
-        if trained.isdisjoint(self._shared.values()):
-            raise ConfigError(
-                "The optimizer includes none of the model's shared parameters.",
-                "Create the optimizer from the parameters of the model that you pass.",
-            )
-        self._optimizers = optimizers
-        for each in optimizers if self._is_private else ():
+        given = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+        self._attached = [each for each in given if isinstance(each, Optimizer)]
+        for each in self._attached if self._is_private else ():
             for parameter in [key for key, state in each.state.items() if "exp_avg_sq" in state]:
                 del each.state[parameter]
 
     def detach(self) -> None:
-        self._optimizers = ()
+        self._attached = ()
+
+    @contextmanager
+    def _reaching_optimizers(self) -> Iterator[None]:
+        """List the optimizers of the shared parameters, the newest first, and keep none of them alive afterward."""
+        shared = {*self._shared.values()}
+        used = () if self._is_private else list_used_optimizers()
+        self._optimizers = [
+            optimizer
+            for optimizer in (*used, *self._attached)
+            if any(not shared.isdisjoint(group["params"]) for group in optimizer.param_groups)
+        ]
+        try:
+            yield
+        finally:
+            self._optimizers = ()
 
     def on_weights_loaded(self, weights: Mapping[str, Any]) -> None:
         self._training.on_weights_loaded(
@@ -73,17 +83,20 @@ class TorchAutoMethod(FedAvg):
         self._training.reset()
 
     def before_training(self) -> None:
-        self._training.before_training()
+        with self._reaching_optimizers():
+            self._training.before_training()
 
     def adjusted_tensors(self) -> list[Tensor]:
         return [*map(self.tensor, self._attributes)]
 
     def get_extra_tensors(self) -> dict[str, Tensor]:
+        with self._reaching_optimizers():
+            tensors = self._training.update_tensors()
         return {
             name: torch.from_numpy(values)
             if name in AUTO_TENSORS
             else torch.from_numpy(values).to(self.tensor(name).dtype)
-            for name, values in self._training.update_tensors().items()
+            for name, values in tensors.items()
         }
 
     # NetworkAccess
@@ -105,15 +118,6 @@ class TorchAutoMethod(FedAvg):
     def has_momentum(self) -> bool:
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
         return not groups or any(group.get("momentum") != 0 for group in groups)
-
-    def list_adaptive_optimizers(self) -> dict[str, list[str]]:
-        trained: dict[str, list[str]] = {}
-        for optimizer in self._optimizers:
-            names = [name for name, parameter in self._shared.items() if optimizer.state.get(parameter)]
-            # Optimizers have no common base class for this. An `eps` guards a division by the gradients' size.
-            if names and any("eps" in group or "betas" in group for group in optimizer.param_groups):
-                trained.setdefault(type(optimizer).__name__, []).extend(names)
-        return trained
 
     def read(self, tensor: Tensor, block: Block = ()) -> TensorElementArray:
         return tensor.detach()[block].to("cpu", torch.promote_types(tensor.dtype, torch.float32)).numpy()

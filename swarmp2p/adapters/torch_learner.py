@@ -45,9 +45,9 @@ class TorchLearner(TorchModel):
         share: The tensors to share with the swarm, by default all. Pass `"trainable"` for LoRA adapters or a frozen base.
         privacy: A differential privacy budget with `epsilon`. It requires `batches` to be a `DataLoader`. The learner
             is finished once the budget is spent, which by default is in the swarm's last round.
-        optimizer: The optimizer that `step` uses. It is required for `privacy` and for most methods.
-        method: The training method of all members. `"auto"` suits sites whose data differ. For `"fedprox"`,
-            `"scaffold"`, `"ditto"` and `"fedbn"`, see docs/guides/training/non-iid-data.md.
+        optimizer: The optimizer that `step` uses. Only `privacy`, `"fedprox"`, `"scaffold"` and `"ditto"` need it.
+        method: The training method. By default, a new swarm gets `"auto"`, and a member takes that of its swarm. For
+            `"fedavg"`, `"fedprox"`, `"scaffold"`, `"ditto"` and `"fedbn"`, see docs/guides/training/non-iid-data.md.
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`. The classes of a dataset such as
             `ImageFolder` are compared without them.
 
@@ -77,7 +77,7 @@ class TorchLearner(TorchModel):
         share: SharedTensorSelector = None,
         privacy: PrivacyBudget | None = None,
         optimizer: torch.optim.Optimizer | None = None,
-        method: str = "fedavg",
+        method: str | None = None,
         **names: Any,
     ) -> None:
         require_single_process()
@@ -104,7 +104,8 @@ class TorchLearner(TorchModel):
         self._step = step
         self._evaluate = _bind_model_if_required(require_callable("evaluate", evaluate), model)
         self._optimizer = optimizer
-        if not parse_training_method(method).is_plain:
+        self.has_open_method = True
+        if method is not None:
             self.use_method(method)
 
     @property
@@ -119,7 +120,7 @@ class TorchLearner(TorchModel):
         self._fixed_weight = weight
 
     def use_method(self, method: str) -> None:
-        """Switch to another local training method before any training. `simulate` calls this.
+        """Switch to another local training method before any training. Peers and simulations call this.
 
         Args:
             method: The method and its parameters, such as `"fedprox;mu=0.1"`.
@@ -137,6 +138,7 @@ class TorchLearner(TorchModel):
         self._set_method(method)
         # The method's hook runs after the privacy noise is added, so it sees nothing else of the examples.
         self.by_method.attach(self._optimizer)
+        self.has_open_method = False
 
     def personal(self) -> AbstractContextManager[None]:
         """Return a context manager in which `model` holds this member's personal model, to predict with, save or load.

@@ -18,10 +18,8 @@ from torch.utils.hooks import RemovableHandle
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.ml.merge.method_tensors import CONTROL_VARIATE_SUFFIX
 from swarmp2p.ml.merge.training_methods import TrainingMethod
-
-CONTROL_VARIATE_SUFFIX = ":c"
-"""The suffix that is added to a parameter's name to name its SCAFFOLD control variate among the weights."""
 
 
 class FedAvg:

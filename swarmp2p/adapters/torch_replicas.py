@@ -65,7 +65,6 @@ class DataParallelReplicaGroup:
             "evaluate": self._evaluate_on_this_rank,
             "state": self._transfer_state_on_this_rank,
         }
-        self.trains_plain_network = model.trains_plain_network
         self._operation: str | None = None
         """The name of the operation that rank 0 is executing."""
         self._interruption: BaseException | None = None

@@ -87,7 +87,7 @@ class BaseTrainerSwarmCallback:
         metric: str | None,
         share: SharedTensorSelector,
         options: Mapping[str, Any],
-        method: str = "fedavg",
+        method: str,
     ) -> None:
         manifest, options = anchor_path(manifest), anchor_path_arguments(options)
         self._access = SwarmAccess(manifest, options)

@@ -115,7 +115,7 @@ class TorchModel:
                 "Pass the torch.nn.Module instance itself.",
             )
         require_supported_parallelism(module, allow_sharded=allow_sharded)
-        if is_sharded(module) and (keeps_buffers or parse_training_method(method).name in ("auto", "scaffold")):
+        if is_sharded(module) and (keeps_buffers or parse_training_method(method).name == "scaffold"):
             raise ConfigError(
                 f"{'Differential privacy' if keeps_buffers else 'The training method ' + method} is not supported "
                 f"for a model that is sharded with FSDP, because it needs the whole gradient of each parameter.",
@@ -164,6 +164,7 @@ class TorchModel:
         self._declared_names = dict(names or {})
         self._dataset_classes = find_dataset_classes(dataset)
         self._steps = OptimizerStepObserver()
+        self._shared_names: dict[str, str] = {}
         self._set_method(method)
         if share is None:
             warn_if_frozen_base_is_shared(inner)
@@ -188,9 +189,7 @@ class TorchModel:
             if parameter.requires_grad
         }
         shared = {shared_name: parameter for shared_name, parameter in parameters.items() if shared_name in names}
-        self.method, self._shared_names = method, names
-        self._aliases = _find_tied_parameters(self._module, names)
-        """The first shared name of each tied parameter, by its further names. A swarm's model may omit those."""
+        self.method = method
         self._trained_names = [names[shared_name] for shared_name in shared]
         self.by_method: FedAvg = (
             TorchAutoMethod(self._module, names.keys() - self._additions, is_private=self._keeps_buffers)
@@ -198,7 +197,13 @@ class TorchModel:
             else TRAINING_METHOD_CLASSES[method.name](method, self._module, shared)
         )
         """The object that implements the training method."""
-        self.trains_plain_network = method.is_plain and not is_sharded(self._module)
+        if names != self._shared_names:  # Describing a large frozen base takes time.
+            self._select_tensors(names, local_prefixes)
+
+    def _select_tensors(self, names: dict[str, str], local_prefixes: tuple[str, ...]) -> None:
+        self._shared_names = names
+        self._aliases = _find_tied_parameters(self._module, names)
+        """The first shared name of each tied parameter, by its further names. A swarm's model may omit those."""
         self._spectral_norms = SpectralNormEstimates(self._module, names)
         self._frozen_buffer_names = self._shared_buffer_names() if self._keeps_buffers else set()
         self._received_buffers: dict[str, torch.Tensor] = {}
@@ -457,7 +462,7 @@ class TorchModel:
         # Some optimizers keep a counter beside the parameters' entries.
         states = (each.values() if isinstance(each, Mapping) else [each] for each in optimizer.state.values())
         has_state = any(value is not None for values in states for value in values)
-        return optimizer if has_state or not self.method.is_plain else None
+        return optimizer if has_state or self.method.corrects_gradients else None
 
     def reset_training_state(self) -> None:
         """Reset the module's optimizers and the training method. A peer calls this after a rollback."""
@@ -561,7 +566,7 @@ def save_initial_model(
     path: str | Path,
     share: SharedTensorSelector = None,
     *,
-    method: str = "fedavg",
+    method: str = "auto",
     **names: Any,
 ) -> None:
     """Write a swarm's initial model as a safetensors file for `swarmp2p found`.
@@ -577,7 +582,7 @@ def save_initial_model(
         model: The module.
         path: The file to write.
         share: The tensors to share, by default all. Every member must pass the same value to its callback.
-        method: The members' training method. `"auto"`, `"scaffold"` and `"fedbn"` change which tensors are shared.
+        method: The swarm's training method (see docs/guides/training/non-iid-data.md).
         **names: The `columns`, `classes` and `vocabulary` (a tokenizer, or words in order) that all members must have
             in common.
 

@@ -40,8 +40,8 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
             no metrics are reported unless `evaluate` is given.
         share: The tensors to share, as in `SwarmCallback`. Defaults to all tensors, or to the trainable ones for a
             model with PEFT adapters.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
+            swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `weight` defaults to the number of
             training samples and `on_train_end` to `"inactive"`.
@@ -65,7 +65,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         *,
         metric: str | None = None,
         share: SharedTensorSelector = None,
-        method: str = "fedavg",
+        method: str = "auto",
         **options: Unpack[CallbackKeywords],
     ) -> None:
         if not isinstance(trainer, Trainer):

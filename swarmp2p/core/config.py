@@ -125,7 +125,7 @@ class PeerSettings:
         sign_invitations: The largest weight in an invitation that a founder's peer co-signs automatically.
         round_trip: The round-trip time to the farthest member or chain node.
         gossip: Whether to send round messages over the GossipSub mesh instead of directly to each member.
-        limit_updates: Whether to scale down this member's oversized updates, or None to do so in a swarm without an end.
+        limit_updates: Whether to scale down this member's oversized updates. Only False turns that off.
         hole_punching: Whether to try a direct connection to a member that was reached through a relay.
         mdns: Whether to find members on the local network by multicast DNS, after their addresses have changed.
         merge: Whether this member takes part in merging. If not, it only trains.
@@ -179,10 +179,7 @@ class PeerSettings:
     gossip: bool = field(default=False, kw_only=True)
     """Whether to send round messages over the GossipSub mesh instead of directly to each member, which is faster."""
     limit_updates: bool | None = field(default=None, kw_only=True)
-    """Whether to scale down an update of this member that is far larger than usual, besides warning about it.
-
-    None enables this in a swarm that was founded without a round limit (docs/concepts/aggregation.md).
-    """
+    """Whether to scale down an update of this member that is far larger than the others'. Only False turns that off."""
     hole_punching: bool = field(default=True, kw_only=True)
     """Whether to try a direct connection through both sides' NATs to a member that was reached through a relay."""
     mdns: bool = field(default=False, kw_only=True)

@@ -15,6 +15,8 @@ class _ThreadSteps(threading.local):
 
 steps = _ThreadSteps()
 """The number of steps that any optimizer has taken in the current thread, and the optimizer of the last one."""
+_used_optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+"""The optimizers of all threads by `id`, in the order of their first steps."""
 
 
 def _count_step(optimizer: object, *_: object) -> None:
@@ -22,12 +24,19 @@ def _count_step(optimizer: object, *_: object) -> None:
     if not sys.modules["torch"].compiler.is_compiling():
         steps.count += 1
         steps.last_optimizer = weakref.ref(optimizer)
+        _used_optimizers[id(optimizer)] = optimizer
 
 
 @cache
 def watch_all_optimizers() -> None:
     """Register one hook for the whole process, which must have imported PyTorch."""
     sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(_count_step)
+
+
+def list_used_optimizers() -> list[Any]:
+    """Return the optimizers that have taken a step since `watch_all_optimizers`, beginning with the newest."""
+    references = _used_optimizers.valuerefs()  # Unlike an iteration, this allows other threads to add one.
+    return [optimizer for reference in reversed(references) if (optimizer := reference()) is not None]
 
 
 def watch_next_steps() -> Callable[[], object | None]:

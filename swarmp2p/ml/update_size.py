@@ -6,7 +6,7 @@ differ between machines.
 
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
@@ -18,20 +18,13 @@ from swarmp2p.common.files import pwrite_all
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.buffers import NON_TRAINABLE_METADATA_KEY, non_trainable_tensor_names
 from swarmp2p.ml.merge.chunk_layout import (
-    TENSOR_ELEMENTS_PER_BATCH,
     MemoryMappedModelFile,
-    TensorElementRange,
     TensorElementReader,
     iter_tensor_element_batches,
     read_in_compute_dtype,
 )
-from swarmp2p.ml.merge.floats import FLOATS, TensorElementArray, as_compute_dtype, narrow
+from swarmp2p.ml.merge.floats import FLOATS, TensorElementArray, narrow
 from swarmp2p.ml.tabular.scaling import is_scaler_tensor
-
-SAMPLED_BATCHES = 16
-"""The approximate number of batches in a sample of a large model, besides the first batch of each tensor."""
-SKETCH_ELEMENTS = 4096
-"""The approximate number of elements in the result of `sketch_weights`."""
 
 _RUNNING_STATISTIC_PATTERN = re.compile(r"(running|moving)_(mean|var)")
 
@@ -74,36 +67,21 @@ def tensor_roles(schema: ModelFileSchema) -> Mapping[str, TensorRole]:
     return roles
 
 
-def sample_batches(schema: ModelFileSchema) -> Iterator[TensorElementRange]:
-    """Yield evenly spaced batches of every tensor. For a model of up to a million elements, these are all batches."""
-    stride = max(1, _count_elements(schema) // (SAMPLED_BATCHES * TENSOR_ELEMENTS_PER_BATCH))
-    for part in iter_tensor_element_batches(schema):
-        if part.first // TENSOR_ELEMENTS_PER_BATCH % stride == 0:
-            yield part
-
-
-def measure_update(
-    schema: ModelFileSchema,
-    parts: Iterable[TensorElementRange],
-    read_weights: Callable[[TensorElementRange], TensorElementArray],
-    read_base: Callable[[TensorElementRange], TensorElementArray],
-) -> dict[TensorRole, UpdateNorms]:
-    """Return the norms of an update's trained tensors and of its running statistics, as far as `parts` has any.
+def measure_update(trained: TensorElementReader, start: TensorElementReader) -> dict[TensorRole, UpdateNorms]:
+    """Return the norms of the trained tensors and of the running statistics, as far as there are any.
 
     Args:
-        schema: The schema of the learners' weights.
-        parts: The elements to measure.
-        read_weights: A function that returns trained weights in their stored dtype.
-        read_base: A function that returns the same elements of the model that they started from.
+        trained: The trained weights.
+        start: The model that they started from, which may also have the state of a merge rule.
     """
-    roles = tensor_roles(schema)
+    roles = tensor_roles(trained.schema)
     totals: dict[TensorRole, UpdateNorms] = {}
-    for part in parts:
+    for part in iter_tensor_element_batches(trained.schema):
         role = roles.get(part.tensor.name, TensorRole.OTHER_STATE)
         if role is TensorRole.OTHER_STATE:
             continue
-        weights = as_compute_dtype(part.tensor.dtype, read_weights(part))
-        base = as_compute_dtype(part.tensor.dtype, read_base(part))
+        weights = read_in_compute_dtype(part, trained)
+        base = read_in_compute_dtype(part, start)
         total = totals.get(role, UpdateNorms(0.0, 0.0))
         with np.errstate(all="ignore"):
             totals[role] = UpdateNorms(
@@ -118,18 +96,6 @@ def _norm(values: TensorElementArray) -> float:
     if math.isinf(square):  # Valid weights have squares that float32 cannot hold.
         square = float(np.square(values, dtype=np.float64).sum())
     return math.sqrt(square)
-
-
-def sketch_weights(schema: ModelFileSchema, weights: TensorElementReader) -> TensorElementArray:
-    """Return evenly spaced elements of the tensors that have a role, as a small float64 array."""
-    roles = tensor_roles(schema)
-    stride = max(1, _count_elements(schema) // SKETCH_ELEMENTS)
-    parts = (part for part in iter_tensor_element_batches(schema) if part.tensor.name in roles)
-    return np.concatenate([read_in_compute_dtype(part, weights)[::stride].astype(np.float64) for part in parts])
-
-
-def _count_elements(schema: ModelFileSchema) -> int:
-    return sum(math.prod(tensor.shape) for tensor in schema.tensors)
 
 
 def scale_update(file: IO[bytes], schema: ModelFileSchema, base: TensorElementReader, factor: float) -> None:

@@ -25,9 +25,10 @@ class GeneralMethods:
     _carried: CarriedTensors | None = None
 
     def use_method(self, method: str) -> None:
-        """Switch to the training method `"fedavg"` or `"auto"` before any training. `simulate` calls this."""
+        """Switch to the training method `"fedavg"` or `"auto"` before any training. Peers and simulations call this."""
         self.method = require_general_method(method, type(self).__name__)
         self._carried = None if self.method.is_plain else self._create_auto_method()
+        self.has_open_method = False
 
     def _create_auto_method(self) -> CarriedTensors:
         return CarriedTensors()
@@ -55,8 +56,7 @@ class AutoModel(GeneralMethods):
     All other attributes are read from and written to the wrapped object.
     """
 
-    trains_plain_network = False
-    _OWN_ATTRIBUTES = frozenset({"__wrapped__", "method", "_carried", "_returns_file"})
+    _OWN_ATTRIBUTES = frozenset({"__wrapped__", "method", "has_open_method", "_carried", "_returns_file"})
 
     def __init__(self, model: Any) -> None:
         capabilities = LearnerCapabilities(model)
@@ -69,8 +69,11 @@ class AutoModel(GeneralMethods):
         if capabilities.use_method is not None:
             raise ConfigError(
                 f"{type(model).__name__} has training methods of its own, and needs no wrapper.",
-                'Pass method="auto" when you create it.',
+                'Use it as it is, with method="auto".',
             )
+        self._wrap(model)
+
+    def _wrap(self, model: Any) -> None:
         self.__wrapped__ = model
         self._returns_file = False
         self.use_method("auto")
@@ -144,8 +147,8 @@ class AutoModel(GeneralMethods):
 class AutoLearner(AutoModel):
     """A wrapper that trains your own learner with the method `auto`, which suits sites whose data differ.
 
-    The learner needs no change, but its weights must be trained by gradient steps. Every member wraps its learner, and
-    the founder's makes `auto` the swarm's method. The wrapper passes on all other attributes, such as `weight`.
+    The learner needs no change, but its weights must be trained by gradient steps. The founder's wrapper makes `auto` the
+    swarm's method, and the other members need none. The wrapper passes on all other attributes, such as `weight`.
 
     Args:
         learner: Any `Learner`. Its `weight` should be its number of training rows. If it has tensors that change

@@ -84,16 +84,17 @@ class Learner(Protocol):
     these evaluations with `has_stateful_evaluation = True`. With `manages_rounds = True`, it declares that it takes one
     step per merge and selects its model itself. The member then votes for every merged model, whatever its metric.
 
-    An update that is far larger than usual causes a warning, and is scaled down in a swarm without an end. A learner
-    whose weights are sums or counts is exempt if it has `shares_statistics = True` or `manages_rounds = True`.
+    An update that is far larger than the other members' and its own earlier ones is scaled down. A learner whose weights
+    are sums or counts is exempt if it has `shares_statistics = True` or `manages_rounds = True`.
 
     Training that changes no weight also causes a warning, except for those learners. One that deliberately trains on
     nothing declares `only_evaluates = True`, and should have a weight of 1.
 
-    For sites whose data differ, wrap a learner whose weights are trained by gradients in `AutoLearner`.
+    A swarm that is founded with your own learner uses FedAvg. If gradients train its weights, wrap it in `AutoLearner`.
 
     A learner with state besides its weights, such as momentum, should have a method `reset_training_state()`. It is called
-    before a model is loaded that does not continue the training, as after a rollback or in an unrelated experiment.
+    before a model is loaded that does not continue the training, as after a rollback or an update that was scaled down, or
+    in an unrelated experiment.
 
     A learner may have a method `privacy_spent`, which can be called from any thread. It returns the budget information
     that `swarmp2p status` shows, or None. If the swarm has a privacy budget and the learner lacks this method, the peer
@@ -269,6 +270,8 @@ class LearnerThread:
 
     def __init__(self, learner: Learner | None, clock: Callable[[], float] = time.monotonic) -> None:
         self._learner: Any = learner
+        self._given_learner = learner
+        """The learner without the wrapper that `wrap_learner` may add."""
         self._clock = clock
         self.capabilities = LearnerCapabilities(learner)
         self._limiter = trio.CapacityLimiter(2)
@@ -334,6 +337,15 @@ class LearnerThread:
         if reset := self.capabilities.reset_training_state:
             reset()
 
+    async def wrap_learner(self, wrap: Callable[[Learner], Learner]) -> None:
+        """Call the result of `wrap(learner)` in place of the learner from now on."""
+
+        def replace_learner(learner: Learner) -> None:
+            self._learner = wrap(learner)
+            self.capabilities = LearnerCapabilities(self._learner)
+
+        await self.call(replace_learner)
+
     async def batches_trained_from(self, base: Digest) -> int:
         """Return how many batches were trained starting from the model `base` and are not yet part of a model update,
         including those of training calls whose caller was cancelled.
@@ -358,7 +370,7 @@ class LearnerThread:
             if has_finished_training(learner):
                 return 0
             with suppress(TypeError):  # A class with slots may allow no weak references.
-                _trained_learners[id(learner)] = learner
+                _trained_learners[id(self._given_learner)] = self._given_learner
             started_at = self._clock()
             self._current_training = batches, started_at
             try:
@@ -448,7 +460,7 @@ class LearnerThread:
 
     def _find_thread(self) -> LastingThread:
         try:
-            return LastingThread.of(self._learner)
+            return LastingThread.of(self._given_learner)
         except TypeError:  # A class with slots may allow no weak references.
             return LastingThread.of(self)
 

@@ -41,6 +41,7 @@ from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
 from swarmp2p.peer.notices.presence import PresenceMonitor
 from swarmp2p.peer.notices.role_exchange import RoleExchange
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
+from swarmp2p.peer.notices.size_exchange import SizeExchange
 from swarmp2p.peer.notices.step_exchange import StepExchange
 from swarmp2p.peer.notices.stragglers import StragglerTracker
 from swarmp2p.peer.record.contribution_tracker import ContributionTracker
@@ -152,6 +153,7 @@ class PeerMainLoop:
         self.line = line = ModelLine(ctx)
         self._overlap_trainer = DuringMergeTrainer(ctx)
         self._masking = masking = SecureAggregationMasker(ctx, self._prefetcher.announce)
+        self._sizes = SizeExchange(ctx, self._delivery)
         self._training = LocalUpdateTrainer(ctx, line, self._overlap_trainer, masking, self._prefetcher.announce)
         self._transactions = transactions = TransactionSender(
             ctx, self._announce_submission, messages.notify_chain_changed
@@ -238,6 +240,7 @@ class PeerMainLoop:
             nursery.start_soon(self._completion.run)
             nursery.start_soon(self._stragglers.run)
             nursery.start_soon(self._scores.run)
+            nursery.start_soon(self._sizes.run)
             nursery.start_soon(self._capacities.receive)
             nursery.start_soon(self._capacities.announce)
             nursery.start_soon(forward_updates, self._ctx)

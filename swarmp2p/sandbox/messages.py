@@ -53,7 +53,6 @@ class Hello(NamedTuple):
     manages_rounds: bool | Absent = Absent.KEY
     shares_statistics: bool | Absent = Absent.KEY
     only_evaluates: bool | Absent = Absent.KEY
-    trains_plain_network: bool | Absent = Absent.KEY
     has_personal_weights: bool | Absent = Absent.KEY
     """Whether its learner has the methods of `PersonalLearner`."""
 

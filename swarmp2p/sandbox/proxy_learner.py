@@ -499,7 +499,6 @@ class TrainingScriptProxyLearner:
         self.has_stateful_evaluation = hello.has_stateful_evaluation is True
         self.manages_rounds = hello.manages_rounds is True
         self.shares_statistics = hello.shares_statistics is True
-        self.trains_plain_network = hello.trains_plain_network is True
         self.only_evaluates = hello.only_evaluates is True
         self._has_personal_weights = hello.has_personal_weights is True
         self.parts = None if hello.parts is None else _require_int_in_range(hello.parts, 1, MAX_MERGE_INPUTS)

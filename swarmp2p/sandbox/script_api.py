@@ -50,6 +50,7 @@ from swarmp2p.peer.learner import (
     parse_metrics,
     validate_learner,
 )
+from swarmp2p.peer.method_choice import use_default_method
 from swarmp2p.peer.metric_choice import require_named_result
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.training.learner_capabilities import LEARNER_PRIVACY_METHOD_NAMES as LEARNER_PRIVACY_METHOD_NAMES
@@ -333,8 +334,6 @@ class ScriptSidePeerProxy:
             hello = hello._replace(manages_rounds=True)
         elif self._capabilities.shares_statistics:
             hello = hello._replace(shares_statistics=True)
-        if self._capabilities.trains_plain_network:
-            hello = hello._replace(trains_plain_network=True)
         if self._capabilities.only_evaluates:
             hello = hello._replace(only_evaluates=True)
         if self._capabilities.save_personal_weights is not None:
@@ -569,6 +568,7 @@ def run_learner(
         ```
     """
     validate_learner(learner, "learner")
+    use_default_method(learner)
     capabilities = LearnerCapabilities(learner)
     if weight is None and capabilities.declared_weight is None:
         raise ConfigError(

@@ -22,6 +22,7 @@ from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule
 from swarmp2p.ml.merge.chunk_layout import make_file_chunk_reader
 from swarmp2p.ml.merge.rule import RoundInputs, Rule
 from swarmp2p.ml.merge.secure_aggregation import MaskedCodec, MemberMaskingParameters, write_masked_update
+from swarmp2p.ml.update_guard import UpdateMagnitude
 from swarmp2p.peer import learner as peer_learner
 from swarmp2p.peer.metric_choice import list_metric_names
 
@@ -157,7 +158,7 @@ class ModelMergeSettings:
     max_abs: float
     schema: ModelFileSchema
     """The schema of the swarm's model files."""
-    limits_updates: bool = False
+    limits_updates: bool = True
     """Whether members scale down their oversized updates."""
 
     @property
@@ -177,8 +178,12 @@ class SimulatedModelUpdate:
     weight: int
     trained: bool = True
     """False if the learner had already finished training."""
-    pulls_apart: bool = False
-    """Whether this update has shown that the member needs `method="auto"`."""
+    magnitude: UpdateMagnitude | None = None
+    """What the member tells one whose update is unusually large, or None if it trains on nothing."""
+    is_held: bool = False
+    """Whether the update is unusually large, so that the member must `release` it before it can be merged."""
+    is_limited: bool = False
+    """Whether the update was scaled down."""
     batches_per_step: int | None = None
     """The number of batches over which the member accumulates gradients, if that is known."""
 

@@ -103,6 +103,8 @@ class _InnerSwarmPlaceholderLearner:
     head: Path
     weight: int = 1
     finished: bool = False
+    shares_statistics = True
+    """Its weights are a mean of updates that the inner members have already trained and checked."""
 
     def train(self, interval: int) -> None:
         """Do nothing, because the members of the lower-level swarm that this learner stands for have already trained."""

@@ -48,6 +48,8 @@ def add_held_out_results_to_history(
     for index in range(len(swarm.members)):
         with TemporaryDirectory(dir=factory.folder, ignore_cleanup_errors=True) as folder:
             others = replace(factory, folder=Path(folder)).members()
+            for member in others:
+                member.swarm_schema = swarm.terms.schema
             held_out = others.pop(index)
             models = MergedModelSequence(swarm.terms, swarm.genesis, Path(folder))
             with open_simulation_worker_pool(replace(swarm, members=others, evaluator=None), processes) as pool:

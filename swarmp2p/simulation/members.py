@@ -11,7 +11,7 @@ from typing import Any, ClassVar, TypeAlias
 from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.auto_method.advice import DriftDetector
+from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.detailed_results import SiteResults
@@ -31,8 +31,8 @@ from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.personal_layers import list_personal_layers
 from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
-from swarmp2p.ml.update_guard import UpdateGuard
-from swarmp2p.ml.update_size import scale_update
+from swarmp2p.ml.update_guard import MeasuredUpdate, UpdateGuard, UpdateMagnitude
+from swarmp2p.ml.update_size import measure_update, scale_update
 from swarmp2p.peer.auto_learner import AutoLearner
 from swarmp2p.peer.learner import (
     Learner,
@@ -42,6 +42,7 @@ from swarmp2p.peer.learner import (
     make_deduplicating_warner,
     validate_learner,
 )
+from swarmp2p.peer.method_choice import use_default_method, with_swarm_method
 from swarmp2p.peer.metric_choice import list_metric_names
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.weight_files import write_validated_weights
@@ -149,9 +150,12 @@ class SimulatedMember:
         self._overlap_batches = 0
         """The number of batches trained since the last update, which produced `_overlap_weights`."""
         self._unchanged_training = UnchangedTrainingDetector(f"member {self.name}")
-        self._guard: UpdateGuard | None = None
-        self._oversized_updates = OversizedUpdateLog()
-        self._drift: DriftDetector | None = None
+        self._guard = UpdateGuard()
+        self._oversized_updates = OversizedUpdateLog(f"member {self.name}")
+        self._held: tuple[MeasuredUpdate, Path, ModelMergeSettings] | None = None
+        """The norms of an update that awaits `release`, and the model and the terms for which it was trained."""
+        self.swarm_schema: ModelFileSchema | None = None
+        """The schema of the swarm's model, whose training method the member takes."""
         self._update_count = 0
         self._has_loaded = False
         self._untrained_checksums: TensorChecksums | None = None
@@ -166,6 +170,8 @@ class SimulatedMember:
             if self._learner is None:
                 self._learner = self._make()
                 validate_learner(self._learner, "The value returned by `make_learner`")
+                if self.swarm_schema is not None:
+                    self._learner = with_swarm_method(self._learner, self.swarm_schema)
             try:
                 yield self._learner
             finally:
@@ -305,23 +311,16 @@ class SimulatedMember:
         if trains and remaining:
             tensors = LearnerCapabilities(learner).trained_tensors
             self._unchanged_training.review(memory_map_model_file(self._weights), self._update_count, tensors)
-        is_limited = self._limit_if_oversized(learner, head, terms)
-        if is_limited:
-            # The learner's own weights are still oversized, so nothing may build on them.
-            self._has_stepped_ahead = False
-            overlap_batches = 0
-            if not terms.rule.wire.masked:
-                weight = 1
-        path = self._weights
-        if not (terms.rule.wire.plain or terms.rule.wire.masked):
-            path, new_residual = self._update, self._spare
-            residual = self._residual if self._residual.exists() else None
-            resends = not trains or mixes_local_weights_into_merged(terms.apply)
-            encoder = STEP_AHEAD_ENCODER if self._has_stepped_ahead else terms.rule.wire
-            encoder.encode(self._weights, head, residual, path, new_residual, again=resends)
-            validate_model_update_file(path, terms.update_schema, terms.max_abs)
-            replace_nonatomic(new_residual, self._residual)
-        self._trained = trains and not is_limited
+        update = SimulatedModelUpdate(self._weights, weight, trains)
+        if trains and LearnerCapabilities(learner).should_change_weights and terms.limits_updates:
+            measured = measure_update(memory_map_model_file(self._weights), memory_map_model_file(head))
+            update = replace(update, magnitude=UpdateMagnitude.of(measured), is_held=self._guard.is_unusual(measured))
+            if update.is_held:
+                self._held = measured, head, terms
+            else:
+                self._guard.judge(measured)
+        if not update.is_held:
+            update = self._encode(update, head, terms)
         if overlap_batches and trains and not has_finished_training(learner):
             learner.train(overlap_batches)
             write_weights(learner.get_weights(), self._overlap_weights, terms.weights_schema)
@@ -330,36 +329,48 @@ class SimulatedMember:
             trained = checksum_tensors(self._overlap_weights if self._overlap_batches else self._weights)
             self.state_owners.first_trained_values |= trained - self._untrained_checksums
             self._untrained_checksums = None
-        pulls_apart = trains and self._pulls_apart(learner, head, terms)
-        return SimulatedModelUpdate(path, weight, trains, pulls_apart, LearnerCapabilities(learner).batches_per_step)
+        return update
 
-    def _pulls_apart(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
-        if not LearnerCapabilities(learner).trains_plain_network:
-            return False
-        self._drift = self._drift or DriftDetector(terms.rule, terms.apply)
-        return self._drift.pulls_apart(memory_map_model_file(self._weights), head, self._update_count - 1)
+    def release(
+        self, update: SimulatedModelUpdate, others: Sequence[UpdateMagnitude], *, is_alone: bool
+    ) -> SimulatedModelUpdate:
+        """Return a held update, which is scaled down if a peer would find it oversized beside the `others`."""
+        assert self._held is not None
+        measured, head, terms = self._held
+        update = replace(update, is_held=False)
+        if oversized := self._guard.judge(measured, others, is_alone=is_alone):
+            self._oversized_updates.record(self._update_count, oversized)
+            with self._weights.open("r+b") as file:
+                scale_update(file, terms.weights_schema, memory_map_model_file(head), oversized.scale)
+            # The learner's own weights and its optimizer still carry the fault, so nothing may build on them.
+            self._has_stepped_ahead = False
+            self._overlap_batches = 0
+            with self.learner() as learner:
+                self._call_with_owners(learner, _reset_training_state)
+            update = replace(update, weight=update.weight if terms.rule.wire.masked else 1, is_limited=True)
+        return self._encode(update, head, terms)
+
+    def _encode(self, update: SimulatedModelUpdate, head: Path, terms: ModelMergeSettings) -> SimulatedModelUpdate:
+        """Return the update of the saved weights in the swarm's codec."""
+        if not (terms.rule.wire.plain or terms.rule.wire.masked):
+            update, new_residual = replace(update, path=self._update), self._spare
+            residual = self._residual if self._residual.exists() else None
+            resends = not update.trained or mixes_local_weights_into_merged(terms.apply)
+            encoder = STEP_AHEAD_ENCODER if self._has_stepped_ahead else terms.rule.wire
+            encoder.encode(self._weights, head, residual, update.path, new_residual, again=resends)
+            validate_model_update_file(update.path, terms.update_schema, terms.max_abs)
+            replace_nonatomic(new_residual, self._residual)
+        self._trained = update.trained and not update.is_limited
+        return update
 
     def _call_with_owners(self, learner: Learner, function: Callable[[LocalStateOwners, Learner], Any]) -> Any:
         """Call `function` with the owners' record and the user's learner, in the process in which that learner lives."""
         return function(self.state_owners, learner)
 
-    def _limit_if_oversized(self, learner: Learner, head: Path, terms: ModelMergeSettings) -> bool:
-        """Check the size of the saved update as a peer does, and return whether it was scaled down."""
-        if LearnerCapabilities(learner).shares_statistics:
-            return False
-        if self._guard is None:
-            self._guard = UpdateGuard(limits=terms.limits_updates, rule=terms.rule)
-        weights = memory_map_model_file(self._weights)
-        base = memory_map_model_file(head)
-        oversized = self._guard.review(weights, base, is_initial_model=self._update_count == 1)
-        if oversized is None:
-            return False
-        self._oversized_updates.record(self._update_count, self.name, oversized)
-        if oversized.scale is None:
-            return False
-        with self._weights.open("r+b") as file:
-            scale_update(file, terms.weights_schema, base, oversized.scale)
-        return True
+
+def _reset_training_state(_: LocalStateOwners, learner: Learner) -> None:
+    if reset := LearnerCapabilities(learner).reset_training_state:
+        reset()
 
 
 def training_method_of(learner: object) -> TrainingMethod:
@@ -380,7 +391,7 @@ class MemberFactory:
     folder: Path
     keep: bool
     method: TrainingMethod | None = None
-    """The training method to impose on all learners, or None to leave them as they were created."""
+    """The training method to impose on all learners, or None for their own or their default."""
     warn: Callable[[str], object] = field(default_factory=make_deduplicating_warner)
     """A function that logs each warning once for all members."""
     batches: int = 1
@@ -460,6 +471,8 @@ class MemberFactory:
         learner = self._call_make_learner(number, rows)
         if not isinstance(learner, type) and (use_plan := LearnerCapabilities(learner).use_training_plan):
             use_plan(plan)
+        if self.method is None:
+            use_default_method(learner)
         if self.method is None or self.method == training_method_of(learner):
             return learner
         validate_learner(learner, "The value returned by `make_learner`")

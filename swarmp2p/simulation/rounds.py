@@ -3,13 +3,13 @@
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 from swarmp2p.control.terms.manifest import colluders_by_default
 from swarmp2p.core.errors import InvalidUpdate
 from swarmp2p.core.optimizer_steps import StepRate, find_matching_interval
-from swarmp2p.ml.auto_method.advice import suggest_auto
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod
 from swarmp2p.peer.learner import make_deduplicating_warner
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
@@ -34,13 +34,11 @@ def run_rounds(
     overlap: bool = False,
     inner: InnerSwarms | None = None,
     on_evaluated: Callable[[Sequence[MemberModelEvaluation]], object] | None = None,
-    suggests_auto: bool = False,
 ) -> Iterator[SimulatedRound]:
     """Run the swarm's rounds, and yield each one after all members have evaluated its merged model.
 
     Training starts from the latest model in `models`, with `batches` batches between merges. `rounds`, `on_turn` and
-    `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model. With
-    `suggests_auto`, members that pull apart cause one hint.
+    `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model.
     """
     swarm = pool.swarm
     merger = _RoundMerger(pool, models, batches, inner)
@@ -60,9 +58,7 @@ def run_rounds(
             inner=inner.heads if inner else (),
         )
         evaluations, updates = _run_turns(pool, turn, number + 1, None if is_last_turn else on_turn)
-        if suggests_auto and (drifting := _find_drifting_member(swarm, updates)):
-            suggests_auto = False
-            suggest_auto(f"member {drifting.name}")
+        updates = _release_held_updates(pool, updates)
         has_warned_of_steps = has_warned_of_steps or _warn_of_few_steps(swarm, updates, batches)
         if number > 0:
             round_ = merger.describe_round(number, evaluations)
@@ -93,6 +89,43 @@ def _run_turns(
         evaluations.append(evaluation)
         updates.append(update)
     return evaluations, updates
+
+
+def _release_held_updates(
+    pool: SimulatedMemberExecutor, updates: list[SimulatedModelUpdate | None]
+) -> list[SimulatedModelUpdate | None]:
+    """Return the updates after each member with an unusually large one has compared it with the others'."""
+    if not any(update and update.is_held for update in updates):
+        return updates
+    return list(pool.map_members(partial(_release_update, updates=updates)))
+
+
+def _release_update(
+    swarm: SimulatedSwarm, index: int, *, updates: Sequence[SimulatedModelUpdate | None]
+) -> SimulatedModelUpdate | None:
+    own = updates[index]
+    if own is None or not own.is_held:
+        return own
+    size = len(updates) if swarm.nesting is None else swarm.nesting.size
+    others = [each for number, each in enumerate(updates) if number != index and number // size == index // size]
+    magnitudes = [each.magnitude for each in others if each and each.magnitude]
+    member = swarm.members[index]
+    with _discarding_invalid_update(member):
+        return member.release(own, magnitudes, is_alone=not magnitudes and all(others))
+    return None
+
+
+@contextmanager
+def _discarding_invalid_update(member: SimulatedMember) -> Iterator[None]:
+    try:
+        yield
+    except InvalidUpdate as error:
+        _log.warning(
+            "Discarding the update of member %s, because its weights cannot be aggregated. The member "
+            "restarts from the global model. Details: %s",
+            member.name,
+            error,
+        )
 
 
 def run_member_round(
@@ -135,16 +168,9 @@ def run_member_round(
         if swarm.nesting is not None:
             head = inner[index // swarm.nesting.size]
             terms = swarm.nesting.terms
-        try:
+        with _discarding_invalid_update(member):
             return evaluation, member.train(learner, head, terms, batches, ahead)
-        except InvalidUpdate as error:
-            _log.warning(
-                "Discarding the update of member %s, because its weights cannot be aggregated. The member "
-                "restarts from the global model. Details: %s",
-                member.name,
-                error,
-            )
-            return evaluation, None
+        return evaluation, None
 
 
 def _train_member_for_inner_swarm_round(
@@ -231,11 +257,12 @@ class _RoundMerger:
         colluders = colluders_by_default(len(updates)) if self._swarm.nesting else self._swarm.manifest.f
         return trained if len(trained) >= max(colluders + 2, self._min_updates) else []
 
-    def _train_inner_round(self, starts: Sequence[Path]) -> Iterator[SimulatedModelUpdate | None]:
+    def _train_inner_round(self, starts: Sequence[Path]) -> list[SimulatedModelUpdate | None]:
         assert self._inner is not None
-        return self._pool.map_members(
-            partial(_train_member_for_inner_swarm_round, starts=starts, inner=self._inner.heads, batches=self._batches)
+        train = partial(
+            _train_member_for_inner_swarm_round, starts=starts, inner=self._inner.heads, batches=self._batches
         )
+        return _release_held_updates(self._pool, list(self._pool.map_members(train)))
 
     def _count_received_bytes(self, model_bytes: int | None = None, update_bytes: int | None = None) -> int:
         swarm = self._swarm
@@ -269,15 +296,6 @@ def _bytes_received_per_round(
     steps = terms.rule.steps(terms.schema)
     model = model_bytes or (terms.schema.size if steps is None else sum(map(steps.length, range(steps.chunks))))
     return round((mergers * (members - 1) * update + (members - mergers) * model) / members)
-
-
-def _find_drifting_member(
-    swarm: SimulatedSwarm, updates: Sequence[SimulatedModelUpdate | None]
-) -> SimulatedMember | None:
-    for member, update in zip(swarm.members, updates, strict=True):
-        if update is not None and update.pulls_apart:
-            return member
-    return None
 
 
 def _warn_of_few_steps(swarm: SimulatedSwarm, updates: Sequence[SimulatedModelUpdate | None], batches: int) -> bool:

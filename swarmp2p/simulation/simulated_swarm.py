@@ -9,7 +9,7 @@ from typing import Any
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
-from swarmp2p.ml.auto_method.model_files import add_method_tensors
+from swarmp2p.ml.auto_method.model_files import match_method
 from swarmp2p.ml.auto_method.momentum import effective_apply_rule
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
@@ -24,7 +24,6 @@ from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.learner import is_subprocess_learner, require_agreed_privacy_budget
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
-from swarmp2p.peer.round.update_limit import should_limit_updates
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.simulation.data import Metrics, ModelMergeSettings, weighted_mean_metrics
 from swarmp2p.simulation.inner_swarms import InnerSwarms, NestedSwarmLayout, create_nested_swarm_layout
@@ -110,16 +109,18 @@ def create_swarm(
             f"with `keep_learners=False`.",
             "Remove `keep_learners=False`.",
         )
-    if initial_model is not None and not method.is_plain:
+    if initial_model is not None and method.name in ("scaffold", "fedbn"):
         _require_model_fits_training_method(initial_model, learner_weights, method)
 
     untrained = get_untrained() if get_untrained else None
     model = _prepare_initial_model_file(initial_model, learner_weights, untrained, factory.folder)
     genesis = stack.enter_context(initial_model_file(rule, model))
     schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
-    limits = should_limit_updates(manifest.settings, manifest.max_rounds)
+    limits = manifest.settings.limit_updates is not False
     apply_rule = effective_apply_rule(apply_rule, rule, schema, interval=manifest.sync_interval, is_nested=is_nested)
     terms = ModelMergeSettings(rule, apply_rule, manifest.max_abs, schema, limits)
+    for member in members:
+        member.swarm_schema = schema
     swarm = SimulatedSwarm(
         members, factory.fresh_member, manifest, terms, genesis, evaluator, out_of_process, method=method
     )
@@ -141,7 +142,7 @@ def _prepare_initial_model_file(
         write_initial_model(learner_weights, target, untrained, keeps_aliases=True)
     else:  # The given weights may lack optional tensors.
         write_initial_model(initial_model, target, untrained and initial_model.keys() & untrained, keeps_aliases=True)
-    return add_method_tensors(model, infer_weights_schema(learner_weights), target, untrained)
+    return match_method(model, infer_weights_schema(learner_weights), target, untrained)
 
 
 def _require_model_fits_training_method(

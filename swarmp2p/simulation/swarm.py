@@ -87,8 +87,8 @@ def simulate(
         apply: How members apply a merged model. Defaults to "replace".
         overlap: Whether members continue training while a round merges, as under `[local]` in `swarm.toml`. Defaults
             to False.
-        method: The training method of all members, such as "auto" (docs/guides/training/non-iid-data.md). By
-            default, the learners' own method, or else "fedavg".
+        method: The training method of all members (docs/guides/training/non-iid-data.md). By default, that of the first
+            learner, which is "auto" for `TorchLearner`, `KerasLearner` and `SklearnLearner`, and "fedavg" for others.
         initial_model: The initial weights by name, or a safetensors file. By default, the first learner's weights.
         evaluate: A function that evaluates each merged model once for all members, on held-out data. It receives a
             learner that holds the model, and returns metrics as a learner's `evaluate` does. By default, the weighted
@@ -195,7 +195,7 @@ def simulate(
         history = History(parts=factory.rows)
         training = _SwarmTraining(history, pool, inner, selector, settings, framework, folder)
         with _stop_on_interrupt(history, manifest.max_rounds):
-            rounds = training.run(on_round, on_turn, suggests_auto=method is None and not is_nested)
+            rounds = training.run(on_round, on_turn)
             if compare:
                 plain_factory, pool = prepare_plain_training_for_baselines(factory, pool, processes, stack)
                 add_baselines_to_history(history, pool, plain_factory, rounds, manifest.sync_interval * inner_rounds)
@@ -225,8 +225,6 @@ class _SwarmTraining:
         self,
         on_round: Callable[[SimulatedRound], object] | None,
         on_turn: Callable[[int, str], object] | None,
-        *,
-        suggests_auto: bool,
     ) -> int:
         """Train until the swarm stops, and return the round limit for the baselines and the held-out swarms."""
         swarm = self.pool.swarm
@@ -241,7 +239,6 @@ class _SwarmTraining:
             overlap=bool(swarm.manifest.settings.overlap),
             inner=self.inner,
             on_evaluated=self._keep_evaluations,
-            suggests_auto=suggests_auto,
         ):
             self._record_round(round_, models.head)
             if on_round is not None:

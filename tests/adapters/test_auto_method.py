@@ -1,4 +1,4 @@
-"""`method="auto"` on sites that have different digits, in simulations, between peers and in each framework."""
+"""The method `auto` on sites that have different digits, in simulations, between peers and in each framework."""
 
 import logging
 import os
@@ -18,10 +18,9 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset
 
 import swarmp2p
-from swarmp2p import BlockingSwarmPeer, ConfigError, PrivacyBudget, TorchLearner, load_weights, simulate
+from swarmp2p import BlockingSwarmPeer, PrivacyBudget, TorchLearner, load_weights, simulate
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
-from swarmp2p.core.errors import SchemaMismatch
 from swarmp2p.ml.auto_method.local_training import AutoTraining
 from swarmp2p.ml.merge.method_tensors import (
     AUTO_TENSORS,
@@ -198,27 +197,6 @@ def test_peers_end_with_the_model_of_their_simulation(tmp_path, codec):
         assert_close(learner.model.state_dict(), expected, rtol=0, atol=0)
 
 
-def test_a_member_without_the_founders_method_is_refused():
-    with pytest.raises(SchemaMismatch, match='method="auto"'):
-        run_memory_swarm({"north": make_learner(0), "south": make_learner(1, method="fedavg")}, rounds=1, metric="loss")
-
-
-def test_a_member_of_a_plain_swarm_is_told_once_and_follows_the_founder(caplog):
-    mixed = train(lambda member: make_learner(member, method="auto" if member == 1 else "fedavg"), rounds=3)
-    assert caplog.text.count("The founder chooses the method") == 1
-    assert_close(mixed.final, train(method="fedavg", rounds=3).final, rtol=0, atol=0)
-
-
-@pytest.mark.parametrize(("owners", "hints"), [(Y, 1), (torch.arange(len(Y)), 0)], ids=["disjoint", "equal"])
-def test_plain_members_get_one_hint_if_they_pull_apart(caplog, owners, hints):
-    make = partial(make_learner, members=3, method="fedavg", owners=owners)
-    train(make, members=3, rounds=7)
-    assert caplog.text.count('method="auto"') == hints
-    caplog.clear()
-    run_memory_swarm({f"site{member}": make(member) for member in range(3)}, rounds=7, metric="loss")
-    assert caplog.text.count('method="auto"') == 3 * hints
-
-
 @pytest.mark.long
 def test_an_export_can_start_and_resume_another_swarm(tmp_path):
     save_file(train(rounds=1).best, first := tmp_path / "first.safetensors")
@@ -254,12 +232,6 @@ def test_a_private_member_sends_no_moments_of_earlier_training():
         return learner.get_weights()[SECOND_MOMENTS_TENSOR][0]
 
     assert send(1e6) == pytest.approx(2 / 32, rel=0.2)  # This is the size of the noise.
-
-
-@pytest.mark.parametrize("optimizer", [None, torch.optim.Adam(network().parameters())], ids=["missing", "foreign"])
-def test_it_needs_the_models_optimizer(optimizer):
-    with pytest.raises(ConfigError, match="optimizer"):
-        TorchLearner(network(), [], print, weight=1, optimizer=optimizer, method="auto")
 
 
 def test_a_rollback_forgets_the_sites_statistics_but_an_absence_does_not():
@@ -326,17 +298,17 @@ class RenamedAdam(torch.optim.Optimizer):
 
 
 @pytest.mark.parametrize(
-    ("make_optimizer", "named"),
+    ("make_optimizer", "shares_moments"),
     [
-        (RenamedAdam, "RenamedAdam"),
-        (torch.optim.RMSprop, "RMSprop"),
-        (torch.optim.Adafactor, "Adafactor"),
-        (torch.optim.NAdam, None),
-        (partial(torch.optim.SGD, momentum=0.9), None),
-        (torch.optim.SGD, None),
+        (RenamedAdam, False),
+        (torch.optim.RMSprop, False),
+        (torch.optim.Adafactor, False),
+        (torch.optim.NAdam, True),
+        (partial(torch.optim.SGD, momentum=0.9), False),
+        (torch.optim.SGD, False),
     ],
 )
-def test_an_adaptive_optimizer_whose_moments_are_not_shared_is_named_once(caplog, make_optimizer, named):
+def test_any_optimizer_gets_the_parts_that_apply_to_it(caplog, make_optimizer, shares_moments):
     model = network()
     optimizer = make_optimizer(model.parameters(), lr=0.001)
 
@@ -345,12 +317,12 @@ def test_an_adaptive_optimizer_whose_moments_are_not_shared_is_named_once(caplog
         cross_entropy(model(x), y).backward()
         optimizer.step()
 
-    learner = TorchLearner(model, [(X[:32], Y[:32])], step, weight=32, optimizer=optimizer, method="auto")
+    learner = TorchLearner(model, [(X[:32], Y[:32])], step, weight=32, method="auto")
     for _ in range(3):
         learner.set_weights(learner.get_weights())
         learner.train(1)
-    assert len(caplog.messages) == bool(named)
-    assert not named or f"optimizer {named}," in caplog.text
+    assert not caplog.messages
+    assert learner.get_weights()[SECOND_MOMENTS_TENSOR].any() == shares_moments
     assert learner.get_weights()[BUDGET_TENSOR][2] == (make_optimizer in (torch.optim.SGD, torch.optim.RMSprop))
 
 
@@ -399,7 +371,7 @@ def test_keras_gains_too():
 def fit_torch(folder, **options):
     model = normed()
     optimizer = torch.optim.AdamW(model.parameters())
-    with swarmp2p.SwarmCallback(model=model, optimizer=optimizer, **options) as callback:
+    with swarmp2p.SwarmCallback(model=model, **options) as callback:
         for rows in cycle(TRAINING.split(32)):
             if callback.stopped:
                 break
@@ -462,7 +434,7 @@ def read_stored_model(home):
 def test_a_callback_shares_its_moments_and_ends_with_the_exported_model(tmp_path, fit):
     home = tmp_path / "home"
     create = {"invite": [], "rounds": 3, "sync_interval": 2, "listen": f"127.0.0.1:{free_ports(1)[0]}"}
-    final = fit(tmp_path, method="auto", home=home, create=create, weight=1, on_round=repr)
+    final = fit(tmp_path, home=home, create=create, weight=1, on_round=repr)
     stored = read_stored_model(home)
     assert stored[MERGES_TENSOR] == 3
     assert stored[MOMENTUM_TENSOR] > 0

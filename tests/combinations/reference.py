@@ -85,8 +85,6 @@ class Reference:
         self._states = {name: LocalState() for name in self._sites}
         self._steps = dict.fromkeys(self._sites, 0)
         self._extrapolates = case.method == "auto" and "fed" not in case.rule
-        self._withholds_first_updates = case.is_endless and case.sites == "unscaled" and case.rule != "norm_clipping"
-        self._knows_scale = False
         second_moment = 0.0 if case.rule.startswith("flower") else 0.001**2
         self.head = Model(task.INITIAL_WEIGHTS, np.zeros(SIZE), np.zeros(SIZE), second_moment=second_moment)
         self.models = [self.head]
@@ -113,14 +111,6 @@ class Reference:
         head = self.head
         rows = np.array([self._sites[name].rows if self.can_train(name) else 1 for name in names])
         changes = np.array([self.train(name) for name in names]) - np.append(head.weights, head.variate)
-        if self._withholds_first_updates and not self._knows_scale and (head.weights == task.INITIAL_WEIGHTS).all():
-            # A swarm without an end spends one round on finding that all updates have a norm between 10 and 100.
-            changes[:] = 0
-            self._knows_scale = True
-            rows = rows if case.is_masked else np.ones(len(names))
-            for state in self._states.values():
-                state.trained = None
-                state.variate = None
         if case.is_masked:
             rows = np.minimum(rows, rows.sum() - rows)
         if case.rule in UNWEIGHTED_RULES:

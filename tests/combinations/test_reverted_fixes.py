@@ -5,7 +5,7 @@ import re
 import pytest
 
 from swarmp2p.control.terms import timeouts
-from swarmp2p.ml.update_guard import UpdateGuard
+from swarmp2p.peer.notices.size_exchange import OtherUpdates, SizeExchange
 from swarmp2p.peer.round.line import ModelLine
 from tests.combinations.cases import list_pairwise_cases
 
@@ -27,8 +27,12 @@ def replay_updates_after_a_rollback(patch):
 
 
 def stall_at_the_update_limit(patch):
-    """The first limit is fixed, and larger first updates are scaled down."""
-    patch.setattr(UpdateGuard, "_follow_first_merges", lambda guard, model, base_round: False)
+    """The first limit is fixed, and larger first updates are scaled down, however large the others' are."""
+
+    async def ask_nobody(exchange):
+        return OtherUpdates([], is_alone=False)
+
+    patch.setattr(SizeExchange, "ask", ask_nobody)
 
 
 def spend_budgets_twice(patch):

@@ -77,7 +77,6 @@ def list_due_warnings(case):
     is_due_by_pattern = {
         "budget of frugal|(frugal|this member) has finished training": case.privacy == "short_budget",
         f"^Round {bad_round}: .* far larger than usual|^Clipped the updates": case.event == "rollback",
-        "withholds its update to the initial model": case.is_endless and case.sites == "unscaled",
         "continues from its best model": case.event == "more_rounds",
         "lacks the personal layers": case.method == "fedbn",
     }

@@ -9,10 +9,9 @@ from sklearn.datasets import load_diabetes, load_digits
 from sklearn.linear_model import SGDClassifier
 
 from swarmp2p.adapters.feature_scaler import SwarmScaler
-from swarmp2p.ml.merge.chunk_layout import iter_tensor_element_batches
 from swarmp2p.ml.merge.tensors import InMemoryWeightsReader, infer_weights_schema, memory_map_model_file, write_weights
-from swarmp2p.ml.update_guard import UpdateGuard, find_oversized_updates
-from swarmp2p.ml.update_size import TensorRole, UpdateNorms, measure_update, sample_batches, scale_update
+from swarmp2p.ml.update_guard import UpdateGuard, UpdateMagnitude
+from swarmp2p.ml.update_size import TensorRole, UpdateNorms, measure_update, scale_update
 
 BAD_VALUES = (65535, -32768, 32767, 9999, -9999, -999, 1e6)
 ROUNDS, ROWS = 20, 240
@@ -23,15 +22,22 @@ def reader_of(weights):
     return InMemoryWeightsReader(weights, infer_weights_schema(weights), 1e30)
 
 
-def review(guard, weights, base, *, first=False):
-    return guard.review(reader_of(weights), reader_of(base), is_initial_model=first)
+def measure(weights, base):
+    return measure_update(reader_of(weights), reader_of(base))
 
 
-def merge(guards, trained, model, *, first, masked=False):
+def review(guard, weights, base, **options):
+    """Judge an update for which no other member has answered."""
+    return guard.judge(measure(weights, base), **options)
+
+
+def merge(guards, trained, model, *, masked=False):
     """Return the next model and the members that were limited. A limited update has weight 1 unless it is masked."""
     steps, weights, limited = [], [], []
+    updates = [measure(own, model) for own in trained]
     for member, (guard, own) in enumerate(zip(guards, trained, strict=True)):
-        oversized = guard and review(guard, own, model, first=first)
+        others = [UpdateMagnitude.of(update) for other, update in enumerate(updates) if other != member]
+        oversized = guard and guard.judge(updates[member], others)
         steps.append((own - model) * (oversized.scale if oversized else 1))
         weights.append(1 if oversized and not masked else ROWS)
         limited += [member] if oversized else []
@@ -61,12 +67,12 @@ def train_softmax(model, x, y, round_):
 def run_fleet(devices, change_data, *, guarded=True, masked=False, rounds=ROUNDS):
     """Return each round's accuracy by device, and the devices that were ever limited."""
     data = [readings(device, ROWS) for device in range(devices)]
-    guards = [UpdateGuard(limits=True) if guarded else None for _ in data]
+    guards = [UpdateGuard() if guarded else None for _ in data]
     model, accuracies, ever_limited = np.zeros((7, 3), np.float32), [], set()
     for round_ in range(rounds):
         change_data(round_, data)
         trained = [train_softmax(model, x, y, round_) for x, y in data]
-        model, limited = merge(guards, trained, model, first=round_ == 0, masked=masked)
+        model, limited = merge(guards, trained, model, masked=masked)
         ever_limited.update(limited)
         accuracies.append([np.mean((x @ model).argmax(axis=1) == y) for x, y in TEST_READINGS[:devices]])
     return np.array(accuracies), ever_limited
@@ -116,7 +122,7 @@ def test_a_converged_fleet_learns_that_the_states_have_changed_places():
 
 @pytest.mark.parametrize("has_history", [False, True])
 def test_tiny_steps_do_not_make_a_change_within_the_models_size_suspicious(has_history):
-    guard = UpdateGuard(limits=True)
+    guard = UpdateGuard()
     for _ in range(20 * has_history):
         assert review(guard, [100.0001], [100]) is None
     assert review(guard, [400], [100]).limit == 200
@@ -124,37 +130,36 @@ def test_tiny_steps_do_not_make_a_change_within_the_models_size_suspicious(has_h
 
 
 def test_a_warm_up_from_zero_is_ordinary():
-    guard, model = UpdateGuard(limits=True), 0.0
+    guard, model = UpdateGuard(), 0.0
     for round_ in range(30):
         step = 1e-3 * (2 * round_ + 1)
-        assert review(guard, [model + step], [model], first=round_ == 0) is None
+        assert review(guard, [model + step], [model]) is None
         model += step
 
 
 def test_steps_that_are_always_larger_than_the_model_are_ordinary():
-    guard = UpdateGuard(limits=True)
+    guard = UpdateGuard()
     assert not any(review(guard, [step], [0.01]) for step in (3, -4, 2, 0.01, 12, -15))
 
 
 def test_a_lasting_fault_never_becomes_usual():
-    guard = UpdateGuard(limits=True)
+    guard = UpdateGuard()
     for round_ in range(100):
         is_bad = round_ % 5 != 4
         assert (review(guard, [500 if is_bad else 1.1], [1]) is not None) == is_bad
 
 
-def estimate_means(means, start, *, masked, is_new=True):
-    guards, model = [UpdateGuard(limits=True) for _ in means], np.float32([start])
-    for round_ in range(100):
-        model, _ = merge(guards, np.float32(means)[:, None], model, first=is_new and round_ == 0, masked=masked)
+def estimate_means(means, start, *, masked):
+    guards, model = [UpdateGuard() for _ in means], np.float32([start])
+    for _ in range(30):
+        model, _ = merge(guards, np.float32(means)[:, None], model, masked=masked)
         yield model[0]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("masked", [False, True])
-def test_a_new_scale_is_learned_if_all_members_see_it_and_not_if_one_does(masked):
-    assert [*estimate_means([1400, 1450, 1500], 0, masked=masked)][3] == pytest.approx(1450)
-    assert [*estimate_means([1400, 1450, 1500], 1, masked=masked, is_new=False)][9] == pytest.approx(1450)
+def test_a_new_scale_is_learned_at_once_if_most_members_see_it_and_never_if_one_does(masked):
+    assert next(estimate_means([1400, 1450, 1500], 0, masked=masked)) == pytest.approx(1450)
+    assert next(estimate_means([1, 1400, 1500], 0, masked=masked)) == pytest.approx(967)
     assert 80 < max(estimate_means([80, 90, 5000], 0, masked=masked)) < 100
     assert max(estimate_means([20, 21, 65535], 20, masked=masked)) < 22
 
@@ -165,22 +170,22 @@ def test_different_sites_learn_an_unscaled_target_from_zero(column, sites, maske
     x, y = load_diabetes(return_X_y=True)
     x = np.c_[x / x.std(axis=0), np.ones(len(x))]
     parts = np.array_split(np.argsort(x[:, column]), sites)
-    guards, model = [UpdateGuard(limits=True) for _ in parts], np.zeros(11, np.float32)
+    guards, model = [UpdateGuard() for _ in parts], np.zeros(11, np.float32)
 
     def train(weights, rows):
         for _ in range(20):
             weights = weights - 0.02 * x[rows].T @ (x[rows] @ weights - y[rows]) / len(rows)
         return weights
 
-    for round_ in range(20):
-        model, limited = merge(guards, [train(model, rows) for rows in parts], model, first=round_ == 0, masked=masked)
+    for _ in range(20):
+        model, limited = merge(guards, [train(model, rows) for rows in parts], model, masked=masked)
     assert not limited
     assert 1 - np.mean((x @ model - y) ** 2) / y.var() > 0.45
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("masked", [False, True])
-def test_sites_with_different_classes_and_large_first_updates_lose_only_two_rounds(masked):
+def test_sites_with_different_classes_and_large_first_updates_lose_no_round(masked):
     x, y = load_digits(return_X_y=True)
 
     def train(model, site):
@@ -191,36 +196,41 @@ def test_sites_with_different_classes_and_large_first_updates_lose_only_two_roun
 
     def run(guards, rounds):
         model = np.zeros((10, 64), np.float32)
-        for round_ in range(rounds):
-            model, _ = merge(guards, [train(model, site) for site in range(3)], model, first=round_ == 0, masked=masked)
+        for _ in range(rounds):
+            model, _ = merge(guards, [train(model, site) for site in range(3)], model, masked=masked)
         return model
 
-    np.testing.assert_array_equal(run([UpdateGuard(limits=True) for _ in range(3)], 5), run([None] * 3, 3))
-
-
-def test_only_a_merge_raises_the_first_limit():
-    guard = UpdateGuard(limits=True)
-    found = [guard.review(reader_of([5000]), reader_of([1]), is_initial_model=True, base_round=n) for n in (0, 0, 2, 2)]
-    assert [update.limit for update in found] == [10, 10, 100, 100]
+    np.testing.assert_array_equal(run([UpdateGuard() for _ in range(3)], 3), run([None] * 3, 3))
 
 
 def test_a_member_that_joins_or_restarts_with_a_fault_stays_limited_while_the_model_rests():
-    guard = UpdateGuard(limits=True)
+    guard = UpdateGuard()
     assert [review(guard, [50], [1]).limit for _ in range(10)] == [10] * 10
 
 
-def test_a_guard_that_only_warns_trusts_the_first_step():
-    guard = UpdateGuard(limits=False)
-    assert review(guard, [1450], [0], first=True) is None
-    assert review(guard, [65535], [1450]).scale is None
+def test_a_member_that_trains_alone_drops_one_unusual_update_and_follows_a_lasting_change():
+    guard = UpdateGuard()
+    steps = [1450, 20, 10, 5, 65535, 5, 65535, 65535, 65535]
+    is_limited = [review(guard, [step], [0], is_alone=True) is not None for step in steps]
+    assert [position for position, limited in enumerate(is_limited) if limited] == [4, 6]
 
 
-def test_running_statistics_are_judged_apart_from_the_weights_and_not_in_the_first_round():
+def test_a_member_counts_as_limited_while_most_of_its_updates_are():
+    guard = UpdateGuard()
+    states = []
+    for step in (500, 1, 1, 500, 500):
+        review(guard, [step], [0])
+        states.append(guard.is_mostly_limited)
+    assert states == [True, False, False, False, True]
+
+
+def test_running_statistics_are_judged_apart_from_the_weights():
     def model(weight, variance):
         return {"conv.weight": np.float32([weight]), "norm.running_var": np.float32([variance])}
 
-    guard = UpdateGuard(limits=True)
-    assert review(guard, model(1.1, 1e4), model(1, 1), first=True) is None
+    guard = UpdateGuard()
+    assert review(guard, model(1.1, 1e4), model(1, 1)).norm == pytest.approx(1e4, rel=0.01)
+    assert review(guard, model(1.1, 1e4), model(1, 1), others=[UpdateMagnitude(0, 52)]) is None
     assert review(guard, model(1.1, 8e4), model(1, 1e4)) is None
     assert review(guard, model(1.1, 3e7), model(1, 1e4)).norm == pytest.approx(3e7, rel=0.01)
     assert review(guard, model(100, 1e4), model(1, 1e4)).norm == 99
@@ -237,7 +247,7 @@ def test_counters_scalers_and_other_state_are_not_measured_and_only_state_is_sca
     schema, _ = write("base", 1)
     _, trained = write("trained", 101)
     base, weights = (memory_map_model_file(tmp_path / name) for name in ("base", "trained"))
-    norms = measure_update(schema, iter_tensor_element_batches(schema), weights.read, base.read)
+    norms = measure_update(weights, base)
     assert norms == {TensorRole.TRAINED: UpdateNorms(100, pytest.approx(2**0.5))}
     with (tmp_path / "trained").open("r+b") as file:
         scale_update(file, schema, base, 0.25)
@@ -245,21 +255,26 @@ def test_counters_scalers_and_other_state_are_not_measured_and_only_state_is_sca
 
 
 def test_the_largest_valid_weights_have_a_finite_norm():
-    assert review(UpdateGuard(limits=True), [3e29, 4e29], [1, 1]).norm == pytest.approx(5e29)
+    assert review(UpdateGuard(), [3e29, 4e29], [1, 1]).norm == pytest.approx(5e29)
 
 
-def test_a_sample_covers_every_tensor_and_a_bounded_part_of_a_large_one():
-    shapes = {"large": 50_000_000, "small": 3}
-    schema = infer_weights_schema({name: np.broadcast_to(np.float32(0), size) for name, size in shapes.items()})
-    parts = [*sample_batches(schema)]
-    assert {part.tensor.name for part in parts} == shapes.keys()
-    assert sum(part.count for part in parts) < 1_500_000
+@pytest.mark.parametrize(("norm", "steps"), [(0, 0), (1, 0), (1.01, 1), (64, 24), (65, 25), (float("inf"), 255)])
+def test_others_learn_only_a_rounded_norm_and_nothing_of_small_updates(norm, steps):
+    assert UpdateMagnitude.of({TensorRole.TRAINED: UpdateNorms(norm, model=0)}) == (steps, 0)
 
 
 @pytest.mark.parametrize(
-    ("changes", "expected"),
-    [([800], []), ([0.5, 800], [1]), ([0.1, 5], []), ([0, 80, 90], []), ([700, 800], []), ([900, 0.5, 800], [0, 2])],
+    ("norm", "other_norms", "is_oversized"),
+    [
+        (640, [64], False),
+        (641, [64], True),
+        (32, [8], False),
+        (33, [8], True),
+        (640, [1, 64], False),
+        (640, [1, 1, 64], True),
+        (640, [1, 1, 1e19], True),
+    ],
 )
-def test_updates_of_one_round_are_compared_with_each_other(changes, expected):
-    updates = [{TensorRole.TRAINED: UpdateNorms(change, model=0)} for change in changes]
-    assert [*find_oversized_updates(updates)] == expected
+def test_an_update_passes_if_half_of_the_others_are_about_as_large(norm, other_norms, is_oversized):
+    others = [UpdateMagnitude.of(measure([other], [0])) for other in other_norms]
+    assert (review(UpdateGuard(), [norm], [0], others=others) is not None) == is_oversized

@@ -77,7 +77,7 @@ class Spiking(Climber):
     "settings",
     [
         {"rounds": None, "target": 1.0, "apply": "elastic"},
-        {"rounds": 5, "codec": "topk", "settings": PeerSettings(limit_updates=True)},
+        {"rounds": 5, "codec": "topk"},
     ],
 )
 def test_an_oversized_update_is_limited_as_among_real_peers(settings, caplog):

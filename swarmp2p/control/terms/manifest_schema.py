@@ -621,7 +621,7 @@ See docs/guides/operations/scale-and-latency.md.""", newer=True),
             "Whether to send round messages over the GossipSub mesh instead of directly to each member.", newer=True),
         "limit_updates": _make_local_setting_toml_key_spec(BOOL_FORMAT, "limit_updates", """\
 Whether to scale down an update of this member that is far larger than usual, as after a faulty sensor reading.
-If unset, this is enabled in a swarm without a round limit.""", newer=True, example="true"),
+If unset, this is enabled.""", newer=True, example="true"),
         "hole_punching": _make_local_setting_toml_key_spec(BOOL_FORMAT, "hole_punching",
             "Whether to try a direct connection to a member that was reached through a relay.", newer=True),
         "mdns": _make_local_setting_toml_key_spec(BOOL_FORMAT, "mdns",

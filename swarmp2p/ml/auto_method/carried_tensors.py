@@ -3,7 +3,6 @@
 For the momentum and the drift correction, which the peer computes, a learner has to do no more than that.
 """
 
-import logging
 import re
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -17,8 +16,6 @@ from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, BUDGET_TENSOR, MOMENT
 from swarmp2p.ml.merge.tensors import infer_weights_schema
 from swarmp2p.ml.merge.weights_description import OPTIONAL_TENSORS_METADATA_KEY, WeightsWithMetadata
 from swarmp2p.ml.update_size import TensorRole, tensor_roles
-
-_log = logging.getLogger(__name__)
 
 _FLAX_STATISTIC = re.compile(r"batch_stats|\.(mean|var)(\.value)?$")
 
@@ -40,7 +37,6 @@ class CarriedTensors:
             BUDGET_TENSOR: np.array(MomentumBudget(0, 0), np.int64),
             **(extra or {}),
         }
-        self._has_warned = False
         self.reset()
 
     def reset(self) -> None:
@@ -61,13 +57,7 @@ class CarriedTensors:
         return self._has_loaded and name not in self._received
 
     def before_training(self) -> None:
-        """Warn once if the swarm does not use the method."""
-        if self._is_unused(MOMENTUM_TENSOR) and not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                'This member has method="auto", but the loaded model was not created with it, so it trains with plain '
-                "FedAvg. The founder chooses the method for each new swarm, in its learner or in save_initial_model()."
-            )
+        """Prepare for the next batches. The momentum and the drift correction need no preparation."""
 
     def update_tensors(self) -> dict[str, TensorElementArray]:
         """Return the method's tensors for this member's update."""

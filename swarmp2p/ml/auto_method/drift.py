@@ -12,7 +12,6 @@ from pathlib import Path
 from swarmp2p.ml.auto_method.momentum import AdaptiveMomentumRule
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, blend_model_files
 from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
-from swarmp2p.ml.merge.chunk_layout import iter_tensor_element_batches
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import memory_map_model_file
 from swarmp2p.ml.update_size import TensorRole, UpdateNorms, measure_update
@@ -30,8 +29,7 @@ def corrects_drift(apply_rule: MergedModelAdoptionRule, rule: Rule) -> bool:
 def correct_drift(merged: Path, trained: Path, start: Path, out: Path) -> None:
     """Write the weights `start` with the offset of a member whose weights `trained` have led to the model `merged`."""
     own = memory_map_model_file(trained)
-    parts = iter_tensor_element_batches(own.schema)
-    norms = measure_update(own.schema, parts, own.read, memory_map_model_file(merged).read)
+    norms = measure_update(own, memory_map_model_file(merged))
     drift = norms.get(TensorRole.TRAINED, UpdateNorms(0.0, 0.0))
     share = 0.0
     if 0 < drift.change < math.inf:

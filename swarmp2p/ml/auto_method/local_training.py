@@ -2,7 +2,6 @@
 and what it adds to its update.
 """
 
-import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -14,8 +13,6 @@ from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
 from swarmp2p.ml.auto_method.second_moments import MAX_STEP, Block, BlockReader, MomentSummary, SharedRoots
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.method_tensors import MERGES_TENSOR, SECOND_MOMENTS_TENSOR
-
-_log = logging.getLogger(__name__)
 
 
 class AdamState(NamedTuple):
@@ -37,9 +34,6 @@ class NetworkAccess(Protocol):
 
     def has_momentum(self) -> bool:
         """Return whether an optimizer has a momentum of its own, or might have."""
-
-    def list_adaptive_optimizers(self) -> Mapping[str, Sequence[str]]:
-        """Return the parameters that each adaptive optimizer has trained, by the name of its class."""
 
     def read(self, tensor: Any, block: Block = ()) -> TensorElementArray:
         """Return the values of a tensor or of a block in at least single precision, possibly without copying them."""
@@ -68,7 +62,6 @@ class AutoTraining(CarriedTensors):
         self._network = network
         self._summary = MomentSummary(shapes)
         self._layers = {names: SiteNormalization(epsilon) for names, epsilon in batch_norms.items()}
-        self._has_checked_optimizers = False
         super().__init__(
             {MERGES_TENSOR: np.zeros(1, np.int64), SECOND_MOMENTS_TENSOR: np.zeros(self._summary.length, np.float32)}
         )
@@ -91,7 +84,6 @@ class AutoTraining(CarriedTensors):
 
     def before_training(self) -> None:
         """Prepare the network and its optimizer for training from the loaded model. Further calls do nothing."""
-        super().before_training()
         if self._is_training or self._is_unused(MERGES_TENSOR):
             return
         received = super().update_tensors()
@@ -106,7 +98,6 @@ class AutoTraining(CarriedTensors):
         for name, part in self._summary.slices.items():
             self._adopt_second_moments(name, received[SECOND_MOMENTS_TENSOR][part])
         self._trained = {}
-        self.has_momentum = self._network.has_momentum()
         self._round = merges + 1
         self._is_training = True
 
@@ -126,10 +117,10 @@ class AutoTraining(CarriedTensors):
 
     def update_tensors(self) -> dict[str, TensorElementArray]:
         """Return the method's own tensors, and those that the update has in place of the network's."""
-        tensors = super().update_tensors()
         if not self._is_training:
-            return tensors
-        self._warn_of_unshared_moments()
+            return super().update_tensors()
+        self.has_momentum = self._network.has_momentum()
+        tensors = super().update_tensors()
         tensors[MERGES_TENSOR] += 1
         summary = tensors[SECOND_MOMENTS_TENSOR]
         for name, part in self._summary.slices.items():
@@ -140,19 +131,6 @@ class AutoTraining(CarriedTensors):
             self._trained[names] = self._read_layer(names)
             tensors.update(zip(names, layer.to_swarm(*self._starts[names], self._trained[names]), strict=True))
         return tensors
-
-    def _warn_of_unshared_moments(self) -> None:
-        if self._has_checked_optimizers:
-            return
-        for optimizer, names in self._network.list_adaptive_optimizers().items():
-            self._has_checked_optimizers = True
-            if not any(map(self._network.adam_state, names)):
-                _log.warning(
-                    'method="auto" cannot share the moments of the optimizer %s, which can cost accuracy if the sites\' '
-                    "data differ. Its other parts still apply. To share them, use your framework's own Adam or AdamW. "
-                    "See docs/guides/training/non-iid-data.md.",
-                    optimizer,
-                )
 
     def _read_layer(self, names: BatchNormTensors[str]) -> BatchNormValues:
         return BatchNormTensors(*(self._network.read(self._network.tensor(name)).astype(np.float64) for name in names))

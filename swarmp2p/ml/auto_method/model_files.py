@@ -1,4 +1,4 @@
-"""The conversion of an ordinary model file, such as an export, into one for a swarm that uses `auto`."""
+"""The conversion between an ordinary model file, such as an export, and one for a swarm that uses `auto`."""
 
 from collections.abc import Collection
 from pathlib import Path
@@ -6,7 +6,7 @@ from typing import IO
 
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, canonical_model_file_schema
 from swarmp2p.ml.merge.buffers import mark_tensors_non_trainable, non_trainable_tensor_names
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, uses_auto
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, uses_auto, without_method_tensors
 from swarmp2p.ml.merge.tensors import copy_tensors, read_schema
 
 
@@ -32,14 +32,24 @@ def add_method_tensors(model: Path, like: ModelFileSchema, out: Path, untrained:
     return out
 
 
-def match_recipe_version(model: Path, like: ModelFileSchema, out: Path) -> Path:
-    """Return `model`, or its copy `out` in the layout `like` if that only lacks the tensors of a later recipe.
+def match_method(model: Path, like: ModelFileSchema, out: Path, untrained: Collection[str] | None = None) -> Path:
+    """Return `model`, or its copy `out` that has the tensors of `auto` if and only if the schema `like` has them."""
+    if uses_auto(like):
+        return add_method_tensors(model, like, out, untrained)
+    if not uses_auto(schema := read_schema(model)):
+        return model
+    copy_tensors(model, out, without_method_tensors(schema))
+    return out
 
-    A founder's program may write its initial model at every start, and must still recognize its swarm after an upgrade.
+
+def match_recipe_version(model: Path, like: ModelFileSchema, out: Path) -> Path:
+    """Return `model`, or its copy `out` in the layout `like` if that only lacks some or all tensors of `auto`.
+
+    A founder's program may write its initial model at every start, and its swarm keeps the method that it was founded with.
     """
     own = {(each.name, each.dtype, each.shape) for each in read_schema(model).tensors}
     earlier = {(each.name, each.dtype, each.shape) for each in like.tensors}
-    if not (uses_auto(like) and earlier < own and {name for name, _, _ in own - earlier} <= AUTO_TENSORS):
+    if not (earlier < own and {name for name, _, _ in own - earlier} <= AUTO_TENSORS):
         return model
     copy_tensors(model, out, like)
     return out

@@ -14,8 +14,10 @@ BUDGET_TENSOR = f"{_PREFIX}2.budget"
 MERGES_TENSOR = f"{_PREFIX}1.merges"
 SECOND_MOMENTS_TENSOR = f"{_PREFIX}1.second_moments"
 NETWORK_TENSORS = frozenset({MERGES_TENSOR, SECOND_MOMENTS_TENSOR})
-"""The tensors that only learners with access to their layers and their optimizer have."""
+"""The tensors that only learners with access to their layers and their optimizer change."""
 AUTO_TENSORS = NETWORK_TENSORS | {MOMENTUM_TENSOR, BUDGET_TENSOR}
+CONTROL_VARIATE_SUFFIX = ":c"
+"""The suffix that is added to a parameter's name to name its SCAFFOLD control variate among the weights."""
 
 
 def uses_auto(schema: ModelFileSchema) -> bool:
@@ -23,22 +25,22 @@ def uses_auto(schema: ModelFileSchema) -> bool:
 
 
 def require_same_method(own: ModelFileSchema, swarm: ModelFileSchema) -> None:
-    """Raise `SchemaMismatch` if the swarm's model has tensors of `auto` that a member's weights lack."""
+    """Raise `SchemaMismatch` if the swarm's model has tensors of a training method that a member's weights lack."""
     missing = swarm.by_name().keys() - own.by_name().keys()
     if any(name.startswith(_PREFIX) for name in missing - AUTO_TENSORS):
         raise SchemaMismatch(
             'The swarm uses a newer version of the training method "auto".',
             "Install the release of swarmp2p that the founder uses.",
         )
-    if MOMENTUM_TENSOR in missing:
+    if missing & AUTO_TENSORS:
         raise SchemaMismatch(
-            'The founder has chosen the training method "auto", but this member uses another one.',
-            'Pass method="auto" to the learner or callback, or wrap your own learner in swarmp2p.AutoLearner.',
+            'The swarm uses the training method "auto", which this learner cannot take.',
+            'Use the same kind of learner as the founder, or create the swarm with method="fedavg".',
         )
-    if missing & NETWORK_TENSORS:
+    if any(name.endswith(CONTROL_VARIATE_SUFFIX) for name in missing):
         raise SchemaMismatch(
-            'The founder\'s training method "auto" shares the state of the optimizer, which this learner cannot reach.',
-            'Use the same kind of learner or callback as the founder, with method="auto".',
+            'The swarm uses the training method "scaffold", for which each member shares its gradients.',
+            'Pass method="scaffold" and `optimizer` to the learner or callback.',
         )
 
 

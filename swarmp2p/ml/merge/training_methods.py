@@ -42,7 +42,12 @@ class TrainingMethod:
     @property
     def is_stateful(self) -> bool:
         """Whether each member has local state that must persist from round to round."""
-        return self.name in ("auto", "scaffold", "ditto", "fedbn")
+        return self.name in ("scaffold", "ditto", "fedbn")
+
+    @property
+    def corrects_gradients(self) -> bool:
+        """Whether the method adds a term to the gradients, for which each member needs an optimizer of its own."""
+        return self.name in ("fedprox", "scaffold", "ditto")
 
 
 def parse_training_method(text: object) -> TrainingMethod:
@@ -94,6 +99,6 @@ def require_general_method(text: object, subject: str) -> TrainingMethod:
     if method.name not in ("fedavg", "auto"):
         raise ConfigError(
             f"{subject} does not support the training method {method.name}.",
-            'Pass method="auto", or train with a TorchLearner. See docs/guides/training/non-iid-data.md.',
+            "Omit `method`, or train with a TorchLearner. See docs/guides/training/non-iid-data.md.",
         )
     return method

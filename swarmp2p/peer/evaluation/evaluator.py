@@ -50,6 +50,7 @@ from swarmp2p.peer.evaluation.signed_results import (
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
 from swarmp2p.peer.learner import Learner, extract_shared_details, extract_test_predictions, parse_metrics
+from swarmp2p.peer.method_choice import take_swarm_method
 from swarmp2p.peer.state.model_files import (
     ScratchFiles,
     load_into_learner,
@@ -358,6 +359,7 @@ class _FinalEvaluation:
         if self._is_analysis:
             return None
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
+        await take_swarm_method(ctx.site.learner, schema)
 
         def evaluate_in_thread(
             learner: Learner,

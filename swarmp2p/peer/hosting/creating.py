@@ -32,7 +32,7 @@ from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
-from swarmp2p.ml.auto_method.model_files import add_method_tensors
+from swarmp2p.ml.auto_method.model_files import match_method
 from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
 from swarmp2p.ml.tied_tensors import write_initial_model
@@ -66,6 +66,7 @@ from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, 
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
+from swarmp2p.peer.method_choice import use_default_method
 from swarmp2p.peer.metric_choice import with_learner_metric
 from swarmp2p.peer.options import require_true_or_false
 from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
@@ -174,6 +175,7 @@ async def _convert_start_model(
     """Write the initial model for the new rule, and for the training method of the founder's learner or model file."""
     like = None
     if (learner := setup.options.learner) is not None:
+        await LearnerThread(learner).call(use_default_method)
         like = await LearnerThread(learner).call(
             lambda own: LearnerCapabilities(own).read_weights(infer_weights_schema)
         )
@@ -288,9 +290,7 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
     def adopt_training_method(own: Learner) -> None:
         capabilities = LearnerCapabilities(own)
         untrained = capabilities.untrained
-        add_method_tensors(
-            model, capabilities.read_weights(infer_weights_schema), model, untrained() if untrained else None
-        )
+        match_method(model, capabilities.read_weights(infer_weights_schema), model, untrained() if untrained else None)
 
     def copy(source: Path) -> None:
         with source.open("rb") as original, open_atomic_write(model) as file:
@@ -301,6 +301,8 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
             "A founder without a learner needs an initial model.",
             "Pass its safetensors file as `initial_model`, or set `file` in the [model] section of the draft.",
         )
+    if learner is not None:
+        await LearnerThread(learner).call(use_default_method)
     if source is None:
         thread = LearnerThread(learner)
         if thread.has_earlier_training:  # Its weights would include the earlier swarm's moments or control variates.

@@ -53,6 +53,7 @@ from swarmp2p.peer.hosting.seats import Seats
 from swarmp2p.peer.hosting.stored_role import Role, require_no_lost_file
 from swarmp2p.peer.hosting.ticket_store import unused_ticket_names
 from swarmp2p.peer.learner import Learner, LearnerThread
+from swarmp2p.peer.method_choice import take_swarm_method
 from swarmp2p.peer.options import DEFAULT_LISTEN_ADDRESSES, PeerOptions
 from swarmp2p.peer.startup import (
     OpenedPeerResources,
@@ -151,6 +152,7 @@ async def require_learner_fits(learner: Learner | LearnerThread | None, schema: 
     """Raise `SchemaMismatch` if a learner cannot train the model that `schema` describes."""
     if learner is not None:
         thread = learner if isinstance(learner, LearnerThread) else LearnerThread(learner)
+        await take_swarm_method(thread, schema)
         await thread.call(lambda _: thread.capabilities.read_weights(partial(require_weights_match_schema, schema)))
 
 

@@ -27,6 +27,7 @@ from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, parse_metrics
+from swarmp2p.peer.method_choice import take_swarm_method
 from swarmp2p.peer.metric_choice import require_named_result
 from swarmp2p.peer.nested.delegate_contract import OuterMembershipContractClient, OuterMembershipContractState
 from swarmp2p.peer.nested.outer_swarm import schema_mismatch_error
@@ -498,6 +499,7 @@ class NestedSwarmCoordinator:
         schema = await trio.to_thread.run_sync(lambda: self.rule.weights_schema(read_schema(path)))
         if schema.digest != ctx.config.schema:
             raise schema_mismatch_error(ctx.manifest, self.outer)
+        await take_swarm_method(learner_thread, schema)
         with ScratchFiles(ctx.content.scratch) as scratch:
 
             def load(learner: Learner) -> dict[str, float]:

@@ -71,6 +71,9 @@ class InnerSwarmAsLearnerAdapter:
     inner swarm has already done the training when it is called.
     """
 
+    shares_statistics = True
+    """Its weights are a mean of updates that the inner members have already trained and checked."""
+
     def __init__(self, inner_member: NestedSwarmCoordinator) -> None:
         self._inner_member = inner_member
         self.weights = Path()

@@ -33,6 +33,7 @@ from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.model_comparison import ModelComparison, save_comparison
 from swarmp2p.peer.learner import Learner, extract_test_predictions, has_finished_training, parse_metrics
+from swarmp2p.peer.method_choice import take_swarm_method
 from swarmp2p.peer.metric_choice import preview_evaluation, require_named_result
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.round.best_score import to_millionths
@@ -261,6 +262,7 @@ class ModelLoader:
         """Load a stored model into the learner, and return its metric if there is one."""
         ctx = self._ctx
         schema = await ctx.models.weights_schema()
+        await take_swarm_method(ctx.site.learner, schema)
         kept = None if self._is_over() else await self._line.state.carried.find_trained_weights(digest)
         extrapolation = await self._extrapolation_steps(digest, kept)
         residual = None if self._is_over() else await self._step_ahead_residual()
@@ -468,8 +470,7 @@ class ModelLoader:
             improved = True
         else:
             line = self._line.state
-            suspects = ctx.oversized_updates.senders(view.head_round)
-            line.monitor.add(view.head_round, metric, view.best_round, line.best_score.of(view.best), suspects)
+            line.monitor.add(view.head_round, metric, view.best_round, line.best_score.of(view.best))
             finding = line.best_score.record(head, metric, view.best)
             if stored is not None and finding.gain is None:  # The earlier run knew more.
                 return stored

@@ -17,14 +17,12 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state_updates import has_head_moved_back
 from swarmp2p.core.round_rules import best_model
-from swarmp2p.ml.auto_method.advice import DriftDetector
-from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
+from swarmp2p.ml.update_guard import UpdateGuard
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.personal_weights import PersonalWeightsFile
 from swarmp2p.peer.round.best_score import BestScore
 from swarmp2p.peer.round.carry_over import CarryOver
 from swarmp2p.peer.round.residual import CompressionResidualStore
-from swarmp2p.peer.round.update_limit import create_update_guard
 from swarmp2p.peer.status.score_warnings import ScoreMonitor
 
 _log = logging.getLogger(__name__)
@@ -69,8 +67,7 @@ class LineState:
         self.carried = CarryOver(ctx)
         self.best_score = BestScore(ctx.manifest.metric)
         self.monitor = ScoreMonitor(ctx.manifest.metric)
-        self.guard = create_update_guard(ctx)
-        self.drift = DriftDetector(ctx.rule, parse_model_adoption_rule(ctx.manifest.apply))
+        self.guard = UpdateGuard()
 
 
 class ModelLine:

@@ -34,7 +34,6 @@ from swarmp2p.ml.merge.secure_aggregation import CorruptedMaskedSumError
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
-from swarmp2p.peer.round.update_inspection import inspect_merged_updates
 from swarmp2p.peer.state.model_files import MergedChunkSourceTracker, in_progress_merge_slice_id
 
 CANCEL_POLL_INTERVAL = 0.1
@@ -319,7 +318,6 @@ class ModelSliceMerger:
 
         def work() -> None:
             merge_chunks(ctx.rule, inputs, job.part, job.pending, is_claimed, job.mark_merged, write_lock)
-            inspect_merged_updates(ctx, current, members, model_schema, job.pending)
 
         async def merge(scope: trio.CancelScope) -> None:
             try:

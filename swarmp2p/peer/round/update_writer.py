@@ -3,20 +3,19 @@
 The part of an update that compression drops is kept as a residual for the next update.
 """
 
-import contextlib
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import IO
+from typing import IO, TypeAlias
 
 from swarmp2p.common.files import replace_nonatomic
 from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
-from swarmp2p.core.errors import MalformedModel, SwarmError
+from swarmp2p.core.errors import MalformedModel
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import Hashed
-from swarmp2p.ml.auto_method.advice import suggest_auto
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.chunk_layout import MemoryMappedModelFile, TensorElementReader
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER
@@ -46,6 +45,17 @@ class UnpublishedUpdateFile:
     """The model from which the update was trained, if it is not the head."""
 
 
+WrittenUpdate: TypeAlias = UnpublishedUpdateFile | IO[bytes]
+"""An update's file, or an open file of the weights if they have yet to be masked."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeldUpdate:
+    """Saved weights that are unusually large. Call `finish` once they have been compared with the others' updates."""
+
+    finish: Callable[[], WrittenUpdate]
+
+
 @dataclass(kw_only=True)
 class UpdateWriter:
     """A writer of the update that was trained from the model `base`. Its methods run in the learner's thread.
@@ -69,51 +79,66 @@ class UpdateWriter:
     """Whether training continues during the merge, which needs the update's weights in a file."""
     keeps_weights: bool
     """Whether the next round needs the update's weights, even after a restart."""
+    _is_reviewed: bool = False
 
-    def write(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> UnpublishedUpdateFile | IO[bytes]:
-        """Return the update's file, or an open file of the weights if they have yet to be masked."""
-        if self.ctx.rule.wire.masked:
-            return self._write_for_masking(source, scratch)
-        if self.ctx.rule.wire.plain:
-            return self._write_plain(source, scratch)
-        return self._write_encoded(source, scratch)
+    def write(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> WrittenUpdate | HeldUpdate:
+        """Review the weights, and write the update unless they have to be compared with the others' first."""
+        finish = self._save(source, scratch)
+        return HeldUpdate(finish) if self.size_check.is_unusual else finish()
 
-    def _write_for_masking(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> IO[bytes]:
+    def _save(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> Callable[[], WrittenUpdate]:
+        """Review the weights, and return the remaining steps. The weights get a file of their own only if one is needed."""
+        wire = self.ctx.rule.wire
+        max_abs = self.ctx.manifest.max_abs
+        if wire.masked:
+            return partial(self._finish_for_masking, self._save_for_masking(source, scratch))
+        if not (wire.plain or isinstance(source, Path | StreamingLearner) or self.overlaps or self.keeps_weights):
+            self._review(weights := InMemoryWeightsReader(source, self.schema, max_abs))
+            if not self.size_check.is_unusual:  # Only a file can wait, and be scaled down.
+                self.overlap_trainer.set_update_weights(None)
+                return partial(self._encode, weights, scratch)
+        path = scratch.new_path()
+        # If only the encoder reads the file, it needs no hash.
+        hashed = write_validated_weights(source, path, self.schema, max_abs, hashed=wire.plain or self.keeps_weights)
+        with path.open("rb") as file:
+            self._review(MemoryMappedModelFile(self.schema, file))
+        finish_plain = partial(self._finish_plain, path, hashed, is_streamed=isinstance(source, StreamingLearner))
+        return finish_plain if wire.plain else lambda: self._encode(finish_plain().path, scratch)
+
+    def _save_for_masking(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> IO[bytes]:
         """Write the weights to a file without a name, so that a killed process leaves none of them on the disk."""
         try:
             folder = self.ctx.content.scratch().parent
             file = write_validated_anonymous_file(source, folder, self.schema, self.ctx.manifest.max_abs)
             scratch.close_later(file)
-            self._review_change(MemoryMappedModelFile(self.schema, file))
-            self.size_check.limit(file, self.schema)
+            self._review(MemoryMappedModelFile(self.schema, file))
             return file
         finally:
             if delete_weight_files := self.ctx.site.learner.capabilities.delete_weight_files:
                 delete_weight_files()
 
-    def _write_plain(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> UnpublishedUpdateFile:
-        max_abs = self.ctx.manifest.max_abs
-        is_published = self.ctx.rule.wire.plain  # Otherwise only the encoder reads the file, so it needs no hash.
-        path = scratch.new_path()
-        hashed = write_validated_weights(source, path, self.schema, max_abs, hashed=is_published or self.keeps_weights)
-        with path.open("r+b") as file:
-            self._review_change(MemoryMappedModelFile(self.schema, file))
-            self.size_check.limit(file, self.schema)
-        if self.size_check.is_limited:  # The file was scaled down in place.
-            hashed = validate_and_hash_file(path, self.schema, max_abs) if is_published else None
+    def _finish_for_masking(self, file: IO[bytes]) -> IO[bytes]:
+        self.size_check.limit(file, self.schema)
+        return file
+
+    def _finish_plain(self, path: Path, hashed: Hashed | None, *, is_streamed: bool) -> UnpublishedUpdateFile:
+        if self.size_check.is_limited:
+            with path.open("r+b") as file:
+                self.size_check.limit(file, self.schema)
+            max_abs = self.ctx.manifest.max_abs
+            hashed = validate_and_hash_file(path, self.schema, max_abs) if self.ctx.rule.wire.plain else None
             self.ctx.site.learner.state.on_residual_share_gone()
         self.overlap_trainer.set_update_weights(path if self.overlaps and not self.size_check.is_limited else None)
         if self.keeps_weights and hashed is not None and self.has_trained and not self.size_check.is_limited:
             self.line.state.carried.keep_trained_weights(self.base, path, hashed.digest)
         elif self.keeps_weights:
             self.line.state.carried.forget_trained_weights(self.base)
-        is_local_model = self.has_trained and not self.is_speculative and isinstance(source, StreamingLearner)
+        is_local_model = self.has_trained and not self.is_speculative and is_streamed
         self.ctx.site.learner.state.on_weights_saved(as_local_model=is_local_model and self._link_local_model(path))
         return UnpublishedUpdateFile(path, hashed)
 
-    def _write_encoded(self, source: Weights | StreamingLearner, scratch: ScratchFiles) -> UnpublishedUpdateFile:
+    def _encode(self, weights: Path | InMemoryWeightsReader, scratch: ScratchFiles) -> UnpublishedUpdateFile:
         ctx = self.ctx
-        weights = self._prepare_for_encoder(source, scratch)
         path = scratch.new_path()
         if scratch.closed:  # The call was abandoned, so the residual must stay as it is.
             return UnpublishedUpdateFile(path, None)
@@ -137,30 +162,14 @@ class UpdateWriter:
         hashed = validate_and_hash_file(path, self.update_schema, ctx.manifest.max_abs)
         return UnpublishedUpdateFile(path, hashed, next_residual, speculative_base)
 
-    def _prepare_for_encoder(
-        self, source: Weights | StreamingLearner, scratch: ScratchFiles
-    ) -> Path | InMemoryWeightsReader:
-        """Review the weights and return them. They get a file of their own only if one is needed."""
-        if isinstance(source, Path | StreamingLearner) or self.overlaps or self.keeps_weights:
-            return self._write_plain(source, scratch).path
-        weights = InMemoryWeightsReader(source, self.schema, self.ctx.manifest.max_abs)
-        self.overlap_trainer.set_update_weights(None)
-        self._review_change(weights)
-        self.size_check.review(weights)
-        # Only a file can be scaled down.
-        return self._write_plain(source, scratch).path if self.size_check.is_limited else weights
-
-    def _review_change(self, weights: TensorElementReader) -> None:
-        """Warn if training leaves the weights unchanged, or pulls the members' models apart."""
-        if not self.has_trained:
+    def _review(self, weights: TensorElementReader) -> None:
+        """Measure the update, and warn if training leaves the weights unchanged. Only the first call has an effect."""
+        if self._is_reviewed:
             return
-        learner = self.ctx.site.learner
-        self.ctx.unchanged_training.review(weights, self.round, learner.capabilities.trained_tensors)
-        if learner.capabilities.trains_plain_network and not self.ctx.is_nested and learner.state.loaded_model:
-            base, merges = learner.state.loaded_model
-            with contextlib.suppress(SwarmError, OSError):  # The model may have been superseded.
-                if self.line.state.drift.pulls_apart(weights, self.ctx.content.path(base), merges):
-                    suggest_auto("this member")
+        self._is_reviewed = True
+        if self.has_trained:
+            self.ctx.unchanged_training.review(weights, self.round, self.ctx.site.learner.capabilities.trained_tensors)
+        self.size_check.measure(weights, has_trained=self.has_trained)
 
     def _link_local_model(self, weights: Path) -> bool:
         """Keep an update's `weights` as the local model for the final evaluation, if there is one, without copying them.

@@ -2,7 +2,6 @@
 
 import logging
 from collections import deque
-from collections.abc import Sequence
 from itertools import pairwise
 
 from swarmp2p.control.terms.manifest import Metric
@@ -60,7 +59,7 @@ class ScoreMonitor:
         )
         return is_sudden and all(self._is_far_worse(score, earlier) for earlier in self._scores)
 
-    def add(self, round_: int, score: float, best_round: int, best: float | None, suspects: Sequence[str] = ()) -> None:
+    def add(self, round_: int, score: float, best_round: int, best: float | None) -> None:
         """Record the score of a round's merged model, and warn about it if necessary.
 
         Args:
@@ -69,10 +68,9 @@ class ScoreMonitor:
             best_round: The round of the swarm's best model so far.
             best: That model's score on the same data, if it is known. If that has fallen too, the data
                 has changed, and the model has not collapsed.
-            suspects: The members that are known to have sent an oversized update in that round.
         """
         if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
-            self._warn_of_collapse(round_, score, suspects)
+            self._warn_of_collapse(round_, score)
         self._check_best_model(best_round, best)
         self._scores_by_round = {best_round: best, round_: score}
         self._scores.append(score)
@@ -91,21 +89,15 @@ class ScoreMonitor:
         # A loss near zero can multiply without harm, so it must also lose a tenth of its progress.
         return drop > max(LARGE_LOSS_INCREASE * abs(reference), self._largest_magnitude / 10)
 
-    def _warn_of_collapse(self, round_: int, score: float, suspects: Sequence[str]) -> None:
-        cause = (
-            f"In that round, the update of {' and '.join(suspects)} was far larger than usual. Check the data there."
-            if suspects
-            else "Check the members' data for an extreme value or another unit, and their learning rates."
-        )
+    def _warn_of_collapse(self, round_: int, score: float) -> None:
         _log.warning(
-            "Round %d: the merged model's %s on %s has collapsed from %.3g to %.3g. %s "
-            "See docs/concepts/aggregation.md#oversized-updates",
+            "Round %d: the merged model's %s on %s has collapsed from %.3g to %.3g. Check the members' data for an "
+            "extreme value or another unit, and their learning rates. See docs/concepts/aggregation.md#oversized-updates",
             round_,
             self._metric.name,
             self._subject,
             self._scores[-1],
             score,
-            cause,
         )
 
     def _check_best_model(self, best_round: int, best: float | None) -> None:

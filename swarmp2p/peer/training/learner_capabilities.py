@@ -114,6 +114,7 @@ class NeuralNetworkLearner(Protocol):
     """A learner that has access to the layers and gradients of its model."""
 
     method: "TrainingMethod"
+    has_open_method: bool
 
     def use_method(self, method: str, /) -> None:
         """Switch to a training method such as FedProx, before the first batch."""
@@ -273,9 +274,18 @@ class LearnerCapabilities:
         return declared if isinstance(declared, TrainingMethod) else TrainingMethod()
 
     @property
-    def trains_plain_network(self) -> bool:
-        """Whether `method="auto"` can be suggested: the learner uses gradient descent, and its method is FedAvg."""
-        return getattr(self._learner, "trains_plain_network", None) is True
+    def has_open_method(self) -> bool:
+        """Whether this is a ready-made gradient learner that was given no training method.
+
+        A subclass or a wrapper that changes which weights are exchanged is the user's own learner, which may hold sums.
+        """
+        bases = [base for base in type(self._learner).__mro__ if base.__module__.startswith("swarmp2p.adapters.")]
+        if not bases or getattr(self._learner, "has_open_method", None) is not True or self.shares_statistics:
+            return False
+        return all(
+            getattr(getattr(self._learner, name), "__func__", None) is getattr(bases[0], name)
+            for name in ("get_weights", "set_weights")
+        )
 
     @property
     def is_subprocess(self) -> bool:

@@ -202,7 +202,7 @@ def _model_rows(
     if uses_auto or in_study:
         yield (
             "The typical size of the gradients for each layer's inputs and outputs, which can show the site's classes",
-            "Every round" + ', if the script uses `method="auto"`' * in_study,
+            "Every round" + ", if the script trains with the method `auto`" * in_study,
             update_readers,
             _RECIPIENT_DATA_RETENTION_TEXT,
         )

@@ -65,9 +65,7 @@ def evaluate() -> Mapping[str, float] | None:
     return {"loss": rmse, "RMSE": rmse, "MAE": np.mean(np.abs(error))}
 
 
-with SwarmCallback(
-    model=model, optimizer=optimizer, method="auto", weight=len(train_rows), evaluate=evaluate, predict=predict
-) as callback:
+with SwarmCallback(model=model, weight=len(train_rows), evaluate=evaluate, predict=predict) as callback:
     while not callback.stopped:
         for inputs, targets in loader:
             optimizer.zero_grad()

@@ -29,7 +29,7 @@ def evaluate() -> ClassificationResults:
     return ClassificationResults(y[test_rows], model.predict_on_batch(x[test_rows]), rows=test_rows)
 
 
-callback = SwarmCallback(evaluate=evaluate, weight=len(train_rows), method="auto")
+callback = SwarmCallback(evaluate=evaluate, weight=len(train_rows))
 # The swarm decides when to stop.
 model.fit(x[train_rows], y[train_rows], batch_size=25, epochs=10**9, verbose=0, callbacks=[callback])
 # `model` now holds the weights that all members trained together.

@@ -39,7 +39,7 @@ class Model(lightning.LightningModule):
 model = Model()
 trainer = lightning.Trainer(
     max_epochs=-1,  # The swarm decides when to stop.
-    callbacks=[SwarmLightningCallback(evaluate=model.evaluate, method="auto")],
+    callbacks=[SwarmLightningCallback(evaluate=model.evaluate)],
     default_root_dir="results",
     logger=False,
     enable_checkpointing=False,

@@ -133,9 +133,7 @@ def train(folder: Path) -> None:
             losses.append(DiceLoss(include_background=False)(probabilities[None], truth).item())
         return SampleScores({"Dice": dice, "Dice loss": losses})
 
-    with SwarmCallback(
-        model=model, optimizer=optimizer, method="auto", weight=len(train_set), evaluate=evaluate
-    ) as callback:
+    with SwarmCallback(model=model, weight=len(train_set), evaluate=evaluate) as callback:
         while not callback.stopped:
             for batch in loader:
                 optimizer.zero_grad()

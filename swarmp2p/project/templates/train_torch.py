@@ -25,9 +25,7 @@ def evaluate() -> ClassificationResults:
     return ClassificationResults(y[test_rows], model.eval()(x[test_rows]).softmax(dim=1), rows=test_rows)
 
 
-with SwarmCallback(
-    model=model, optimizer=optimizer, method="auto", weight=len(train_rows), evaluate=evaluate
-) as callback:
+with SwarmCallback(model=model, weight=len(train_rows), evaluate=evaluate) as callback:
     while not callback.stopped:
         for inputs, targets in loader:
             optimizer.zero_grad()

@@ -36,6 +36,6 @@ training_args = TrainingArguments(
     disable_tqdm=True,
 )
 trainer = Trainer(model, training_args, train_dataset=train_dataset)
-trainer.add_callback(SwarmTrainerCallback(trainer=trainer, evaluate=evaluate, method="auto"))
+trainer.add_callback(SwarmTrainerCallback(trainer=trainer, evaluate=evaluate))
 trainer.train()
 # `model` now holds the weights that all members trained together.

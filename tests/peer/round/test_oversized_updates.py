@@ -9,14 +9,19 @@ import pytest
 import trio
 from sklearn.naive_bayes import GaussianNB
 
-from swarmp2p import simulate
+from swarmp2p import PeerSettings, load_weights, simulate
+from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.adapters.sklearn_bayes import GaussianNBLearner
 from swarmp2p.core.config import UNLIMITED_ROUNDS
+from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.messages import Hint
+from swarmp2p.dataplane.network.messages import encode_change_notification
 from swarmp2p.ml.merge.tensors import read_weights, write_weights_with_chunk_callback
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
-from swarmp2p.ml.update_guard import OversizedUpdate
+from swarmp2p.ml.update_guard import OversizedUpdate, UpdateMagnitude
+from swarmp2p.peer.notices.size_exchange import SizeNotice, decode_size_notice, encode_size_notice
 from swarmp2p.testing.fake_control_plane import InMemorySwarmContractClient
-from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
+from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all, run_memory_swarm
 from tests.quick_swarm import open_quick_swarm
 
 NAMES = ("alice", "bob", "carol")
@@ -77,14 +82,13 @@ def warnings_in(caplog):
 
 
 async def run(folder, faulty, *, healthy=Approaching, rounds=UNLIMITED_ROUNDS, local=None, **terms):
-    """Let carol train with the learner `faulty`. Return alice's last score, and each peer's log of oversized updates."""
+    """Let carol train with the learner `faulty`. Return alice's last score."""
     learners = {"alice": healthy(), "bob": healthy(), "carol": faulty}
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, **local or {})
-    scores, logs = {}, {}
+    scores = {}
 
     async def take_part(name):
         async with swarm.peer(name, learners[name], weight=None) as peer:
-            logs[name] = peer._ctx.oversized_updates
             async for merged in peer.rounds():
                 if merged.merged_rounds >= ROUNDS:
                     scores[name] = merged.metric
@@ -100,7 +104,7 @@ async def run(folder, faulty, *, healthy=Approaching, rounds=UNLIMITED_ROUNDS, l
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
                     nursery.start_soon(take_part, name)
-    return scores["alice"], logs
+    return scores["alice"]
 
 
 @pytest.mark.integration
@@ -112,23 +116,20 @@ async def run(folder, faulty, *, healthy=Approaching, rounds=UNLIMITED_ROUNDS, l
         (False, {"rule": "weighted_mean;wire=topk"}),
         (False, {"rule": "weighted_mean;wire=masked"}),
         (False, {"apply": "elastic"}),
-        (False, {"rounds": 10, "local": {"limit_updates": True}}),
+        (False, {"rounds": 10}),
         (True, {}),
         (True, {"rule": "weighted_mean;wire=masked"}),
     ],
 )
 async def test_an_oversized_update_reaches_neither_the_model_nor_the_next_training(tmp_path, caplog, streams, options):
     faulty = Streaming(tmp_path, 1, 3) if streams else Approaching(1, 3)
-    score, logs = await run(tmp_path, faulty, **options)
+    score = await run(tmp_path, faulty, **options)
     assert 1.1 < score < 2
     assert max(faulty.starts) < 2
     if "rule" not in options:  # The others' first step is not diluted, because the limited update has the weight 1.
         assert faulty.starts[1] == pytest.approx(1.1, abs=1e-3)
-    first, warning = warnings_in(caplog)
-    assert "withholds" in first
-    assert "this member" in warning
-    assert "limit_updates = false" in warning
-    assert not any(log.senders(1) for log in logs.values())
+    (warning,) = warnings_in(caplog)
+    assert "the update of this member was scaled down" in warning
 
 
 @pytest.mark.integration
@@ -141,8 +142,8 @@ async def test_large_first_updates_of_all_members_pass_and_a_far_larger_one_does
         learner.weights = {"w": np.random.default_rng(0).normal(0, 0.1, (4, 4)).astype(np.float32)}
         return learner
 
-    score, _ = await run(tmp_path, jumping(5000), healthy=jumping, rule=rule)
-    assert 10 < score < 60
+    score = await run(tmp_path, jumping(5000), healthy=jumping, rule=rule)
+    assert 45 < score < 80
     assert all("this member" in warning for warning in warnings_in(caplog))
 
 
@@ -167,22 +168,15 @@ async def test_training_that_continues_from_an_oversized_update_is_dropped(tmp_p
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    "options", [{"rounds": 10}, {"local": {"limit_updates": False}, "rule": "weighted_mean;wire=int8"}]
-)
-async def test_an_update_that_is_not_limited_is_merged_and_its_sender_is_named(tmp_path, caplog, options):
-    score, logs = await run(tmp_path, Approaching(3), **options)
-    assert score > 1000
-    assert logs["carol"].senders(3) == ["this member"]
-    assert {*logs["alice"].senders(3), *logs["bob"].senders(3)} == {"carol"}  # Two of the three members merge.
-    assert not any(log.senders(2) for log in logs.values())
-    assert all("limit_updates = true" in warning for warning in warnings_in(caplog))
+async def test_a_member_can_turn_the_limit_off(tmp_path, caplog):
+    assert await run(tmp_path, Approaching(3), local={"limit_updates": False}) > 1000
+    assert not warnings_in(caplog)
 
 
 @pytest.mark.integration
 async def test_a_learner_that_shares_statistics_is_left_alone(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(Approaching, "shares_statistics", True, raising=False)
-    score, _ = await run(tmp_path, Approaching(3))
+    score = await run(tmp_path, Approaching(3))
     assert score > 1000
     assert not warnings_in(caplog)
 
@@ -197,10 +191,7 @@ def test_a_simulation_names_the_member(caplog):
 async def test_naive_bayes_gets_the_exact_means_of_large_values(tmp_path, caplog):
     x, y = np.random.default_rng(0).normal(1450, 50, size=(2, 10, 3)), np.arange(10) % 2
     learners = {name: GaussianNBLearner(GaussianNB(), x[n], y, classes=[0, 1]) for n, name in enumerate("ab")}
-    settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, limit_updates=True)
-    async with open_quick_swarm(
-        learners["a"].get_weights(), "ab", rounds=1, folder=tmp_path, settings=settings
-    ) as swarm:
+    async with open_quick_swarm(learners["a"].get_weights(), "ab", rounds=1, folder=tmp_path) as swarm:
         await run_all(swarm, learners)
     np.testing.assert_allclose(learners["a"].estimator.theta_[0], x[:, ::2].mean(axis=(0, 1)))
     assert not warnings_in(caplog)
@@ -209,8 +200,103 @@ async def test_naive_bayes_gets_the_exact_means_of_large_values(tmp_path, caplog
 def test_warnings_become_rare_and_start_over_after_a_quiet_time(caplog):
     log = OversizedUpdateLog()
     for round_ in (*range(1, 51), 500):
-        for _ in range(2):  # A member may merge several slices.
-            log.record(round_, "carol", OversizedUpdate(800, 7))
+        log.record(round_, OversizedUpdate(800, 7))
     assert [warning.partition(":")[0] for warning in warnings_in(caplog)] == ["Round 1", "Round 10", "Round 500"]
-    assert log.senders(500) == ["carol"]
-    assert log.senders(50) == []
+
+
+SLOPES = np.float32([1, 2, 3, -1, 0.5, 2])
+
+
+def regression_site(seed, *, bad_value=None, scale=1, momentum=0.0):
+    """Return a linear regression with 240 training rows and 60 validation rows."""
+    random = np.random.default_rng(seed)
+    x = random.normal(size=(300, 6)).astype(np.float32)
+    y = scale * (x @ SLOPES + 0.3 * random.normal(size=300)).astype(np.float32)
+    if bad_value is not None:
+        y[100] = bad_value
+    velocity = np.zeros(6, np.float32)
+
+    def step(weights):
+        rows = random.integers(60, 300, size=16)
+        velocity[:] = momentum * velocity + x[rows].T @ (x[rows] @ weights["slopes"] - y[rows]) / 16
+        weights["slopes"] -= 0.05 * (1 - momentum) * velocity
+
+    def loss(weights):
+        return {"loss": float(((x[:60] @ weights["slopes"] - y[:60]) ** 2).mean())}
+
+    learner = NumpyLearner({"slopes": np.zeros(6, np.float32)}, step, evaluate=loss, weight=240)
+    learner.reset_training_state = lambda: velocity.fill(0)
+    return learner
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("momentum", [0, 0.9])
+def test_one_bad_value_ruins_no_model_and_every_site_learns_who_was_limited(tmp_path, momentum):
+    bad_values = {"north": None, "south": None, "east": 65535}
+    sites = {
+        name: regression_site(seed, bad_value=value, momentum=momentum)
+        for seed, (name, value) in enumerate(bad_values.items())
+    }
+    result = run_memory_swarm(sites, folder=tmp_path, rounds=10)
+    for which in ("best", "latest"):
+        assert np.linalg.norm(load_weights(tmp_path / "north", which)["slopes"] - SLOPES) < 0.1
+    assert {each.name: each.role for each in result.contributions} == {
+        "north": "trains",
+        "south": "trains",
+        "east": "limited",
+    }
+
+
+@pytest.mark.integration
+def test_a_site_that_was_always_limited_keeps_its_share_of_the_data(caplog):
+    sites = {"north": regression_site(0), "south": regression_site(1), "east": regression_site(2, scale=1000)}
+    east = run_memory_swarm(sites, rounds=4).contributions[0]
+    assert str(east) == (
+        "east: in 4 of 4 merges, under 1% of the weight for 33% of the data, most updates scaled down since round 1"
+    )
+    assert "Most updates of east were scaled down" in caplog.text
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("options", [{}, {"codec": "int8"}, {"every": 30}])
+def test_an_unscaled_target_costs_no_round(tmp_path, caplog, options):
+    def train(folder, **local):
+        sites = {name: regression_site(seed, scale=1e5) for seed, name in enumerate(NAMES)}
+        run_memory_swarm(sites, folder=folder, rounds=3, timeout=600, settings=PeerSettings(**local), **options)
+        return load_weights(folder / "alice", "latest")["slopes"]
+
+    slopes = train(tmp_path / "default")
+    np.testing.assert_allclose(slopes, train(tmp_path / "unlimited", limit_updates=False), rtol=1e-5)
+    np.testing.assert_allclose(slopes, 1e5 * SLOPES, rtol=0.15)
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.parametrize(
+    "options", [{"members": 1}, {"members": 3}, {"members": 4, "swarm_size": 2, "inner_rounds": 2}]
+)
+def test_an_unscaled_target_costs_no_simulated_round(options):
+    def train(**local):
+        make = lambda member: regression_site(member, scale=1e5)  # noqa: E731
+        return simulate(make, rounds=2, settings=PeerSettings(**local), **options).rounds[-1].merged
+
+    assert train() == train(limit_updates=False)
+
+
+@pytest.mark.parametrize("options", [{}, {"codec": "int8"}, {"processes": 2}, {"swarm_size": 2}])
+def test_one_bad_value_ruins_no_simulated_model(options):
+    def make(member):
+        return regression_site(member, bad_value=65535 if member == 3 else None)
+
+    history = simulate(make, members=4, rounds=10, **options)
+    assert np.linalg.norm(history.final["slopes"] - SLOPES) < 0.1
+
+
+@pytest.mark.parametrize("magnitude", [None, UpdateMagnitude(0, 0), UpdateMagnitude(255, 7)])
+def test_a_size_notice_survives_its_encoding(magnitude):
+    notice = SizeNotice(bytes(range(29)), magnitude, is_question=magnitude is not None)
+    assert decode_size_notice(encode_size_notice(3, notice)) == notice
+
+
+def test_a_size_notice_of_an_unknown_kind_is_refused():
+    with pytest.raises(MessageRefused):
+        decode_size_notice(encode_change_notification(Hint(1, bytes([3]) + bytes(31))))
