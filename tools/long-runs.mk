@@ -96,7 +96,7 @@ bench-boosting: $(VENV) ## Measure the time and memory of boosted trees on up to
 bench-language-model: $(VENV) ## Compare a small transformer's loss with wire=topk and with float32 (has bounds)
 	$(BIN)/python -m benchmarks.learning.language_model $(ARGS)
 
-bench-biased-sites: $(VENV) $(RDATASETS) ## Compare method="auto" with pooled training and other methods, e.g. ARGS="--banking77 DIR" (has bounds)
+bench-biased-sites: $(VENV) $(RDATASETS) ## Compare the default method auto with pooled training and other methods, e.g. ARGS="--banking77 DIR" (has bounds)
 	@tools/system-packages fashion-mnist
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.biased_sites $(ARGS)
 

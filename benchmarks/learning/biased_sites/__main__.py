@@ -1,8 +1,9 @@
-"""Compares `method="auto"` with pooled training and other methods: `python -m benchmarks.learning.biased_sites`.
+"""Compares the default method `auto` with pooled training and other methods: `python -m benchmarks.learning.biased_sites`.
 
 The command fails if `auto` diverges where FedAvg does not. It prints the other goals beside the results.
 
 All swarms run through `simulate` and `TorchLearner`, and choose the model that they export by their validation loss.
+Those of `auto` pass neither `method` nor `optimizer`.
 Each site sets aside a quarter of its rows for the common test set, and a tenth for validation. Time series are tested
 on their newest rows. Scores are means over three seeds, or six for the three smallest tables. A run diverges if an
 update is not finite, or if the latest model has lost half of the best one's score.

@@ -25,10 +25,10 @@ OPTIMIZERS: dict[str, Any] = {
     "AdamW": torch.optim.AdamW,
 }
 SWARMS: dict[str, dict[str, Any]] = {
-    "FedAvg": {},
-    "FedAdam": {"rule": "flower_fedadam;rate=0.1"},
+    "FedAvg": {"method": "fedavg"},
+    "FedAdam": {"method": "fedavg", "rule": "flower_fedadam;rate=0.1"},
     "FedProx": {"method": "fedprox;mu=0.1"},  # Flower's default of 0 is FedAvg.
-    "auto": {"method": "auto"},
+    "auto": {},
 }
 TRAINERS = ("Pooled", "Alone", *SWARMS)
 MAIN_TRAINERS = ("Pooled", "FedAvg", "auto")
@@ -114,8 +114,9 @@ class Experiment:
             return {"loss": float(self._objective.loss(model(self._split.x[validation]), task.y[validation]))}
 
         batches = ShuffledBatches(self._split.x[training], task.y[training], task.batch_size, drop_last=True)
+        passed = optimizer if run.trainer == "FedProx" else None
         return TorchLearner(
-            model, batches, step, evaluate=evaluate, weight=len(training), optimizer=optimizer, share="trainable"
+            model, batches, step, evaluate=evaluate, weight=len(training), optimizer=passed, share="trainable"
         )
 
     @torch.no_grad()
@@ -141,7 +142,8 @@ class Experiment:
             accuracy = float(np.mean([self._train_alone(member) for member in range(members)]))
             return Outcome(accuracy, accuracy)
         if run.trainer == "Pooled":
-            return self._simulate(lambda: self.make_learner(None), 1, sync_interval=run.scenario.interval * members)
+            interval = run.scenario.interval * members
+            return self._simulate(lambda: self.make_learner(None), 1, sync_interval=interval, method="fedavg")
         return self._simulate(self.make_learner, members, sync_interval=run.scenario.interval, **SWARMS[run.trainer])
 
     def _train_alone(self, member: int) -> float:
