@@ -89,7 +89,7 @@ def digits(
     make = with_validation(digit_learner) if validate else digit_learner
     return simulate(
         make, (x[train], y[train]), partition=by_column(owner[train]),
-        rule=rule, apply=apply, metric="loss",
+        rule=rule, apply=apply, method="fedavg", metric="loss",
         rounds=200, sync_interval=5, evaluate=evaluate, compare=compare, seed=seed,
     )  # fmt: skip
 

@@ -143,7 +143,7 @@ def train(wire: str, seed: int, apply: str) -> History:
     return simulate(
         make_learner, (text,), partition=by_column((torch.arange(len(text)) * MEMBERS // len(text)).numpy()),
         rule=f"weighted_mean;wire={wire}", apply=apply, rounds=ROUNDS, sync_interval=SYNC_INTERVAL, evaluate=evaluate,
-        compare=False, seed=seed,
+        method="fedavg", compare=False, seed=seed,
     )  # fmt: skip
 
 

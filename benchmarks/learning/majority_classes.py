@@ -67,7 +67,7 @@ def measure_accuracies(members: int, rule: str, apply: str) -> list[float]:
     history = simulate(
         partial(make_learner, batch_size=BATCH_SIZE), (images, labels), members=members,
         partition=partial(partition_rows, labels.numpy()), rule=rule, apply=apply, rounds=rounds[-1],
-        sync_interval=SYNC_INTERVAL, evaluate=evaluate,
+        sync_interval=SYNC_INTERVAL, method="fedavg", evaluate=evaluate,
     )  # fmt: skip
     return [float(history.rounds[each - 1].metrics["metric"]) for each in rounds]
 

@@ -44,7 +44,7 @@ class InstituteLearner(SklearnLearner):
 def train(
     seed: int = 0,
     *,
-    method: str = "auto",
+    method: str | None = None,
     rule: str = "weighted_mean",
     apply: str = "replace",
     tuning: bool = False,

@@ -72,7 +72,6 @@ def wait_for_output(process: "subprocess.Popen[str]", text: str) -> None:
 @contextmanager
 def run_study(folder: Path | None = None, purpose: str = PURPOSE) -> Iterator[LocalSwarm]:
     """Run the whole study, and yield the stopped swarm once the observer has written `predictions.csv`."""
-    initial_weights = learner(HOSPITALS[0]).get_weights()
     terms = {
         "rounds": ROUNDS,
         "sync_interval": SYNC_INTERVAL,
@@ -81,7 +80,7 @@ def run_study(folder: Path | None = None, purpose: str = PURPOSE) -> Iterator[Lo
         "purpose": purpose,
     }
     with (
-        local_swarm(initial_weights, HOSPITALS, observers=[OBSERVER], folder=folder, **terms) as swarm,  # type: ignore[arg-type]
+        local_swarm(learner(HOSPITALS[0]), HOSPITALS, observers=[OBSERVER], folder=folder, **terms) as swarm,  # type: ignore[arg-type]
         ExitStack() as stack,
     ):
         names = {key_of(swarm.home(name)).address.hex(): name for name in (*HOSPITALS, OBSERVER)}

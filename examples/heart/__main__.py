@@ -42,7 +42,7 @@ def make_learner(x: torch.Tensor, y: torch.Tensor) -> ClassifierLearner:
 def train(
     seed: int = 0,
     *,
-    method: str = "auto",
+    method: str | None = None,
     rule: str = "weighted_mean",
     apply: str = "replace",
     tuning: bool = False,

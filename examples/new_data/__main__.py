@@ -37,7 +37,6 @@ class HospitalLearner(ClassifierLearner):
         x, y = torch.from_numpy(FEATURES[rows]), torch.from_numpy(LABELS[rows])
         model = Sequential(swarm_scaler(x, fill_missing=True), Linear(x.shape[1], 2))
         super().__init__(model, x, y, rate=0.05, batch_size=8)
-        self.use_method("auto")
 
     def evaluate(self) -> float:
         """Return the AUC on held-out patients. A real hospital would hold out some of its own."""
@@ -93,7 +92,7 @@ def main() -> None:
     all_rows = {name: TRAIN_ROWS[PATIENT_HOSPITALS[TRAIN_ROWS] == name] for name in HOSPITALS}
     first_year_rows = {name: rows[:FIRST_YEAR_PATIENTS] for name, rows in all_rows.items()}
     with local_swarm(
-        HospitalLearner(first_year_rows["Cleveland"]).get_weights(),
+        HospitalLearner(first_year_rows["Cleveland"]),
         HOSPITALS,
         rounds=ROUNDS,
         sync_interval=10,

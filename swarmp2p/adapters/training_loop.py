@@ -103,7 +103,6 @@ class TrainingThreadProxyLearner:
         self._model, self._description = model, WeightsWithMetadata({}, **names)
         self._evaluate = evaluate
         self.trained_tensors = LearnerCapabilities(model).trained_tensors
-        self.trains_plain_network = LearnerCapabilities(model).trains_plain_network
         self.save_personal_weights = self._forward(LearnerCapabilities(model).save_personal_weights)
         self.load_personal_weights = self._forward(LearnerCapabilities(model).load_personal_weights)
         self.find_personal_weights: PersonalWeightsFinder = lambda which: None
@@ -456,8 +455,8 @@ class TrainingLoop:
             with the same homes and tickets. Defaults to the experiment that the home ran last.
         evaluate: A function that returns metrics on local validation data by name, or as a bare number the metric that
             the swarm's settings name. With `None`, no metrics are reported.
-        method: The training method of all members, `"fedavg"` or `"auto"`. The latter suits sites whose data differ (see
-            docs/guides/training/non-iid-data.md).
+        method: The training method of a new swarm. Pass `"auto"` if gradients train the weights, and none of them is a sum
+            or a count. A joining member takes the swarm's (see docs/guides/training/non-iid-data.md).
         predict: In a project's training script, a function that applies the model to a table of unlabeled rows for
             `swarmp2p predict`.
         sync_interval: The number of local batches between two merges, as in `SwarmPeer.open`. Defaults to the

@@ -5,6 +5,7 @@ that has `auto` also trains in a swarm that has FedAvg.
 """
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from swarmp2p.ml.merge.method_tensors import (
     uses_auto,
 )
 from swarmp2p.ml.merge.tensors import infer_weights_schema
+from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.auto_learner import AutoLearner
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
@@ -28,6 +30,14 @@ def use_default_method(learner: object) -> None:
     capabilities = LearnerCapabilities(learner)
     if capabilities.has_open_method and capabilities.use_method is not None:
         capabilities.use_method("auto")
+
+
+def save_founders_model(learner: object, path: Path) -> None:
+    """Write a learner's weights as the initial model of a swarm with its training method."""
+    use_default_method(learner)
+    capabilities = LearnerCapabilities(learner)
+    untrained = capabilities.untrained
+    capabilities.read_weights(lambda weights: write_initial_model(weights, path, untrained() if untrained else None))
 
 
 async def take_swarm_method(thread: LearnerThread, swarm: ModelFileSchema) -> None:

@@ -33,6 +33,8 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
 from swarmp2p.ml.tied_tensors import write_initial_model
+from swarmp2p.peer.learner import Learner
+from swarmp2p.peer.method_choice import save_founders_model
 from swarmp2p.testing.memory_arguments import MemoryArguments
 
 LOCAL_SETTINGS = PeerSettings(
@@ -112,7 +114,7 @@ def _share_cpu_cores(members: int) -> Iterator[None]:
 @accepts_old_names("knobs")
 @contextlib.contextmanager
 def local_swarm(
-    weights: Mapping[str, Any] | str | Path,
+    weights: Learner | Mapping[str, Any] | str | Path,
     members: Sequence[str],
     *,
     rounds: int | EllipsisType | None = ...,
@@ -130,7 +132,8 @@ def local_swarm(
     machine's cores through `OMP_NUM_THREADS`.
 
     Args:
-        weights: The initial model, as returned by a learner's `get_weights`, or the path of its file.
+        weights: The founder's learner, which supplies the initial model and the training method. Otherwise, the initial
+            weights, or the path of their file.
         members: The members' names, which are also the names of their home directories in `folder`. The first member is
             the founder.
         rounds: The number of merged rounds after which the swarm stops. Defaults to 3, unless `draft` is a file.
@@ -152,7 +155,7 @@ def local_swarm(
 
     Example:
         ```python
-        with local_swarm(learner.get_weights(), ["ann", "bob"], rounds=3) as swarm:
+        with local_swarm(learner, ["ann", "bob"], rounds=3) as swarm:
             print(swarm.manifest, swarm.options("ann"))
         ```
     """
@@ -161,7 +164,7 @@ def local_swarm(
         directory.mkdir(parents=True, exist_ok=True)
         model = directory / "genesis.safetensors"
         with simplify_user_facing_errors():
-            write_initial_model(_resolve_initial_model_path(weights), model)
+            _write_first_model(weights, model)
         url = rpc or stack.enter_context(chain_process(directory / "chain"))
         for name in (*members, *observers):
             if not (directory / name / KEY_FILE).exists():
@@ -178,12 +181,13 @@ def local_swarm(
         yield swarm
 
 
-def _resolve_initial_model_path(weights: Mapping[str, Any] | str | Path) -> Mapping[str, Any] | Path:
-    if not isinstance(weights, str | Path):
-        return weights
-    if not Path(weights).exists():
+def _write_first_model(weights: Learner | Mapping[str, Any] | str | Path, model: Path) -> None:
+    if isinstance(weights, Learner):
+        save_founders_model(weights, model)
+        return
+    if isinstance(weights, str | Path) and not Path(weights).exists():
         raise ConfigError(f"The initial model file {weights} does not exist.", "Create it with save_initial_model().")
-    return Path(weights)
+    write_initial_model(Path(weights) if isinstance(weights, str) else weights, model)
 
 
 @accepts_old_names("knobs")

@@ -14,6 +14,7 @@ from swarmp2p.control.admin.founding import invite
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.nested import Outer, create_delegate
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 
@@ -54,7 +55,7 @@ class LocalSwarms:
 
 @contextlib.contextmanager
 def local_swarms(
-    weights: Mapping[str, Any] | str | Path,
+    weights: Learner | Mapping[str, Any] | str | Path,
     swarms: Mapping[str, Sequence[str]],
     *,
     rounds: int = 3,
@@ -70,7 +71,7 @@ def local_swarms(
     the duration of a `with` block.
 
     Args:
-        weights: The initial model, as returned by a learner's `get_weights`, or the path of its file.
+        weights: The founder's learner, the initial weights, or the path of their file, as in `local_swarm`.
         swarms: The member names of each inner swarm, by swarm name.
         rounds: The number of outer merges after which all swarms stop.
         inner_rounds: The number of inner merges per outer merge.

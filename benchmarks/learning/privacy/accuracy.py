@@ -29,6 +29,6 @@ def train_and_evaluate(task: Task, epsilon: float | None, seed: int, *, tuning: 
 
     history = simulate(
         task.make_learner(epsilon), (x[train], y[train]), partition=by_column(owner[train]), apply=training.apply,
-        rounds=training.rounds, sync_interval=training.sync_interval, evaluate=evaluate, seed=seed,
+        rounds=training.rounds, sync_interval=training.sync_interval, method="fedavg", evaluate=evaluate, seed=seed,
     )  # fmt: skip
     return history.rounds[-1].metric or 0.0

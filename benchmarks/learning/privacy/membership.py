@@ -143,7 +143,15 @@ def _run_attack(
             by_merged.extend(_auc(rows, trained_on[name], scores[rows]) for name, rows in parts.items())
         return 0.0
 
-    simulate(make_observed_learner, data, partition=lambda *_: trained_on, evaluate=evaluate, seed=seed, **settings)
+    simulate(
+        make_observed_learner,
+        data,
+        partition=lambda *_: trained_on,
+        evaluate=evaluate,
+        method="fedavg",
+        seed=seed,
+        **settings,
+    )
     return mean(by_updates), mean(by_merged)
 
 

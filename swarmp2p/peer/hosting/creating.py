@@ -35,7 +35,6 @@ from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_
 from swarmp2p.ml.auto_method.model_files import match_method
 from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
-from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.hosting.experiments import (
     Restart,
@@ -66,7 +65,7 @@ from swarmp2p.peer.hosting.succession import deploy_experiment, invite_founder, 
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
-from swarmp2p.peer.method_choice import use_default_method
+from swarmp2p.peer.method_choice import save_founders_model, use_default_method
 from swarmp2p.peer.metric_choice import with_learner_metric
 from swarmp2p.peer.options import require_true_or_false
 from swarmp2p.peer.startup import open_content_store, require_options_fit_terms
@@ -280,14 +279,8 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
     learner = setup.options.learner
     model = home.path / INITIAL_MODEL_FILE
 
-    def save_weights(own: Learner) -> None:
-        capabilities = LearnerCapabilities(own)
-        untrained = capabilities.untrained
-        capabilities.read_weights(
-            lambda weights: write_initial_model(weights, model, untrained() if untrained else None)
-        )
-
     def adopt_training_method(own: Learner) -> None:
+        use_default_method(own)
         capabilities = LearnerCapabilities(own)
         untrained = capabilities.untrained
         match_method(model, capabilities.read_weights(infer_weights_schema), model, untrained() if untrained else None)
@@ -301,13 +294,11 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
             "A founder without a learner needs an initial model.",
             "Pass its safetensors file as `initial_model`, or set `file` in the [model] section of the draft.",
         )
-    if learner is not None:
-        await LearnerThread(learner).call(use_default_method)
     if source is None:
         thread = LearnerThread(learner)
         if thread.has_earlier_training:  # Its weights would include the earlier swarm's moments or control variates.
             await thread.call(lambda _: thread.reset_training_state())
-        await thread.call(save_weights)
+        await thread.call(lambda own: save_founders_model(own, model))
     terms = await trio.to_thread.run_sync(complete_draft_manifest, draft, source or model)
     if source is not None:
         await require_learner_fits(learner, rule_from_draft(terms.rule).weights_schema(read_schema(source)))

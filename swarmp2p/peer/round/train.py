@@ -5,7 +5,6 @@ import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import IO
 
 import trio
 
@@ -21,12 +20,13 @@ from swarmp2p.ml.merge.step_ahead import uses_step_ahead
 from swarmp2p.ml.merge.tensors import Weights
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, has_finished_training
+from swarmp2p.peer.notices.size_exchange import SizeExchange
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.interval import TrainingIntervalPlanner
 from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.update_limit import UpdateSizeCheck
-from swarmp2p.peer.round.update_writer import UnpublishedUpdateFile, UpdateWriter
+from swarmp2p.peer.round.update_writer import HeldUpdate, UnpublishedUpdateFile, UpdateWriter, WrittenUpdate
 from swarmp2p.peer.state.model_files import ScratchFiles, detect_weights_form
 from swarmp2p.peer.training.earlier_spending import require_earlier_spending_recorded
 
@@ -48,10 +48,12 @@ class LocalUpdateTrainer:
         line: ModelLine,
         overlap_trainer: DuringMergeTrainer,
         masking: SecureAggregationMasker,
+        sizes: SizeExchange,
         announce: Callable[[Hint], None],
     ) -> None:
         self._ctx = context
         self._masking = masking
+        self._sizes = sizes
         self._overlap_trainer = overlap_trainer
         self._announce = announce
         self._interval = TrainingIntervalPlanner(context, context.interval, context.manifest.interval_seconds)
@@ -166,7 +168,7 @@ class LocalUpdateTrainer:
             ctx=ctx,
             line=self._line,
             overlap_trainer=self._overlap_trainer,
-            size_check=UpdateSizeCheck(ctx, self._line.state.guard, base, round_),
+            size_check=UpdateSizeCheck(ctx, self._line.state.guard, self._sizes, base, round_),
             base=base,
             round=round_,
             has_trained=batches > 0,
@@ -187,6 +189,8 @@ class LocalUpdateTrainer:
                 return
             written, weight = result
             ctx.store.weight = weight
+            if isinstance(written, HeldUpdate):
+                written = await self._release(written, writer, scratch)
             is_limited = writer.size_check.is_limited
             # The learner's own weights are still oversized, so they must not be mixed into the next model.
             ctx.site.learner.state.on_update_written(0 if is_limited else batches)
@@ -201,9 +205,22 @@ class LocalUpdateTrainer:
                 await self._masking.hold_draft(written, update)
                 ctx.site.learner.state.on_batches_consumed()
 
+    async def _release(self, held: HeldUpdate, writer: UpdateWriter, scratch: ScratchFiles) -> WrittenUpdate:
+        """Compare an unusually large update with the other members', and write it, scaled down if necessary."""
+        await writer.size_check.compare_with_others()
+
+        def finish(_: Learner) -> WrittenUpdate:
+            try:
+                return held.finish()
+            finally:
+                scratch.remove_if_closed()
+
+        with self._discard_if_invalid():
+            return await self._ctx.site.learner.call(finish)
+
     def _weigh_and_write(
         self, writer: UpdateWriter, scratch: ScratchFiles, max_weight: int | None
-    ) -> tuple[UnpublishedUpdateFile | IO[bytes], int] | None:
+    ) -> tuple[WrittenUpdate | HeldUpdate, int] | None:
         """Return the update and its aggregation weight, or None without data. This runs in the learner's thread."""
         learner = self._ctx.site.learner
         weight = self._ctx.site.weight.next_weight(
@@ -216,7 +233,7 @@ class LocalUpdateTrainer:
         if note_update := learner.capabilities.note_update:
             note_update(writer.round)
 
-        def write(weights: Weights) -> UnpublishedUpdateFile | IO[bytes]:
+        def write(weights: Weights) -> WrittenUpdate | HeldUpdate:
             learner.weights_form = detect_weights_form(weights)
             return writer.write(weights, scratch)
 
