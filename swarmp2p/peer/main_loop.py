@@ -154,7 +154,9 @@ class PeerMainLoop:
         self._overlap_trainer = DuringMergeTrainer(ctx)
         self._masking = masking = SecureAggregationMasker(ctx, self._prefetcher.announce)
         self._sizes = SizeExchange(ctx, self._delivery)
-        self._training = LocalUpdateTrainer(ctx, line, self._overlap_trainer, masking, self._prefetcher.announce)
+        self._training = LocalUpdateTrainer(
+            ctx, line, self._overlap_trainer, masking, self._sizes, self._prefetcher.announce
+        )
         self._transactions = transactions = TransactionSender(
             ctx, self._announce_submission, messages.notify_chain_changed
         )

@@ -24,9 +24,7 @@ class UpdateSizeCheck:
     Call `measure` first. If the update `is_unusual`, await `compare_with_others`, and then call `limit`.
     """
 
-    def __init__(
-        self, context: Context, guard: UpdateGuard, base: Digest, round_: int, sizes: SizeExchange | None = None
-    ) -> None:
+    def __init__(self, context: Context, guard: UpdateGuard, sizes: SizeExchange, base: Digest, round_: int) -> None:
         self._ctx = context
         self._guard = guard
         self._sizes = sizes
@@ -44,8 +42,6 @@ class UpdateSizeCheck:
     def measure(self, weights: TensorElementReader, *, has_trained: bool) -> None:
         """Measure the update. This call blocks."""
         ctx = self._ctx
-        if self._sizes is None:
-            return
         if not (has_trained and ctx.site.learner.capabilities.should_change_weights):
             self._sizes.record(self._base, None)
             return
