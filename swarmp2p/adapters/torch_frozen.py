@@ -7,6 +7,7 @@ from collections.abc import Collection
 import torch
 
 from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, TensorFingerprint
+from swarmp2p.adapters.tensor_selection import SharedTensorSelector, is_excluded_by_name
 from swarmp2p.adapters.torch_distributed import gather_tensor, is_sharded_tensor
 from swarmp2p.adapters.torch_names import tensors_by_shared_name, to_shared_name
 from swarmp2p.ml.merge.weights_description import BASE_MODEL_DIGEST_METADATA_KEY, FROZEN_DIGEST_METADATA_KEY
@@ -41,17 +42,18 @@ def fingerprint_tensors(module: torch.nn.Module, names: Collection[str]) -> dict
 
 
 def describe_frozen_base(
-    module: torch.nn.Module, shared: Collection[str], additions: Collection[str]
+    module: torch.nn.Module, shared: Collection[str], additions: Collection[str], share: SharedTensorSelector
 ) -> dict[str, str]:
     """Return the metadata with which members compare their unshared frozen parameters, such as the base of an adapter.
 
-    Only signs are hashed, so all precisions give the same digests. There are none if some parameters are quantized or on
-    the meta device.
+    Only signs are hashed, so all precisions give the same digests. There are none if some parameters are quantized, on
+    the meta device, or personal.
 
     Args:
         module: The unwrapped module.
         shared: The names of the shared tensors.
         additions: Those of them that release 0.5.0 did not share, and therefore includes in its digest.
+        share: The user's selection. A parameter that it excludes by name is personal.
     """
     first_values = hashlib.sha256()
     whole_tensors = hashlib.sha256()
@@ -61,7 +63,7 @@ def describe_frozen_base(
         is_unused_copy = ".original_module." in name  # PEFT keeps a layer from before training.
         if parameter.requires_grad or is_unused_copy or (name in shared and name not in additions):
             continue
-        if parameter.is_meta or not parameter.is_floating_point():
+        if parameter.is_meta or not parameter.is_floating_point() or is_excluded_by_name(name, share):
             return {}
         values = gather_tensor(parameter).reshape(-1)
         has_frozen = True

@@ -224,7 +224,7 @@ class TorchModel:
             discovered["classes"] = get_class_labels(self._module)
             discovered["labels"] = [] if output is None else describe_labels(self._dataset_classes, len(output))
         description = WeightsWithMetadata({}, **discovered | self._declared_names)
-        base = describe_frozen_base(self._module, self._shared_names, self._additions)
+        base = describe_frozen_base(self._module, self._shared_names, self._additions, self._share)
         description.metadata |= base
         description.metadata |= describe_constants(self._find_constants(personal_prefixes, includes_base=not base))
         description.metadata |= describe_pretrained_model(self._module, self._shared_names, self._unsupplied)

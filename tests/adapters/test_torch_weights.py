@@ -41,6 +41,7 @@ def test_different_frozen_base_model_is_refused(tmp_path: Path) -> None:
     net[0].weight = torch.nn.Parameter(-kept, requires_grad=False)
     with pytest.raises(SchemaMismatch, match="load the same checkpoint"):
         require_weights_match_schema(schema, TorchModel(net, "trainable").get_weights())
+    require_weights_match_schema(schema, TorchModel(net, "!0.*").get_weights())  # The hint for a personal layer.
 
 
 @pytest.mark.parametrize(
