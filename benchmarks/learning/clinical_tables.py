@@ -144,7 +144,7 @@ def measure(x: pd.DataFrame, y: pd.Series, sites: int, seed: int) -> dict[str, A
     rng = np.random.default_rng([seed, sites])
     is_test = rng.random(len(x)) < 0.25
     site_of = np.where(is_test, -1, rng.choice(sites, len(x), p=SHARES[sites]))
-    learners = [DecliningSite(x[site_of == site], y[site_of == site], all_rows=True) for site in range(sites)]
+    learners = [DecliningSite(x[site_of == site], y[site_of == site]) for site in range(sites)]
     masks: dict[str, Any] = {"rule": MASKED_SUMS_RULE, "min_updates": sites} if sites > 2 else {}
     swarmp2p.simulate(lambda member: learners[member], members=sites, rounds=200, **masks)
     model = learners[0]

@@ -118,7 +118,7 @@ def test_a_script_of_0_5_0_makes_a_partner_with_few_events_decide_before_it_sign
     with ExitStack() as stack:
         founder, partner = Site(stack, tmp_path / "a"), Site(stack, tmp_path / "b")
         run_in_process(founder.folder, "new", "heart", "--data", save(patients("binary"), tmp_path / "ours.csv"))
-        edit(founder.cd("heart") / "program/train.py", "# Needs swarmp2p 0.6", "# Needs swarmp2p 0.5")
+        edit(founder.cd("heart") / "program/train.py", "= BoostingLearner(", "= BoostingLearner(  # Needs swarmp2p 0.5")
         opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
         accept = ("accept", *tickets_of(opened, "south"), "--data", save(theirs, tmp_path / "t.csv"))
         said = partner(*accept, given="y\n", code=1)

@@ -1,4 +1,4 @@
-"""`BoostingLearner` takes the same steps as releases 0.3.0 and 0.4.0 in their swarms, and opens their pickles."""
+"""`BoostingLearner` takes the same steps as releases 0.3.0, 0.4.0 and 0.6.0 in their default fits, and opens their pickles."""
 
 import pickle
 
@@ -8,7 +8,7 @@ import pytest
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.boosting.omissions import RECORD_TENSOR
-from tests.adapters.test_boosting import TASKS, make_sites, patients
+from tests.adapters.test_boosting import TASKS, make_sites, patients, plan_for
 from tools.revisions import checkout, run_script
 
 RECORD = """
@@ -30,7 +30,7 @@ for task in TASKS:
 """
 
 
-@pytest.fixture(scope="module", params=["a5528a94", "028d8fb2"])
+@pytest.fixture(scope="module", params=["a5528a94", "028d8fb2", "116b3d5b"])
 def recorded(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("boosting")
     (folder / "record.py").write_text(RECORD)
@@ -45,6 +45,7 @@ def test_a_member_upgrades_in_any_round(recorded, task):
     steps, unpickled, expected = pickle.loads((recorded / f"{task}.pickle").read_bytes())
     assert {read_stage(model) for model, _ in steps} == {*Stage}
     site = make_sites(task, max_trees=9)[1]
+    site.use_training_plan(plan_for(site))
     for model, update in steps:
         site.set_weights(model)
         site.train(1)

@@ -24,7 +24,7 @@ from swarmp2p import load_model, load_weights, table
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.ml.boosting.model import kept_trees
+from swarmp2p.ml.boosting.model import VERSION, kept_trees, read_version
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 from tests.long_runs import long_cases
 from tools.revisions import checkout
@@ -57,10 +57,10 @@ def test_boosted_trees_predict_as_before(file, tmp_path):
     assert [*learner.predict_proba(rows)[:, 1]] == [*now.probability_yes]
 
 
-def test_a_script_of_0_3_0_still_starts_models_that_its_release_can_join(tmp_path):
+def test_a_script_of_0_3_0_starts_a_new_fit_on_all_rows(tmp_path):
     folder = unpack(UNFINISHED_ARCHIVES / "a5528a94.tar.xz", tmp_path) / "founder/heart"
     run_in_process(folder, "simulate", "--members", 1, "--rounds", 3, "--export", "new.safetensors", "--no-sandbox")
-    assert load_file(folder / "new.safetensors").keys() == load_weights(folder / "me").keys()
+    assert read_version(load_file(folder / "new.safetensors")) == VERSION
 
 
 @pytest.mark.parametrize(("name", "guesses"), [("founder", 0), ("partner", 2)])

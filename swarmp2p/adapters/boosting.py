@@ -5,7 +5,7 @@ import logging
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from numbers import Real
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import pandas as pd
@@ -21,7 +21,7 @@ from swarmp2p.adapters.tensor_selection import require_callable, require_matchin
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
-from swarmp2p.common.table_program import RELEASE_0_5_COMMENT
+from swarmp2p.common.table_program import RELEASE_0_5_COMMENT, masked_fit_terms
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
@@ -39,7 +39,7 @@ from swarmp2p.ml.boosting.model import (
 )
 from swarmp2p.ml.boosting.omissions import Fact
 from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR, RollCall
-from swarmp2p.ml.boosting.schedule import PROBE, Schedule
+from swarmp2p.ml.boosting.schedule import MAX_ROUNDS, PROBE, Schedule
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.disclosure.training_rows import TrainingTable
@@ -56,7 +56,6 @@ from swarmp2p.sandbox.script_api import get_script_context
 from swarmp2p.sandbox.site_minimum import SiteMinimum, find_site_minimum
 
 MAX_DEPTH = 10
-_RELEASE_0_3_COMMENT = "# Needs swarmp2p 0.3"
 _MERGE_RULE_HINT = (
     'Use rule = "weighted_mean", with or without secure aggregation, and apply = "replace". For other settings, create '
     "the project with `--for numpy` or `--for torch`."
@@ -71,8 +70,11 @@ class BoostingLearner(BoostedModel):
     The linear model converges to the fit on the pooled rows. After that, every member adds one tree per round. Training
     ends by itself, and the model keeps the trees up to the last round that clearly lowered the validation loss.
 
-    All members must use the same settings, and the merge rule `weighted_mean`. The learner predicts with the model that
-    it holds, as a `BoostedModel` does.
+    From three members on, a new swarm masks each site's sums, and the minimum of ten patients applies to their totals. A
+    site withholds the values that no total hides. If that is impossible, `train` raises `ConfigError` until the site
+    consents or stays out. A project's node asks its operator in both cases.
+
+    All members must use the same settings. The learner predicts with the model that it holds, as a `BoostedModel` does.
 
     Args:
         x: The predictors, as a numeric array or a `DataFrame` with numeric and categorical columns. Values may be missing.
@@ -88,11 +90,8 @@ class BoostingLearner(BoostedModel):
         evaluate: A function that returns the manifest's metric on local test data. It has no influence on the model.
         send_small_groups: Whether this member consents to sums from which others may recover its patients' whole rows.
             In a project, only the site's operator can consent.
-        all_rows: Whether the fit has fixed sites and tables, and applies the minimum of ten patients to the totals of
-            secure aggregation. A site withholds the values that no total hides. If that is impossible, `train` raises
-            `ConfigError` until the site consents or stays out. A project's node asks its operator in both cases. By
-            default, each site leaves out all of its own small groups.
         stay_out: Whether this member only evaluates wherever it would have to consent. In a project, its operator decides.
+        all_rows: Has no effect. The signed scripts of stored projects pass it.
 
     Attributes:
         min_count: The number of patients that this member requires behind each sum. It is 1 with consent.
@@ -127,9 +126,11 @@ class BoostingLearner(BoostedModel):
         validation_fraction: float = 0.15,
         evaluate: Callable[[], Any] | None = None,
         send_small_groups: bool = False,
-        all_rows: bool = False,
         stay_out: bool = False,
+        all_rows: Literal[True] = True,
     ) -> None:
+        if not all_rows:
+            raise ConfigError("BoostingLearner always trains on all rows.", "Omit `all_rows`.")
         _require_positive("l2", l2, 1e12)
         _require_positive("learning_rate", learning_rate, 1)
         _require_positive("max_depth", max_depth, MAX_DEPTH)
@@ -156,20 +157,17 @@ class BoostingLearner(BoostedModel):
             ),
             validation_fraction,
         )
-        self._create_site(data, minimum, censors=not all_rows)
+        self._create_site(data, minimum, censors=False)
         self._place: int | None = None
         self._has_forgotten_model = False
         self._has_reported_failures = False
         self._name_checksums = np.array([*map(_checksum, [*self._encoder.names, *table.classes])], np.int32)
         # Members on earlier releases can train only the versions that they know.
-        version = 2 if not all_rows else 3 if _script_contains(RELEASE_0_5_COMMENT) else VERSION
+        version = 3 if _script_contains(RELEASE_0_5_COMMENT) else VERSION
         initial = self._initial_tensors(version) | {"names": self._name_checksums}
         super().__init__(initial, self._encoder.names, table.classes, self._encoder.encode)
-        rows = self._site.all_rows if all_rows or minimum.has_consent else self._site.censored_rows
-        self.weight = self._weighed_rows = max(1, len(rows.table.inputs))
-        self._only_evaluates = minimum.stays_out or not rows.group.size
-        if not all_rows and _must_suit_release_0_3():
-            self._model = self._initial_tensors(1) | _read_version_1_scalers(rows)
+        self.weight = self._weighed_rows = max(1, len(table.inputs))
+        self._only_evaluates = minimum.stays_out or not len(table.inputs)
         self._loaded = self._model
         self._update: Tensors | None = None
         self._metadata = self._describe({}).metadata
@@ -225,6 +223,17 @@ class BoostingLearner(BoostedModel):
         )
         self.set_weights(state["_model"])
 
+    def default_terms(self, members: int, may_mask: bool) -> dict[str, dict[str, Any]]:
+        """Return the settings that a new swarm gets unless its founder states others, in the form of a draft.
+
+        Args:
+            members: The number of training members.
+            may_mask: Whether the founder's settings permit secure aggregation among all of them.
+        """
+        is_new_fit = read_stage(self._model) is Stage.INITIAL and not self._site.censors
+        terms = masked_fit_terms(members) if may_mask and is_new_fit else {}
+        return terms | {"rounds": {**terms.get("rounds", {}), "max_rounds": MAX_ROUNDS}}
+
     def use_training_plan(self, plan: TrainingPlan) -> None:
         """Learn from the peer or the simulation what other members see of the next update.
 
@@ -271,7 +280,7 @@ class BoostingLearner(BoostedModel):
         exposure = Exposure("private") if self._has_forgotten_model else self._exposure
         if exposure.kind == "masked" and self._schedule.max_trees and read_count(self._model, "round") == 1:
             _log.warning("Secure aggregation cannot hide trees, so only the linear model is trained.")
-        if exposure.is_masked and not site.censors and read_version(self._model) > 2:
+        if exposure.is_masked and not site.censors:
             self._require_mean(self._loaded[ROLL_TENSOR], 0)
             masked = self._masked_site if is_fixed_fit(self._model) else self._restarting_site
             self._update = masked.train(self._model, exposure, self._place)
@@ -279,14 +288,14 @@ class BoostingLearner(BoostedModel):
             self._only_evaluates = masked.only_evaluates
         elif exposure.kind == "masked_sums" or is_masked_fit(self._model):
             raise ConfigError(
-                "This swarm or its model masks the sums over all rows, which needs secure aggregation and `all_rows=True`.",
-                "Pass all_rows=True at every site, and start from an untrained model.",
+                "The model's fit began with another merge rule than this swarm has.",
+                "Start from the untrained model of a new BoostingLearner.",
             )
         elif exposure.is_alone:
             is_censored = exposure.kind == "lent" and site.censors and (site.has_consent or not site.unmasked_risk)
             self._update = self._sum_rows(site.choose_rows() if is_censored else site.all_rows, exposure)
         else:
-            rows = self._choose_fixed_rows() if is_fixed_fit(self._model) and not site.censors else site.choose_rows()
+            rows = self._choose_fixed_rows() if is_fixed_fit(self._model) else site.choose_rows()
             self._weigh(len(rows.table.inputs))
             self._update = self._sum_rows(rows, exposure)
 
@@ -421,6 +430,7 @@ class BoostingLearner(BoostedModel):
         is_own = self._update is not None and np.array_equal(merged["sums.slots"], self._update["sums.slots"])
         self._has_forgotten_model &= is_own
         self._model = self._schedule.without_invalid_trees(unpack(merged))
+        self._site.censors = version <= 2
         self._loaded = merged if is_masked_fit(merged) else self._model
         self._update = None
         if self.finished and self._reports_failures():
@@ -476,18 +486,6 @@ def _script_contains(text: bytes) -> bool:
         return False
     script = context.folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE
     return script.is_file() and text in script.read_bytes()
-
-
-def _must_suit_release_0_3() -> bool:
-    """Return whether the project's script promises to run with that release, whose members know only version 1."""
-    if not _script_contains(_RELEASE_0_3_COMMENT.encode()):
-        return False
-    _log.warning(
-        "The script has the comment %r, so its model has the format of that release, which one mistyped value can "
-        "spoil. For your next swarm, create a new project or delete the comment.",
-        _RELEASE_0_3_COMMENT,
-    )
-    return True
 
 
 def _check_project_rule() -> Exposure:

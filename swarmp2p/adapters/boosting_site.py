@@ -42,7 +42,7 @@ class Site:
         data: All of its rows.
         names: The names of the inputs.
         minimum: Its minimum count and its answer.
-        censors: Whether it leaves out its small groups without asking, as programs for release 0.4.0 expect.
+        censors: Whether it leaves out its small groups without asking, as in a stored fit before version 3.
     """
 
     def __init__(self, data: SiteData, names: Sequence[Any], minimum: SiteMinimum, *, censors: bool) -> None:
@@ -181,7 +181,7 @@ class Site:
         """What others could recover from the site's own sums over all its rows."""
         return describe_readable_risk(self.data.table, self.minimum.count)
 
-    @cached_property
+    @property
     def unmasked_risk(self) -> str:
         """What the site must decide on before it uses `choose_rows`."""
         if self.censors:
@@ -223,7 +223,7 @@ class Site:
         """The rows without the site's small groups."""
         checked = self._checked_rows
         if checked.omissions and self.censors and not self.minimum.is_predicting:
-            advice = "With all_rows=True and secure aggregation, three sites can use such rows."
+            advice = "In a new fit, three sites can use such rows."
             _log.warning("%s %s %s", " ".join(checked.omissions), advice, self.minimum.consent_hint)
         if checked.warning and not self.minimum.is_predicting:
             _log.warning("%s", checked.warning)

@@ -7,17 +7,17 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.project_dir import BEST_MODEL_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.statistics_program import (
     ANALYSIS_FILE,
-    EXACT_COUNTS_WARNING,
     OTHER_ANALYSES_HINT,
+    TOTALS_FILE,
     holds_statistics,
     is_statistics_project,
     runs_statistics,
     statistics_merge_rule,
 )
-from swarmp2p.common.table_program import MASKED_SITE_COUNTS, MASKED_SUMS_RULE, trains_on_all_rows
+from swarmp2p.common.table_program import creates_default_model, masked_fit_terms
 from swarmp2p.core.errors import ConfigError
 
 
@@ -30,8 +30,8 @@ class Script:
     """Whether a study uses its sites' validators by default."""
     has_best_model = True
     """Whether the members choose one of the merged models as the best."""
-    model_warning = ""
-    """What a site must know before it passes the model's file on."""
+    has_exact_counts = False
+    """Whether the model's file must not be published, so that it leaves the home only on request."""
     change_hint = ""
     """How to run a changed program, if a vote cannot change it in the same swarm."""
 
@@ -39,11 +39,15 @@ class Script:
         """Return the defaults that depend on the number of sites and on whether the draft declines masks, by section."""
         return {}
 
+    def final_model_path(self, folder: Path, home: Path) -> Path:
+        """Return the file to which a node writes the model when its swarm stops."""
+        return home / TOTALS_FILE if self.has_exact_counts else folder / BEST_MODEL_FILE
+
     def default_min_sites(self, sites: int, majority: int) -> int:
         """Return the number of sites without which a study's run does not continue."""
         return majority
 
-    def require_run_options(self, *, alone: bool = False, ranks: int | None = None) -> None:
+    def require_run_options(self, *, alone: bool = False, ranks: int | None = None, exports: bool = False) -> None:
         """Raise `ConfigError` for a command-line option that this kind cannot honor."""
 
     def rank_count(self, configured: int) -> int:
@@ -57,13 +61,11 @@ class Script:
 
 
 class TableModel(Script):
-    """A script that trains the default model on all rows of a table."""
+    """A script that trains the default model for tables."""
 
     def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
         """Mask the sums if there are enough sites, and wait for all of them."""
-        if is_unmasked or sites not in MASKED_SITE_COUNTS:
-            return {}
-        return {"merge": {"rule": MASKED_SUMS_RULE}, "rounds": {"min_updates": sites}}
+        return {} if is_unmasked else masked_fit_terms(sites)
 
     def default_min_sites(self, sites: int, majority: int) -> int:
         """Require all sites, because the totals of two different sets of sites reveal one site."""
@@ -76,7 +78,7 @@ class Statistics(Script):
     main_file = ANALYSIS_FILE
     prefers_shared_chain = False  # Every round needs all sites anyway, and more sites would see their sample counts.
     has_best_model = False
-    model_warning = EXACT_COUNTS_WARNING
+    has_exact_counts = True
     change_hint = OTHER_ANALYSES_HINT  # The analyses determine the shapes of the swarm's model.
 
     def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
@@ -87,8 +89,13 @@ class Statistics(Script):
         """Require all sites, because the totals of two different sets of sites reveal one site."""
         return sites
 
-    def require_run_options(self, *, alone: bool = False, ranks: int | None = None) -> None:
-        """Refuse a local baseline and several processes."""
+    def require_run_options(self, *, alone: bool = False, ranks: int | None = None, exports: bool = False) -> None:
+        """Refuse a local baseline, several processes, and a copy of the totals."""
+        if exports:
+            raise ConfigError(
+                "Built-in analyses do not support --export and --keep-best, because their totals have exact counts.",
+                "Omit the option. Afterward, run `swarmp2p report`, or `swarmp2p export --exact` for a private copy.",
+            )
         if alone:
             raise ConfigError(
                 "Built-in analyses do not support --local-only.",
@@ -112,7 +119,7 @@ def kind_of(files: Mapping[str, bytes]) -> Script:
     """Return the kind of the program with these files."""
     if runs_statistics(files):
         return Statistics()
-    return TableModel() if trains_on_all_rows(files) else Script()
+    return TableModel() if creates_default_model(files) else Script()
 
 
 def kind_of_model(tensor_names: Collection[str]) -> Script:

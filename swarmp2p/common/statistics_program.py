@@ -3,13 +3,14 @@
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.project_dir import BEST_MODEL_FILE, DATA_DICTIONARY_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 
 ANALYSIS_FILE = "analysis.toml"
 SITE_WARNINGS_FILE = "site_warnings.txt"
 """The file in `results/` with the warnings about this site's own data. It never leaves the site."""
 MIN_SITES_FOR_SECURE_AGGREGATION = 3
-EXACT_COUNTS_WARNING = "The file holds exact counts, so do not publish it. Run `swarmp2p report` for the results."
+TOTALS_FILE = "totals.safetensors"
+"""The file in a home with the final model of built-in analyses. It has exact counts, so it is not in the project folder."""
 OTHER_ANALYSES_HINT = (
     "To run other analyses with these partners, run `swarmp2p serve` at each site, and create a study with "
     "`swarmp2p study new NAME --statistics`."
@@ -37,6 +38,11 @@ def is_builtin_statistics(files: Mapping[str, bytes]) -> bool:
 def holds_statistics(tensor_names: Collection[str]) -> bool:
     """Return whether a model with these tensors is one of built-in analyses, which all have a plan and a checksum."""
     return "plan" in tensor_names and "check" in tensor_names
+
+
+def find_final_model(folder: Path, home: Path) -> Path:
+    """Return where a project's final model is, if it exists. Up to release 0.6.0, the totals were a best model too."""
+    return home / TOTALS_FILE if (home / TOTALS_FILE).exists() else folder / BEST_MODEL_FILE
 
 
 def runs_statistics(files: Mapping[str, bytes]) -> bool:

@@ -2,8 +2,7 @@
 
 import re
 from collections.abc import Mapping
-
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_FILE
+from typing import Any
 
 MASKED_SUMS_RULE = "weighted_mean;codec=masked;top=1;hides=sums"
 MASKED_SITE_COUNTS = range(3, 65)
@@ -18,12 +17,14 @@ def uses_default_model(files: Mapping[str, bytes]) -> bool:
     return any(b"BoostingLearner" in code for name, code in files.items() if name.endswith(".py"))
 
 
-def trains_on_all_rows(files: Mapping[str, bytes]) -> bool:
-    """Return whether a program passes `all_rows=True` to that learner. The learner itself enforces what follows."""
+def creates_default_model(files: Mapping[str, bytes]) -> bool:
+    """Return whether a program calls, passes on or extends that learner, and does not merely mention it."""
     scripts = (code for name, code in files.items() if name.endswith(".py"))
-    return uses_default_model(files) and any(re.search(rb"(?m)^[^#\n]*\ball_rows *= *True", code) for code in scripts)
+    return any(re.search(rb"(?m)^(?! *from )[^#\n]*\bBoostingLearner *[(),]", code) for code in scripts)
 
 
-def has_fixed_fit(files: Mapping[str, bytes]) -> bool:
-    """Return whether a program starts a fit with fixed sites and tables, whose questions come after the counting."""
-    return trains_on_all_rows(files) and RELEASE_0_5_COMMENT not in files.get(TRAINING_SCRIPT_FILE, b"")
+def masked_fit_terms(sites: int) -> dict[str, dict[str, Any]]:
+    """Return the sections of a draft that mask the sums and wait for all sites, or none if that number cannot mask."""
+    if sites not in MASKED_SITE_COUNTS:
+        return {}
+    return {"merge": {"rule": MASKED_SUMS_RULE}, "rounds": {"min_updates": sites}}

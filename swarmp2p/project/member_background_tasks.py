@@ -14,6 +14,7 @@ from typing import Any
 import trio
 from multiformats import CID
 
+from swarmp2p.common.default_outputs import ForeignFileAction, install_output, staging_path
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
 from swarmp2p.common.member_names import names_file, read_names
 from swarmp2p.common.project_dir import (
@@ -118,7 +119,9 @@ class MemberNodeServices:
                 self._prepare_startup()
                 stack.callback(lambda: self._notices.end(*(self._final_notices or [command_terminated_message("run")])))
                 program, ledger = self._programs.load_active(self._folder, self._manifest), self._runner.ledger_name
-                warn_if_table_changed(self._folder, self._home, program, has_trained=bool(self._metrics))
+                warn_if_table_changed(
+                    self._folder, self._home, program, self._manifest, has_trained=bool(self._metrics)
+                )
                 start, timeout = self._make_starter(program), self._runner.timeout
                 self._learner = TrainingScriptProxyLearner(
                     start,
@@ -297,7 +300,8 @@ class MemberNodeServices:
 
     async def _save_model(self, peer: SwarmPeer) -> str:
         """Export the best model unless it is an untrained fit, and return the message for the user."""
-        path = self._folder / BEST_MODEL_FILE
+        kind = kind_in(self._folder.path)
+        path = kind.final_model_path(self._folder.path, self._home)
         exported = self._home / SCRATCH_DIR / BEST_MODEL_FILE
         # A study needs the file of every run, and lists its failures itself.
         if self.study_run is None and peer.context.site.learner.capabilities.manages_rounds:
@@ -312,12 +316,17 @@ class MemberNodeServices:
                 problem = f"No model was saved, because {fitted.failures[0]}."
                 self._final_notices = [(problem, *(cause or [describe_next_fit(self._folder.path)]))]
                 return format_status_message_with_hints(self._final_notices[0])
-        await peer.export(path)
+        with staging_path(path) as staged:
+            await peer.export(staged)
+            # The folder of a study's run holds no files of the user, but those of earlier attempts.
+            action: ForeignFileAction = "move aside" if self.study_run is None else "replace"
+            await trio.to_thread.run_sync(install_output, staged, path, self._home, action)
         selects_own_model = peer.context.site.learner.capabilities.shares_statistics
         label = "best" if peer.result.is_best_judged or selects_own_model else "latest"
-        self._final_notices = [(f"Saved the {label} model to {path}.",)]
-        note = kind_in(self._folder.path).describe_saved_model(self._summarize_metrics(peer))
-        return f"Saved the {label} model to {os.path.relpath(path)}.{note}"
+        self._final_notices = [(kind.describe_saved_model(str(path), label),)]
+        return kind.describe_saved_model(os.path.relpath(path), label) + kind.describe_results(
+            self._summarize_metrics(peer)
+        )
 
     def _read_names(self) -> Mapping[Address, str]:
         with suppress(SwarmError):

@@ -135,6 +135,7 @@ class SimulatedMember:
         self._make, self._samples, self._keep = make, samples, keep
         self._rng = IsolatedRng(seed)
         self._learner: Learner | None = None
+        self._later_plan: TrainingPlan | None = None
         self._personal_layers: tuple[str, ...] | None = None
         self._weights_kind: ArrayFramework | Path | None = None
         """The form in which `get_weights` returns weights. `set_weights` receives the same form."""
@@ -170,6 +171,7 @@ class SimulatedMember:
             if self._learner is None:
                 self._learner = self._make()
                 validate_learner(self._learner, "The value returned by `make_learner`")
+                self._pass_on_later_plan()
                 if self.swarm_schema is not None:
                     self._learner = with_swarm_method(self._learner, self.swarm_schema)
             try:
@@ -177,6 +179,15 @@ class SimulatedMember:
             finally:
                 if not self._keep:
                     self._learner = self._weights_kind = None
+
+    def change_plan(self, plan: TrainingPlan) -> None:
+        """Replace the plan with which `make` creates the learner, because the swarm's terms have changed."""
+        self._later_plan = plan
+        self._pass_on_later_plan()
+
+    def _pass_on_later_plan(self) -> None:
+        if self._later_plan is not None and (use_plan := LearnerCapabilities(self._learner).use_training_plan):
+            use_plan(self._later_plan)
 
     def weight(self, learner: Learner) -> int:
         """Return the weight of the member's update: the learner's `weight` if it has one, or else the sample count."""

@@ -25,7 +25,7 @@ import cloudpickle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.learner import Learner, has_finished_training
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
+from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.training.model_ownership import LocalStateOwners
 from swarmp2p.simulation.data import select_rows
 from swarmp2p.simulation.members import MemberFactory, ModelEvaluator, SimulatedMember
@@ -98,6 +98,16 @@ class RemoteLearner:
     def finished(self) -> bool:
         """Return whether the learner has finished training."""
         return bool(self._call(has_finished_training))
+
+    def default_terms(self, members: int, may_mask: bool) -> Any:
+        """Return the settings that the learner asks for in a new swarm."""
+        return self._call(
+            lambda learner: terms(members, may_mask) if (terms := LearnerCapabilities(learner).default_terms) else {}
+        )
+
+    def use_training_plan(self, plan: TrainingPlan) -> None:
+        """Pass on another plan than that with which the worker has created the learner."""
+        self._call(lambda learner: use(plan) if (use := LearnerCapabilities(learner).use_training_plan) else None)
 
     def untrained(self) -> Any:
         """Return the names of the tensors that the learner does not train, or None."""

@@ -16,6 +16,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.hosting.learner_defaults import with_learner_defaults
 from swarmp2p.peer.options import parse_integer_option
 
 _log = logging.getLogger(__name__)
@@ -73,6 +74,16 @@ class SimulationSettings:
         if terms.max_rounds == UNLIMITED_ROUNDS and not terms.patience and terms.metric.target is None:
             _log.warning("The swarm has no round limit. Press Ctrl-C for the results so far, or pass `rounds`.")
         return replace(terms, initial_members=members)
+
+    def adopt_learner_defaults(self, terms: Manifest, learner: object) -> Manifest:
+        """Return the result of `resolve` with the settings that `create` would take from the founder's learner."""
+        draft = with_learner_defaults(self.draft, learner)
+        if draft == self.draft:
+            return terms
+        self.draft = draft
+        fields = {"rounds": "max_rounds", "rule": "rule", "min_updates": "min_updates"}
+        adopted = {field: draft.value(name) for name, field in fields.items() if draft.layer_of(name) is Layer.ADAPTER}
+        return replace(terms, **adopted)
 
     def _for_founding(self) -> Draft:
         """Add a founder, and the metric's direction."""

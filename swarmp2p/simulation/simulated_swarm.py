@@ -75,6 +75,7 @@ class SimulatedSwarm:
 
 def create_swarm(
     factory: MemberFactory,
+    members: Sequence[SimulatedMember],
     manifest: Manifest,
     initial_model: Mapping[str, Any] | str | Path | None,
     evaluator: ModelEvaluator | None,
@@ -87,7 +88,6 @@ def create_swarm(
     """
     rule = rule_from_draft(manifest.rule)
     apply_rule = parse_model_adoption_rule(manifest.apply, complete=False)
-    members = factory.members()
     require_rule_suits_update_codec(rule)
     check_training_during_merge_allowed(apply_rule, overlap=bool(manifest.settings.overlap))
     if rule.min_updates > len(members):

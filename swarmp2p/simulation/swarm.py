@@ -4,7 +4,7 @@ import inspect
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -178,7 +178,17 @@ def simulate(
             factory, evaluator, processes = move_learners_to_workers(factory, evaluator, processes, gpus, ray, stack)
 
         is_nested = swarm_size is not None
-        swarm, framework = create_swarm(factory, manifest, initial_model, evaluator, stack, is_nested=is_nested)
+        simulated = factory.members()
+        if not (is_nested or leave_one_out):  # Those have swarms of other sizes.
+            with simulated[0].learner() as learner:
+                manifest = settings.adopt_learner_defaults(manifest, learner)
+        if manifest != factory.manifest:
+            factory = replace(factory, manifest=manifest)
+            for number, member in enumerate(simulated):
+                member.change_plan(factory.plan_training(number))
+        swarm, framework = create_swarm(
+            factory, simulated, manifest, initial_model, evaluator, stack, is_nested=is_nested
+        )
         selector = BestModelSelector(manifest, settings.draft, names=[*rows])
         if selector.metric_name is None:
             with swarm.members[0].learner() as learner:

@@ -11,6 +11,7 @@ from swarmp2p.control.terms.manifest import Manifest, Metric
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.hosting.learner_defaults import with_learner_defaults
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.metric_choice import with_learner_metric
@@ -79,7 +80,7 @@ class MemoryArguments:
             draft = Draft.read(self.for_draft.get("draft")).with_arguments(stated)
             self.for_draft["draft"] = await with_learner_metric(draft, learner)
 
-    def build(self, founders: Sequence[Address], trainers: int) -> tuple[Draft, Manifest]:
+    def build(self, founders: Sequence[Address], trainers: int, learner: object = None) -> tuple[Draft, Manifest]:
         """Return the stated settings, and the draft that `create` makes of them, without any way to another machine.
 
         Raises:
@@ -92,6 +93,7 @@ class MemoryArguments:
         given = self.for_draft | {"draft": layers, "settings": settings}
         try:
             stated = SwarmDraft(given)
+            stated.draft = with_learner_defaults(stated.draft, learner)
             draft = stated.build(founders[0])
         except ConfigError as refusal:
             # Release 0.3.0 stored numbers such as `grace=0` in the manifest without checking them.

@@ -325,7 +325,7 @@ async def open_memory_swarm(
         if hasattr(weights, "get_weights"):
             await arguments.take_metric_from(cast(Learner, weights))
         stated, draft = arguments.build(
-            [keys[name].address for name in members[:founders]], len(keys.keys() - {*observers})
+            [keys[name].address for name in members[:founders]], len(keys.keys() - {*observers}), weights
         )
         if folder is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="swarmp2p-"))

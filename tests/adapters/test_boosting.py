@@ -12,6 +12,7 @@ from swarmp2p import ConfigError, SchemaMismatch, simulate
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.bins import MISSING_BIN
+from swarmp2p.ml.boosting.masked_format import unpack
 from swarmp2p.ml.boosting.model import Stage, grown_trees, read_stage
 from swarmp2p.ml.boosting.schedule import MAX_ROUNDS, PATIENCE
 from swarmp2p.ml.boosting.trees import TreeFormat
@@ -44,13 +45,24 @@ def make_sites(task="binary", parts=PARTS, **options):
     return [BoostingLearner(x.iloc[part], y.iloc[part], **{"max_trees": 45, **options}) for part in parts]
 
 
+def resume_version_2(site):
+    """Load the initial model of a stored fit in which each site leaves out its own small groups."""
+    site.set_weights(site._initial_tensors(2) | {"names": site.get_weights()["names"]})
+    return site
+
+
 def train(sites, **options):
     return simulate(lambda member: sites[member], members=len(sites), **{"rounds": MAX_ROUNDS, **options})
 
 
+def plan_for(site):
+    """Return a plan whose secret is the same for each learner with these rows."""
+    return TrainingPlan(0, 1, Exposure(secret=str(np.asarray(site.table_predictor()[1][-1:]))))
+
+
 def merge_round(sites, model, tamper=lambda update: None):
     for site in sites:
-        site.use_training_plan(TrainingPlan(0, 1, Exposure(secret=str(np.asarray(site.table_predictor()[1][-1:])))))
+        site.use_training_plan(plan_for(site))
         site.set_weights(model)
         site.train(1)
     updates = [site.get_weights() for site in sites]
@@ -125,6 +137,8 @@ def test_reported_equation_gives_the_predictions(task, tmp_path):
     total = 0
     for row in describe(sites[0], tmp_path, shows_full_equation=True).coefficient_table().rows:
         term, *numbers = (text.replace("−", "-") for text, _ in row)
+        if numbers[0] == "not learned":  # No patient is in the ward "d".
+            continue
         column = columns[term].fillna(float(numbers[1])).clip(*map(float, numbers[2:])) if term in x else columns[term]
         total += float(numbers[0]) * column
     if task == "binary":
@@ -135,7 +149,7 @@ def test_reported_equation_gives_the_predictions(task, tmp_path):
 
 def test_restarted_sites_train_the_same_model():
     restarted = simulate(lambda member: make_sites(max_trees=9)[member], members=3, keep_learners=False).final
-    assert len(grown_trees(restarted))
+    assert len(grown_trees(unpack(restarted)))
     np.testing.assert_array_equal(restarted["trees.nodes"], train(make_sites(max_trees=9)).final["trees.nodes"])
 
 

@@ -179,7 +179,7 @@ def test_a_small_cohort_gets_no_trees_that_fit_noise(seed):
     x = draw(rng, 20_300)
     y = draw_outcomes(rng, 0.7 * x.lab0 + 0.5 * x.lab1 - 0.4 * x.lab2 - 1.2)
     parts = slice(190), slice(190, 300)
-    model = Swarm([BoostingLearner(x[part], y[part], classes=[0, 1], all_rows=True) for part in parts]).run()
+    model = Swarm([BoostingLearner(x[part], y[part], classes=[0, 1]) for part in parts]).run()
     pooled = LogisticRegression().fit(x[:300], y[:300])
     ours, theirs = (roc_auc_score(y[300:], each.predict_proba(x[300:])[:, 1]) for each in (model, pooled))
     assert ours > theirs - 0.002
@@ -190,7 +190,7 @@ def test_a_small_cohort_gets_no_trees_that_fit_noise(seed):
 def test_trees_need_thirty_validation_events(events, has_trees):
     values = np.random.default_rng(0).permutation(np.linspace(-1, 1, 900))
     y = (np.abs(values) >= np.sort(np.abs(values))[-events]) * 1
-    sites = [BoostingLearner(values[i::3, None], y[i::3], classes=[0, 1], all_rows=True, max_trees=6) for i in range(3)]
+    sites = [BoostingLearner(values[i::3, None], y[i::3], classes=[0, 1], max_trees=6) for i in range(3)]
     assert bool(Swarm(sites).run().n_trees_) == has_trees
 
 
@@ -215,7 +215,7 @@ def test_further_trees_need_a_larger_gain_with_fewer_validation_events(version, 
 def test_the_rounds_of_the_trees_repeat_the_events_of_the_linear_fit(is_masked):
     rng = np.random.default_rng(0)
     tables = [(draw(rng, rows), np.arange(rows) % period == 0) for rows, period in ((400, 2), (240, 3), (160, 4))]
-    sites = [BoostingLearner(x, 1 * y, classes=[0, 1], all_rows=True, max_trees=6) for x, y in tables]
+    sites = [BoostingLearner(x, 1 * y, classes=[0, 1], max_trees=6) for x, y in tables]
     swarm = Swarm(sites, is_masked=is_masked)
     for stage in (Stage.LINEAR, Stage.TREES):
         swarm.run(until=stage)

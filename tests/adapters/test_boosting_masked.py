@@ -1,4 +1,4 @@
-"""`BoostingLearner` with `all_rows`: every row counts, the totals are judged, and a site decides where masks cannot help."""
+"""`BoostingLearner` with masks: every row counts, the totals are judged, and a site decides where masks cannot help."""
 
 import numpy as np
 import pandas as pd
@@ -8,12 +8,16 @@ from swarmp2p import ConfigError, simulate
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.common.table_program import MASKED_SUMS_RULE
+from swarmp2p.control.terms.draft import Draft
+from swarmp2p.control.terms.manifest_schema import hides_only_sums
 from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.boosting.schedule import MAX_ROUNDS
 from swarmp2p.ml.disclosure.exposure import Exposure
+from swarmp2p.peer.hosting.learner_defaults import with_learner_defaults
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.simulation.standard_models import predict_with_standard_models
-from tests.adapters.test_boosting import TASKS, describe, make_sites, patients, train
+from swarmp2p.testing.memory_swarm import run_memory_swarm
+from tests.adapters.test_boosting import TASKS, describe, make_sites, patients, resume_version_2, train
 
 
 def draw_tables(*counts, columns=4):
@@ -26,7 +30,7 @@ def draw_tables(*counts, columns=4):
 
 
 def make_learners(tables, classes=2, **options):
-    return [BoostingLearner(*table, classes=range(classes), all_rows=True, max_trees=0, **options) for table in tables]
+    return [BoostingLearner(*table, classes=range(classes), max_trees=0, **options) for table in tables]
 
 
 def merge_until(stage, sites, model=None):
@@ -66,7 +70,7 @@ def assert_is_pooled(model, tables):
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize("rule", [MASKED_SUMS_RULE, "weighted_mean;codec=masked"])
 def test_the_fit_is_the_pooled_one_although_one_site_outweighs_the_others(task, rule, caplog):
-    sites = make_sites(task, all_rows=True, max_trees=0 if rule == MASKED_SUMS_RULE else 9)
+    sites = make_sites(task, max_trees=0 if rule == MASKED_SUMS_RULE else 9)
     train(sites, rule=rule)
     x, y = patients(task)
     expected = next(iter(predict_with_standard_models(x, y, x).values()))
@@ -79,7 +83,7 @@ def test_trees_pass_through_the_masks_and_survive_restarts(tmp_path, caplog):
     parts = [slice(site, None, 10) for site in range(10)]  # Their number of trees changes by more than the range.
 
     def make_learner(member):
-        return make_sites(parts=[parts[member]], all_rows=True, max_trees=30)[0]
+        return make_sites(parts=[parts[member]], max_trees=30)[0]
 
     history = simulate(make_learner, members=10, rounds=MAX_ROUNDS, rule=MASKED_SUMS_RULE, keep_learners=False)
     history.save(tmp_path / "model.safetensors")
@@ -186,7 +190,7 @@ def test_trees_use_a_column_that_the_linear_model_of_version_3_leaves_out():
     tables = draw_tables((200, 200), (50, 40), (50, 40))
     for (x, y), measured in zip(tables, (400, 3, 0), strict=True):
         x["platelets"] = (200 + 100 * y + x.x3).where(x.index < measured, 0)
-    sites = [BoostingLearner(x[["x2", "platelets"]], y, classes=[0, 1], all_rows=True, max_trees=9) for x, y in tables]
+    sites = [BoostingLearner(x[["x2", "platelets"]], y, classes=[0, 1], max_trees=9) for x, y in tables]
     model = fit(sites, start_version_3(sites[0]))
     assert "'platelets'" in model.omissions_[0]
     assert (model.predict(tables[0][0]) == tables[0][1]).mean() > 0.9
@@ -238,7 +242,34 @@ def test_no_total_has_the_moments_of_only_some_sites():
 
 
 def test_the_rule_and_the_learner_must_agree():
-    with pytest.raises(ConfigError, match="all_rows=True"):
-        train(make_sites(), rule=MASKED_SUMS_RULE)
+    with pytest.raises(ConfigError, match="untrained model of a new"):
+        train([*map(resume_version_2, make_sites())], rule=MASKED_SUMS_RULE)
     with pytest.raises(ConfigError, match="top=1"):
-        train(make_sites(all_rows=True), rule="weighted_mean;codec=masked;hides=sums")
+        train(make_sites(), rule="weighted_mean;codec=masked;hides=sums")
+
+
+@pytest.mark.parametrize("run", [train, lambda sites: run_memory_swarm(dict(zip("abc", sites, strict=True)))])
+def test_sites_with_few_events_count_by_default(run):
+    tables = draw_tables([360, 40], [412, 8], [412, 8])
+    run(sites := make_learners(tables))
+    risks = sites[0].predict_proba(pd.concat([x for x, _ in tables]))[:, 1]
+    assert risks.mean() == pytest.approx(56 / 1240, abs=0.001)
+    assert (sites[0].finished, sites[0].failures_) == (True, [])
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_masked"),
+    [
+        ({"members": 3}, True),
+        ({"members": 4, "colluders": 2, "min_updates": 4}, True),
+        ({"members": 2}, False),
+        ({"members": 3, "rule": "weighted_mean"}, False),
+        ({"members": 3, "codec": "plain"}, False),
+        ({"members": 3, "min_updates": 2}, False),
+        ({"members": 3, "colluders": 2}, False),
+    ],
+)
+def test_a_new_swarm_masks_the_sums_unless_its_settings_rule_that_out(settings, is_masked):
+    draft = with_learner_defaults(Draft.read(settings), make_sites()[0])
+    assert hides_only_sums(draft.value("rule", "weighted_mean")) == is_masked
+    assert not is_masked or draft.value("min_updates") == settings["members"]

@@ -2,6 +2,7 @@
 
 import runpy
 import tomllib
+from itertools import product
 from unittest.mock import patch
 
 import numpy as np
@@ -20,13 +21,14 @@ from swarmp2p.core.errors import MalformedModel
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.boosting import linear, scaling, schedule
 from swarmp2p.ml.boosting.bins import MISSING_BIN
+from swarmp2p.ml.boosting.masked_schedule import Check
 from swarmp2p.ml.boosting.model import Stage, read_stage
 from swarmp2p.ml.boosting.trees import TreeFormat
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.peer.files.saved_models import SavedModels
 from swarmp2p.project.default_script import is_default_script
-from tests.adapters.test_boosting import describe, make_sites, merge_round, patients, train
+from tests.adapters.test_boosting import describe, make_sites, merge_round, patients, resume_version_2, train
 from tests.reporting.told_swarm import SWARM, report_of
 
 MASKED = "weighted_mean;wire=masked"
@@ -41,6 +43,10 @@ def finish(sites, model=None):
     for site in sites:
         site.set_weights(model)
     return sites[0]
+
+
+def resume_stored_fit():
+    return [*map(resume_version_2, make_sites(max_trees=9))]
 
 
 def divide(x, y, **options):
@@ -80,16 +86,19 @@ def test_no_value_of_a_few_patients_is_sent_for_scaling():
     assert [*send(17.0)] == [*send(4000.0)] != []
 
 
-@pytest.mark.parametrize("rule", ["weighted_mean", MASKED])
-@pytest.mark.parametrize("rows", [8, 300])
-def test_scales_are_the_pooled_ones_in_any_unit(rule, rows):
+@pytest.mark.parametrize(
+    ("rule", "rows", "version"),
+    [*product(["weighted_mean", None], [8, 300], [4]), (MASKED, 300, 4), (MASKED, 8, 2)],
+)
+def test_scales_are_the_pooled_ones_in_any_unit(rule, rows, version):
     rng = np.random.default_rng(0)
     x = rng.uniform(-1, 1, (3 * rows, 7)) * [600, 5, 3e6, 1e-9, 0, 1, 1] + [3200, 2000, 1.7e9, 1e-7, 7.4, 0, 0]
     x[::3, 0] = np.nan  # The founder lacks a column.
     x[1::3, 5] *= 1000
     x[:, 6] = np.arange(len(x)) % 3
     sites = divide(x, np.arange(len(x)) % 2, classes=[0, 1], max_trees=0, send_small_groups=rows < 20)
-    train(sites, rule=rule, rounds=scaling.MAX_ROUNDS + 1)
+    sites = [*map(resume_version_2, sites)] if version == 2 else sites
+    train(sites, rule=rule, rounds=scaling.MAX_ROUNDS + len(Check) + 1)
     varies = np.arange(7) != 4
     deviations = np.nanstd(x, axis=0)[varies]
     assert sites[0].scaling_.deviation[varies].tolist() == pytest.approx(deviations, rel=0.1 if rows < 20 else 1e-3)
@@ -150,19 +159,19 @@ def test_a_leaf_has_ten_patients_however_many_rows_they_have():
 
 
 @pytest.mark.parametrize("stage", [Stage.LINEAR, Stage.TREES])
-def test_a_late_site_enters_the_scales_and_the_linear_fit(stage):
-    sites = make_sites(max_trees=9)
+def test_a_late_site_enters_the_scales_and_the_linear_fit_of_version_2(stage):
+    sites = resume_stored_fit()
     model = sites[0].get_weights()
     while read_stage(model := merge_round(sites[:2], model)) is not stage:
         pass
-    late, punctual = finish(sites, model), finish(make_sites(max_trees=9))
+    late, punctual = finish(sites, model), finish(resume_stored_fit())
     pd.testing.assert_frame_equal(late.scaling_, punctual.scaling_)
     pd.testing.assert_frame_equal(late.coefficients_, punctual.coefficients_, atol=1e-4)
     assert late.failures_ == []
 
 
-def test_a_site_that_is_too_late_or_stays_away_is_a_failure(monkeypatch):
-    sites = make_sites(max_trees=9)
+def test_a_site_that_is_too_late_or_stays_away_is_a_failure_of_version_2(monkeypatch):
+    sites = resume_stored_fit()
     model = merge_round(sites, sites[0].get_weights())
     while read_stage(model := merge_round(sites[:2], model)) is not Stage.TREES:
         pass
@@ -170,7 +179,7 @@ def test_a_site_that_is_too_late_or_stays_away_is_a_failure(monkeypatch):
     assert finish(sites, model).failures_ == [], "it has returned"
 
     monkeypatch.setattr(schedule, "LAST_RESTART_ROUND", 0)
-    model = make_sites(max_trees=9)[0].get_weights()
+    model = resume_stored_fit()[0].get_weights()
     while read_stage(model := merge_round(sites[:2], model)) is not Stage.TREES:
         pass
     assert "lacks a site" in finish(sites, model).failures_[0]
@@ -267,7 +276,7 @@ def test_an_array_must_have_the_models_number_of_columns():
 
 @pytest.mark.parametrize(
     ("change", "error"),
-    [({"version": np.array([4.0])}, SchemaMismatch), ({"trees.nodes": np.zeros(3, np.int32)}, MalformedModel)],
+    [({"version": np.array([5.0])}, SchemaMismatch), ({"trees.nodes": np.zeros(3, np.int32)}, MalformedModel)],
 )
 def test_a_later_or_damaged_file_is_refused(trained, tmp_path, change, error):
     weights = trained.get_weights()

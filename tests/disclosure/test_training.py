@@ -23,7 +23,7 @@ from swarmp2p.project.reviews import training_data
 from swarmp2p.project.reviews.training_data import describe_small_training_groups, small_training_groups_section
 from swarmp2p.sandbox import site_minimum
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
-from tests.adapters.test_boosting import merge_round, train
+from tests.adapters.test_boosting import merge_round, resume_version_2, train
 
 
 def simulate_site(rows=200, seed=0):
@@ -38,6 +38,11 @@ def simulate_site(rows=200, seed=0):
 
 def make_learner(x, y, **options):
     return BoostingLearner(x, y, **{"classes": [0, 1], "max_trees": 0, **options})
+
+
+def make_stored_learner(x, y, **options):
+    """Return a site of a stored fit of version 2, which leaves out its small groups without asking."""
+    return resume_version_2(make_learner(x, y, **options))
 
 
 def send(learner, rounds=7):
@@ -62,7 +67,7 @@ def test_nothing_depends_on_a_rare_value_without_consent(column, values, rows_pe
         x, y = simulate_site(400)
         x["smoker"] = (x.index % 4 == 0) * 1.0
         x.loc[: 3 * rows_per_patient - 1, column] = value
-        return send(make_learner(x, y, patients=x.index // rows_per_patient, **options))
+        return send(make_stored_learner(x, y, patients=x.index // rows_per_patient, **options))
 
     np.testing.assert_equal(*map(send_with, values))
     assert re.search(rf"fewer than 10 patients.*'{column}'.*send_small_groups=True", caplog.messages[0])
@@ -73,7 +78,8 @@ def test_nothing_depends_on_a_rare_value_without_consent(column, values, rows_pe
 def test_a_rare_one_of_several_classes_costs_only_its_patients(caplog):
     x, y = simulate_site()
     y[:4] = 2
-    assert make_learner(x, y, classes=[0, 1, 2]).weight == 196
+    (learner := make_stored_learner(x, y, classes=[0, 1, 2])).train(1)
+    assert learner.weight == 196
     assert "outcome '2'" in caplog.text
 
 
@@ -81,7 +87,7 @@ def test_a_rare_one_of_several_classes_costs_only_its_patients(caplog):
 @pytest.mark.parametrize("small", [simulate_site(9, 2), (simulate_site(300, 2)[0], (np.arange(300) < 9) * 1)])
 def test_a_small_site_only_evaluates_and_does_not_change_the_model(small, caplog):
     def fit(*more):
-        sites = [make_learner(*site) for site in (*more, simulate_site(seed=0), simulate_site(seed=1))]
+        sites = [make_stored_learner(*site) for site in (*more, simulate_site(seed=0), simulate_site(seed=1))]
         train(sites)
         return sites[0]
 
@@ -92,7 +98,7 @@ def test_a_small_site_only_evaluates_and_does_not_change_the_model(small, caplog
 
 
 def test_a_model_that_no_site_could_train_says_so():
-    sites = [make_learner(*simulate_site(12, seed)) for seed in range(2)]
+    sites = [make_stored_learner(*simulate_site(12, seed)) for seed in range(2)]
     train(sites)
     assert ["consent" in failure for failure in sites[0].failures_] == [True]
 
@@ -100,7 +106,7 @@ def test_a_model_that_no_site_could_train_says_so():
 @pytest.mark.integration
 def test_a_site_that_only_evaluates_hides_nobody_in_secure_aggregation():
     def fit(large):
-        sites = [make_learner(*simulate_site(200 if seed < large else 5, seed)) for seed in range(large + 1)]
+        sites = [make_stored_learner(*simulate_site(200 if seed < large else 5, seed)) for seed in range(large + 1)]
         train(sites, rule="weighted_mean;wire=masked")
         return sites[0]
 
@@ -122,7 +128,7 @@ def test_the_model_names_the_classes_and_columns_that_a_site_left_out():
     x, y = simulate_site()
     y[:9] = 2
     x.loc[20:22, "ward"] = "c"
-    train(sites := [make_learner(*site, classes=[0, 1, 2]) for site in (simulate_site(seed=1), (x, y))])
+    train(sites := [make_stored_learner(*site, classes=[0, 1, 2]) for site in (simulate_site(seed=1), (x, y))])
     assert ["underestimates the outcome '2'" in failure for failure in sites[0].failures_] == [True]
     assert [omission.endswith(": 'ward'.") for omission in sites[0].omissions_] == [True]
 
@@ -203,20 +209,19 @@ def test_only_the_site_can_consent_in_a_project(tmp_path, monkeypatch):
     x.assign(died=y).to_csv(tmp_path / "patients.csv", index=False)
     run_in_process(tmp_path, "new", "trial", "--data", "patients.csv", "--label", "died")
     folder = ProjectDir(tmp_path / "trial")
-    script = folder / "program/train.py"
-    script.write_text(script.read_text().replace("    all_rows=True,\n", ""))
     program, terms = TrainingScriptBundle.read(folder / "program"), load_project_swarm_settings(folder)
     context = SimpleNamespace(folder=folder, terms=terms, peer_settings={"part": None})
     monkeypatch.setattr(site_minimum, "get_script_context", lambda: context)
     (folder / "data/own.toml").write_text("min_count = 20")
     assert make_learner(x, y, send_small_groups=True).min_count == 20
 
-    check = Mock(wraps=training_data.check_training_rows)
-    monkeypatch.setattr(training_data, "check_training_rows", check)
-    omission, hint = describe_small_training_groups(folder, program, terms)
-    assert re.search("fewer than 20 patients.*'ward'", omission)
+    check = Mock(wraps=training_data._foresee_question)
+    monkeypatch.setattr(training_data, "_foresee_question", check)
+    omission, _ = describe_small_training_groups(folder, program, terms)
+    assert "9 patients in the category 'ward_c'" in omission
+    hint = site_minimum.read_site_minimum(folder, program, terms).consent_hint
     (section,) = small_training_groups_section(folder, program, terms).values()
-    assert all(text in "\n".join(section) for text in (omission, hint, "has not consented"))
+    assert all(text in "\n".join(section) for text in (omission, "fewer than 20 patients", "has not consented"))
     assert check.call_count == 1
     (folder / "data/own.toml").write_text("min_count = 20\n" + hint.partition("own.toml: ")[2])
     assert make_learner(x, y).min_count == 1

@@ -33,6 +33,8 @@ def make_learner(case, index, secrets):
     stages = np.where(is_planted & (case == "rare category"), 2, rng.integers(2, size=PATIENTS))
     x["stage"] = pd.Categorical.from_codes(stages, ["I", "II", "III"])
     options = {"patients": range(PATIENTS)} if "patients" in inspect.signature(BoostingLearner).parameters else {}
+    if case == "one event" and index == 0 and "stay_out" in inspect.signature(BoostingLearner).parameters:
+        options["stay_out"] = True  # Without an answer, such a site sends nothing.
     if case in ("one event", "classes"):
         y = is_planted if case == "one event" and index == 0 else rng.random(PATIENTS) < 0.4
         learner = BoostingLearner(x.assign(secret=secrets), y * 1, classes=[0, 1], max_trees=9, **options)
@@ -43,7 +45,7 @@ def make_learner(case, index, secrets):
         learner._seed = index
     else:
         learner._site.secret = str(index)
-        learner._site.censored_rows.checksum = 0
+        learner._site.all_rows.checksum = 0
     return learner
 
 

@@ -17,7 +17,6 @@ from swarmp2p import ConfigError, load_model
 from swarmp2p.cli import run
 from swarmp2p.common.earlier_fits import count_earlier_fits
 from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.table_program import has_fixed_fit
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import PeerUnreachable
@@ -27,6 +26,7 @@ from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_store import TicketStore
 from swarmp2p.project import program_vote
 from swarmp2p.project.default_script import is_default_script
+from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.fits import next_fit, progress
 from swarmp2p.project.fits.decisions import Decisions, NodeOperator, OpenQuestion
 from swarmp2p.project.fits.next_fit import begin_next_fit_as_founder, begin_next_fit_as_partner, finish_interrupted_move
@@ -76,7 +76,8 @@ def founder(tmp_path):
 def test_a_project_of_0_5_0_begins_its_next_fit_after_a_crash(founder, monkeypatch):
     home = founder / "me"
     before = TicketStore(home).all()
-    assert not has_fixed_fit(TrainingScriptBundle.read(founder / "program").files)
+    terms = load_manifest(founder / "swarm.toml")
+    assert find_fit_version(TrainingScriptBundle.read(founder / "program"), terms) == 3
     move = shutil.move
 
     def crash_at_record(source, destination):
@@ -95,7 +96,7 @@ def test_a_project_of_0_5_0_begins_its_next_fit_after_a_crash(founder, monkeypat
     assert not (founder / "fits/1/me/key").exists()
     for name, ticket in TicketStore(home).all().items():
         assert (ticket.secret, ticket.holder, ticket.used) == (before[name].secret, before[name].holder, False)
-    assert has_fixed_fit(TrainingScriptBundle.read(founder / "program").files)
+    assert find_fit_version(TrainingScriptBundle.read(founder / "program"), terms) == 4
 
 
 def test_repeating_the_command_resumes_a_later_fit(founder):
@@ -140,12 +141,13 @@ def test_a_changed_table_is_said_to_have_no_effect_on_a_fixed_fit(founder, is_fi
     if is_fixed:
         edit(founder / "program/train.py", "# Needs swarmp2p 0.5", "# Needs swarmp2p 0.6")
     program = TrainingScriptBundle.read(founder / "program")
+    terms = load_manifest(founder / "swarm.toml")
     for has_trained in (False, True):
-        warn_if_table_changed(founder, founder / "me", program, has_trained=has_trained)
+        warn_if_table_changed(founder, founder / "me", program, terms, has_trained=has_trained)
     assert "has changed" not in caplog.text
     with find_project_table(founder).open("a") as table:
         table.write("\n")
-    warn_if_table_changed(founder, founder / "me", program, has_trained=True)
+    warn_if_table_changed(founder, founder / "me", program, terms, has_trained=True)
     assert ("does not learn" in caplog.text, "split as it was" in caplog.text) == (is_fixed, not is_fixed)
 
 

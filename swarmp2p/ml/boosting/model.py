@@ -6,7 +6,7 @@ the tensors of `masked_format`. Version 4 has fixed sites and tables, withholds 
 them, grows trees only with enough validation events, and requires a larger gain of them the fewer events there are.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import IntEnum
 from typing import Any
 
@@ -43,6 +43,11 @@ def read_count(model: Mapping[str, NDArray[Any]], name: str, maximum: int = 2**3
 def read_version(model: Mapping[str, Any]) -> int:
     """Return the version of a model's format."""
     return read_count(model, "version") if "version" in model else 1
+
+
+def has_earlier_format(tensor_names: Collection[str]) -> bool:
+    """Return whether a model with these tensors has version 1 or 2, in which each site leaves out its small groups."""
+    return COEFFICIENTS_TENSOR in tensor_names and "fit.check" not in tensor_names
 
 
 def is_fixed_fit(model: Mapping[str, Any]) -> bool:

@@ -1,6 +1,6 @@
 """A site's training table, and the search for patients whom its readable sums would describe.
 
-Programs for release 0.4.0 leave those out. With `all_rows=True`, the site decides whether to do so.
+The site decides whether to leave those out, except in a stored fit before version 3, which always does.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

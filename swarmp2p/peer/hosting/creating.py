@@ -48,6 +48,7 @@ from swarmp2p.peer.hosting.handover import sign_handover
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, require_learner_fits, start_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords
+from swarmp2p.peer.hosting.learner_defaults import with_learner_defaults
 from swarmp2p.peer.hosting.local_chain import begin_validator_chain
 from swarmp2p.peer.hosting.model_conversion import convert_start_model
 from swarmp2p.peer.hosting.node_settings import (
@@ -110,6 +111,8 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
         earlier = next(iter(other_experiments(home.path)), None)
         if stored is None:
             stated.draft = await with_learner_metric(stated.draft, setup.options.learner)
+        if stored is None and start is None:
+            stated.draft = with_learner_defaults(stated.draft, setup.options.learner)
         draft = stated.build(home.key.address, stored, earlier)
         peer_settings = setup.options.settings
         if stated.draft.states("local.*"):

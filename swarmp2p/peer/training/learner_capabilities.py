@@ -145,6 +145,13 @@ class RoundManagingLearner(Protocol):
         """Return to the state before the first round."""
 
 
+class TermsProposingLearner(Protocol):
+    """A learner that needs other defaults for a new swarm than most."""
+
+    def default_terms(self, members: int, may_mask: bool, /) -> Mapping[str, Any]:
+        """Return any of `rounds`, `rule` and `min_updates`, in the form of a draft."""
+
+
 class SubprocessLearner(Protocol):
     """A proxy for the members' shared training script, which runs in its own process."""
 
@@ -207,6 +214,7 @@ class LearnerCapabilities:
     evaluating = _OptionalMethod(NeuralNetworkLearner.evaluating)
     table_predictor = _OptionalMethod(TableLearner.table_predictor)
     forget_model = _OptionalMethod(RoundManagingLearner.forget_model)
+    default_terms = _OptionalMethod(TermsProposingLearner.default_terms)
     packages_in_use = _OptionalMethod(SubprocessLearner.packages_in_use)
     delete_weight_files = _OptionalMethod(SubprocessLearner.delete_weight_files)
 

@@ -8,7 +8,6 @@ from typing import Any
 
 from swarmp2p.common.project_dir import DATA_DIR, INITIAL_MODEL_FILE, TRAINING_SCRIPT_DIR
 from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
-from swarmp2p.common.table_program import has_fixed_fit
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import DEMO_SWARM_PURPOSE_TEXT
@@ -16,6 +15,7 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.device_check import check_script_devices
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
+from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.program_kinds import kind_of
 from swarmp2p.project.reviews.training_data import require_answer
@@ -175,7 +175,8 @@ def require_runnable_script(
     Raises:
         ConfigError: If a model cannot be fetched, and after the first check that fails.
     """
-    is_asked_by_node = has_fixed_fit(program.files) and not study_sites
+    is_fixed_fit = find_fit_version(program, terms, runner.folder / INITIAL_MODEL_FILE) >= 4
+    is_asked_by_node = is_fixed_fit and not study_sites
     if not trial_options.get("params", {}).get(VALIDATION_PARAMETER):  # A validation site sends no sums.
         if not is_asked_by_node:
             require_answer(runner.folder, program, terms)

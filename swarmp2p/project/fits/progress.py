@@ -8,12 +8,12 @@ from pathlib import Path
 
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    INITIAL_MODEL_FILE,
     TRAINING_SCRIPT_DIR,
     ProjectDir,
     StatusMessageWithHints,
 )
 from swarmp2p.common.study_run import StudyRunSettings, has_studies
-from swarmp2p.common.table_program import has_fixed_fit
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import join_with_and
@@ -21,6 +21,7 @@ from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.ml.boosting.model import Stage
+from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.fits.decisions import Decisions
 from swarmp2p.reporting.fit_stage import read_saved_stage
 
@@ -73,7 +74,8 @@ def describe_membership_change(folder: Path, home: Path, terms: Manifest, *, is_
     if is_leaving:
         is_needed = stage is not Stage.FINISHED and (terms.masked or terms.min_updates >= len(terms.founders))
         return f"Warning: The fit cannot finish without this site. {hint}" * is_needed
-    is_fixed = stage is Stage.FINISHED or has_fixed_fit(TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files)
+    program = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR)
+    is_fixed = stage is Stage.FINISHED or find_fit_version(program, terms, folder / INITIAL_MODEL_FILE) >= 4
     return f"Warning: A site that joins now only evaluates the model, and does not train it. {hint}" * is_fixed
 
 

@@ -28,6 +28,7 @@ from swarmp2p.core.types import Address
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
 from swarmp2p.ml.merge.method_tensors import uses_auto
 from swarmp2p.ml.merge.tensors import read_schema
+from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.reviews.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.reviews.network import (
@@ -104,6 +105,11 @@ class MembershipConditions:
     parties_file: Path | None = None
     received: Mapping[str, str] = field(default_factory=dict)
 
+    @property
+    def fit_version(self) -> int:
+        """The version of the default model for tables that the swarm trains, or 0 for another model."""
+        return find_fit_version(self.program, self.terms, self.model)
+
 
 def build_membership_review(
     runner: TrainingScriptRunner, membership: MembershipConditions, network: NetworkSettings
@@ -128,8 +134,8 @@ def build_membership_review(
             is_founder=membership.inviter is None,
             uses_auto=uses_auto(read_schema(membership.model)),
         )
-        + describe_boosting_disclosure(membership.program, terms)[1],
-        **small_training_groups_section(runner.folder, program, terms),
+        + describe_boosting_disclosure(membership.fit_version, terms)[1],
+        **small_training_groups_section(runner.folder, program, terms, model=membership.model),
         "Enforced and unenforced guarantees": privacy_guarantees_section(
             terms, sandboxed=runner.sandboxed, max_weight=membership.max_weight
         ),
@@ -281,7 +287,7 @@ def _summary_section(
     disclosure = kind_of(membership.program).summarize_disclosure(
         terms, network.settings.sharing(terms), has_statistics=model_contains_feature_scaler(membership.model)
     )
-    disclosure |= describe_boosting_disclosure(membership.program, terms)[0]
+    disclosure |= describe_boosting_disclosure(membership.fit_version, terms)[0]
     parties = sorted(membership.names.get(address, "unnamed") for address in {*terms.founders, *membership.names})
     scope = f"Membership for {membership.days:g} days, with the data in `data/`. More members can be invited later."
     return summary_section(

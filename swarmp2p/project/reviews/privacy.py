@@ -2,10 +2,8 @@
 
 from collections.abc import Iterator
 
-from swarmp2p.common.table_program import has_fixed_fit, trains_on_all_rows, uses_default_model
 from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
 from swarmp2p.control.terms.manifest_schema import hides_only_sums
-from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
@@ -71,11 +69,12 @@ def summarize_training_disclosure(
     }
 
 
-def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest) -> tuple[dict[str, str], list[str]]:
-    """Return a topic for the summary and paragraphs for `data_disclosure_section`, if the script names `BoostingLearner`."""
-    if not uses_default_model(program.files):
+def describe_boosting_disclosure(version: int, terms: Manifest) -> tuple[dict[str, str], list[str]]:
+    """Return a topic for the summary and paragraphs for `data_disclosure_section`, given a result of `find_fit_version`."""
+    if not version:
         return {}, []
-    if not trains_on_all_rows(program.files):
+    is_fixed = version >= 4
+    if version <= 2:
         protection = (
             "Without this site's consent, the learner first leaves out classes, values and combinations of columns that "
             "describe few patients, and at the end tells the members which classes and columns were affected."
@@ -84,7 +83,7 @@ def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest)
         handling = (
             "If a total would describe few of this site's patients, you decide whether to train without their values, to "
             "consent or to stay out."
-            if has_fixed_fit(program.files)
+            if is_fixed
             else "A class or column whose total would describe few patients is left out at all sites."
         )
         protection = (
@@ -95,12 +94,12 @@ def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest)
             "all sites report truthfully, and do not cover combinations of columns."
         )
     else:
-        choices = "do without those values, " * has_fixed_fit(program.files) + "consent or stay out"
+        choices = "do without those values, " * is_fixed + "consent or stay out"
         protection = (
             "Members can read these sums. If they would describe few patients, or the table is wide, they can contain "
             f"whole rows, so this site must first {choices}."
         )
-    if has_fixed_fit(program.files):
+    if is_fixed:
         protection += (
             " Members of two fits can subtract their totals. `swarmp2p open --again` therefore splits the patients anew, "
             "which blurs the sums of patients who were added or have left, but gives no bound."

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.statistics_program import (
-    EXACT_COUNTS_WARNING,
     is_builtin_statistics,
     is_statistics_project,
     runs_statistics,
@@ -77,8 +76,12 @@ class Script:
         """Describe the test results that the node shares, or return an empty string if there are none."""
         return describe_test_result_sharing(sharing) if sharing.level else ""
 
-    def describe_saved_model(self, metric_summary: str) -> str:
-        """Return the sentences that follow the path of the best model, with a leading space."""
+    def describe_saved_model(self, path: str, label: str) -> str:
+        """Return the sentence that the `label` model, "best" or "latest", has been written to `path`."""
+        return f"Saved the {label} model to {path}."
+
+    def describe_results(self, metric_summary: str) -> str:
+        """Return the sentences that follow `describe_saved_model`, with a leading space."""
         return f"{metric_summary}\nRun `swarmp2p report` for the model's performance at each site."
 
     def load_builtin_model(self, model: Path, name: str | None) -> "RegressionPredictor | None":
@@ -112,9 +115,13 @@ class Statistics(Script):
         """Return nothing, because analyses have no test results."""
         return ""
 
-    def describe_saved_model(self, metric_summary: str) -> str:
-        """Warn against publishing the model."""
-        return f" {EXACT_COUNTS_WARNING}"
+    def describe_saved_model(self, path: str, label: str) -> str:
+        """Do not name the file of the totals."""
+        return "The analyses have ended."
+
+    def describe_results(self, metric_summary: str) -> str:
+        """Point to the report."""
+        return " Run `swarmp2p report` for the results."
 
     def load_builtin_model(self, model: Path, name: str | None) -> "RegressionPredictor":
         """Return the regression `name`, or the only one."""

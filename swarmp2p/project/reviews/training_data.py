@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from swarmp2p.common.earlier_fits import count_earlier_fits
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.home import key_of
-from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, PEER_HOME_DIR, ProjectDir
-from swarmp2p.common.table_program import has_fixed_fit, trains_on_all_rows, uses_default_model
+from swarmp2p.common.project_dir import DATA_DICTIONARY_FILE, INITIAL_MODEL_FILE, PEER_HOME_DIR, ProjectDir
+from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
@@ -28,6 +28,7 @@ from swarmp2p.ml.disclosure.risks import (
 from swarmp2p.ml.disclosure.training_rows import TrainingTable, check_training_rows
 from swarmp2p.ml.tabular.data_dictionary import SiteSettings, parse_data_dictionary_text, read_site_settings
 from swarmp2p.peer.training.update_exposure import find_exposure
+from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.reviews.approval import SMALL_GROUPS_HEADING
 from swarmp2p.project.reviews.markdown import code_span, join_paragraphs
 from swarmp2p.sandbox.script_data import find_project_table
@@ -96,24 +97,31 @@ def require_answer(folder: ProjectDir, program: TrainingScriptBundle, terms: Man
 
 def read_answer(folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> str:
     """Return the key in `ANSWER_DESCRIPTIONS` for a site that has passed `require_answer`, or "" for other scripts."""
-    if not trains_on_all_rows(program.files):
+    version = find_fit_version(program, terms, folder / INITIAL_MODEL_FILE)
+    if version <= 2:
         return ""
     minimum = read_site_minimum(folder, program, terms)
     if minimum.has_consent or minimum.stays_out:
         return "consents" if minimum.has_consent else "stays_out"
-    return "" if has_fixed_fit(program.files) else "trains"
+    return "" if version >= 4 else "trains"
 
 
 def describe_small_training_groups(
-    folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, *, is_study: bool = False
+    folder: ProjectDir,
+    program: TrainingScriptBundle,
+    terms: Manifest,
+    *,
+    is_study: bool = False,
+    model: Path | None = None,
 ) -> list[str]:
     """Return notices about the site's table, or none if all is well. The trial run explains an invalid table."""
-    if (judged := _judge_table(folder, program, terms)) is None:
+    if (judged := _judge_table(folder, program, terms, model)) is None:
         return []
     findings, minimum = judged
     if minimum.has_consent:
         return [*filter(None, [findings.risk or findings.warning, _CONSENTED])]
-    if has_fixed_fit(program.files) and not (is_study or minimum.stays_out):
+    is_fixed = find_fit_version(program, terms, model or folder / INITIAL_MODEL_FILE) >= 4
+    if is_fixed and not (is_study or minimum.stays_out):
         is_certain = findings.risk or not terms.masked
         found = findings.risk or findings.groups
         return [found, _ASKED_LATER if is_certain else _ASKED_IF_UNHIDDEN] if found else []
@@ -126,18 +134,26 @@ def describe_small_training_groups(
 
 
 def small_training_groups_section(
-    folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, *, is_study: bool = False
+    folder: ProjectDir,
+    program: TrainingScriptBundle,
+    terms: Manifest,
+    *,
+    is_study: bool = False,
+    model: Path | None = None,
 ) -> dict[str, list[str]]:
-    """Return the review's section by its heading, or nothing for a script without the default model."""
+    """Return the review's section by its heading, or nothing for a script without the default model.
+
+    `model` is the swarm's initial model, if the folder does not have it yet.
+    """
     if not uses_default_model(program.files):
         return {}
-    if (judged := _judge_table(folder, program, terms)) is None:
+    if (judged := _judge_table(folder, program, terms, model)) is None:
         text = (
             "This site's table could not be checked yet. The script checks its rows at each start, and logs the result."
         )
         return {SMALL_GROUPS_HEADING: [text]}
     minimum = judged[1]
-    notices = describe_small_training_groups(folder, program, terms, is_study=is_study)
+    notices = describe_small_training_groups(folder, program, terms, is_study=is_study, model=model)
     lines = join_paragraphs(
         f"A group is small if it has fewer than {minimum.count:,} patients (`min_count` in `own.toml`). This section assumes "
         "the split and the columns of the drafted script. The learner checks its actual rows at each start, and stops to "
@@ -149,17 +165,17 @@ def small_training_groups_section(
 
 
 def _judge_table(
-    folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest
+    folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest, model: Path | None = None
 ) -> tuple[_Findings, SiteMinimum] | None:
-    if not uses_default_model(program.files) or DATA_DICTIONARY_FILE not in program.files:
+    version = find_fit_version(program, terms, model or folder / INITIAL_MODEL_FILE)
+    if not version or DATA_DICTIONARY_FILE not in program.files:
         return None
-    is_fixed = has_fixed_fit(program.files)
+    is_fixed = version >= 4
     exposure = Exposure() if _joins_late(folder, terms) and not is_fixed else find_exposure(terms.rule, terms.f)
     try:
         minimum = read_site_minimum(folder, program, terms)
-        censors = not trains_on_all_rows(program.files)
         earlier_fits = count_earlier_fits(folder / PEER_HOME_DIR)
-        question = _Question(minimum.count, censors, exposure, terms.initial_members, is_fixed, earlier_fits)
+        question = _Question(minimum.count, version <= 2, exposure, terms.initial_members, is_fixed, earlier_fits)
         return _check_table(folder, program.files[DATA_DICTIONARY_FILE].decode("utf-8-sig"), question), minimum
     except (ConfigError, OSError, ValueError):
         return None

@@ -41,11 +41,10 @@ def evaluate() -> Mapping[str, float] | None:
 
 # YOUR MODEL: a logistic or linear regression on all members' rows, with up to `max_trees` boosted trees on top.
 # From three sites on, secure aggregation hides each site's sums for the regression. Partners see the trees.
-model = BoostingLearner(  # Needs swarmp2p 0.6
+model = BoostingLearner(
     x,
     y,
     patients=x.index,
-    all_rows=True,
     l2=run_config().get("l2", 1.0),
     max_trees=1000,
     learning_rate=run_config().get("lr", 0.5),  # This applies only to the trees.
