@@ -12,6 +12,7 @@ from scipy.special import expit
 from interop.released.make_statistics_project import ARCHIVES
 from interop.released.make_studies import NEUTRAL_HOME, replace_paths
 from interop.support.cli_runner import Site, run_in_process, wait_until
+from swarmp2p.common.statistics_program import find_final_model
 
 
 @pytest.fixture
@@ -56,7 +57,8 @@ def test_the_dashboard_links_to_the_verified_report_of_a_finished_study(folder):
         assert client.get(f"{link}/survival.svg").headers["Content-Type"].startswith("image/svg+xml")
         assert client.get(f"{link}/best_model.safetensors").status_code == 404
 
-        model = folder / "studies/again/runs/main/best_model.safetensors"
+        run = folder / "studies/again/runs/main"
+        model = find_final_model(run, run / "me")
         model.unlink()
         model.write_bytes(b"altered")
         assert client.get(f"{link}/report.html").status_code == 404

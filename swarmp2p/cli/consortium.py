@@ -216,8 +216,6 @@ def _make_approval_prompter(
 
     def ask(question: str) -> None:
         try:
-            if has_ticket and not yes:
-                ask_about_codes(folder)
             if yes or click.confirm(question):
                 return
         except click.Abort:
@@ -229,7 +227,8 @@ def _make_approval_prompter(
             + " To notify the sender that you decline the invitation, run `swarmp2p accept --decline`." * has_ticket,
         )
 
-    return ApprovalPrompter(echo, ask, yes, code)
+    ask_about_table = partial(ask_about_codes, folder) if has_ticket and not yes else None
+    return ApprovalPrompter(echo, ask, yes, code, ask_about_table)
 
 
 def _split_ticket_and_approval_code(words: tuple[str, ...], yes: bool) -> tuple[str, str | None]:

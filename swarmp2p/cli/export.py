@@ -15,6 +15,13 @@ from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.signing import print_result
 from swarmp2p.cli.swarm_selection import is_project, require_existing_home
+from swarmp2p.common.default_outputs import (
+    foreign_file_error,
+    install_output,
+    is_foreign_file,
+    record_written_file,
+    staging_path,
+)
 from swarmp2p.common.experiment_names import list_earlier_model_sources
 from swarmp2p.common.files import expand_user, require_safe_output_path
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
@@ -38,7 +45,7 @@ _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
     "--out",
     type=options.OUTPUT_FILE_TYPE,
     default="model.safetensors",
-    help="File to write the model to. An existing file is replaced atomically.",
+    help="File to write the model to. It is replaced atomically, but without this option only if an export wrote it.",
 )
 @click.option(
     "--out-dir",
@@ -46,8 +53,11 @@ _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
     help="Directory to write instead of a file, for `from_pretrained` of Transformers or PEFT.",
 )
 @click.option("--latest", is_flag=True, help="Export the latest model instead of the best one.")
+@click.option("--exact", is_flag=True, help="Export the exact totals of built-in analyses. They must not be published.")
 @options.json_output_option
-def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, latest: bool, as_json: bool) -> None:
+def export_command(
+    manifest: Path, home: Path, out: Path, out_dir: Path | None, latest: bool, exact: bool, as_json: bool
+) -> None:
     """Write the swarm's best or latest model to a safetensors file.
 
     The command reads only your home directory, so it needs no network and no running peer. It is also safe while your
@@ -74,14 +84,23 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
     from swarmp2p.reporting.fitted_model import read_model_warnings
     from swarmp2p.reporting.model_export import export_model
 
-    if out_dir and click.get_current_context().get_parameter_source("out") is ParameterSource.COMMANDLINE:
+    is_named = click.get_current_context().get_parameter_source("out") is ParameterSource.COMMANDLINE
+    if out_dir and is_named:
         raise click.UsageError("Pass either --out or --out-dir.")
     terms = _load_terms(manifest, home)
     require_existing_home(home)
     kind: ModelKind = "latest" if latest else "best"
     if out_dir is None:
         _refuse_to_overwrite_swarm_files(f"--out {out}", out, home, manifest.parent)
-        model = export_model(home, terms, kind, validate_model_output_path(out))
+        path = validate_model_output_path(out)
+        with staging_path(path) as staged:
+            model = export_model(home, terms, kind, staged)
+            if kind_of_model(read_schema(staged).by_name()).has_exact_counts and not exact:
+                raise ConfigError(
+                    "The model holds the exact totals of built-in analyses, which must not be published.",
+                    "Run `swarmp2p report` for the results. For a private copy of the totals, pass --exact.",
+                )
+            install_output(staged, path, home, "replace" if is_named else "refuse")
         model_warnings = read_model_warnings(expand_user(out))
     else:
         out = expand_user(out_dir)
@@ -97,7 +116,6 @@ def export_command(manifest: Path, home: Path, out: Path, out_dir: Path | None, 
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
     model_warnings = [*model_warnings, *filter(None, [model.warning, model.missing_layers.describe(out)])]
     program = kind_of_model(() if out_dir else read_schema(expand_user(out)).by_name())
-    model_warnings += filter(None, [program.model_warning])
     body = {
         "file": str(out),
         "which": kind,
@@ -155,14 +173,20 @@ def _export_directory(
     home: Path, terms: "Manifest | None", kind: "ModelKind", directory: Path
 ) -> tuple["ExportedModel", list[str]]:
     """Write the directory, and return the model and any warnings about it."""
-    from swarmp2p.ml.pretrained_directory import MODEL_FILE, write_pretrained_directory
+    from swarmp2p.ml.pretrained_directory import ADAPTER_FILE, MODEL_FILE, write_pretrained_directory
     from swarmp2p.reporting.model_export import export_model
 
     writable = require_safe_output_path(directory / MODEL_FILE if os.path.isdir(directory) else directory).parent
+    weights_files = [directory / name for name in (MODEL_FILE, ADAPTER_FILE)]
+    for path in weights_files:  # The directory may be that of the base model's checkpoint.
+        if is_foreign_file(path, home):
+            raise foreign_file_error(path, "Choose a new directory with --out-dir, or delete that file.")
     with tempfile.TemporaryDirectory(prefix=".swarmp2p-export-", dir=writable) as scratch:
         model = export_model(home, terms, kind, Path(scratch) / MODEL_FILE)
         with _without_hub():
             warning = write_pretrained_directory(Path(scratch) / MODEL_FILE, directory)
+    for path in filter(Path.exists, weights_files):
+        record_written_file(path, home)
     return model, [warning] if warning else []
 
 

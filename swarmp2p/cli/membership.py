@@ -18,6 +18,7 @@ from swarmp2p.cli.signing import (
     resolve_account,
     sign_document,
 )
+from swarmp2p.common.default_outputs import foreign_file_error, is_foreign_file, record_written_file
 from swarmp2p.common.files import expand_user, require_safe_output_path, write_text
 from swarmp2p.common.home import INVITATIONS_AND_BALLOTS_FOLDER, KEY_FILE, Home, key_of
 from swarmp2p.common.identity import Key, save_key
@@ -26,6 +27,8 @@ from swarmp2p.core.errors import ConfigError, TransactionFailed
 from swarmp2p.core.types import Address, Phase
 
 if TYPE_CHECKING:
+    from swarmp2p.control.terms.founder_agreement import Agreement, Consent
+    from swarmp2p.control.terms.invitation import Invitation
     from swarmp2p.control.terms.manifest import Manifest
 
 
@@ -107,7 +110,7 @@ def consent(manifest: Path, owner: Address, home: Path, out: Path | None) -> Non
             return Consent.by(key, owner, agreed.chain_id, agreed.contract, await contract.domain())
 
     address, target = f"0x{key.address.hex()}", out or Path(f"node-0x{key.address.hex()}.json")
-    trio.run(sign).save(target)
+    _save_document(trio.run(sign), target, home, is_named=out is not None)
     echo(
         f"Wrote {target}, a signed statement that the key {address} may be used to train on behalf of the "
         f"account 0x{owner.hex()}. Send this file to the account's owner, who registers the key with `swarmp2p key name`."
@@ -353,13 +356,20 @@ def agree_command(draft: Path, home: Path, genesis: Path | None, out: Path | Non
             _confirm_signing()
         target = out or Path(f"agreement-{address}.json")
         if isinstance(account, SignerProgram):
-            build_founder_approval_from_signature(
-                agreed, account.address, account.sign_text(founder_agreement_text_to_sign(agreed))
-            ).save(target)
+            signature = account.sign_text(founder_agreement_text_to_sign(agreed))
+            agreement = build_founder_approval_from_signature(agreed, account.address, signature)
         else:
-            agree(agreed, opened_home.key).save(target)
+            agreement = agree(agreed, opened_home.key)
+        _save_document(agreement, target, home, is_named=out is not None)
         store_initial_model_and_terms_file(opened_home, manifest, agreed.digest, model)
     echo(f"Wrote your signed agreement to {target}. Send it to the founder who deploys the contract.")
+
+
+def _save_document(document: "Agreement | Consent | Invitation", path: Path, home: Path, *, is_named: bool) -> None:
+    if not is_named and is_foreign_file(path, expand_user(home)):
+        raise foreign_file_error(path)
+    document.save(path)
+    record_written_file(expand_user(path), expand_user(home))
 
 
 def _confirm_signing() -> None:
@@ -583,7 +593,7 @@ def _write_invitation(
 
     invitation = trio.run(sign_invitation)
     target = out or sign or Path(f"invitation-0x{invitation.invite.invitee.hex()}.json")
-    invitation.save(target)
+    _save_document(invitation, target, home, is_named=bool(out or sign))
     # A peer that runs with this home forwards the invitation to the members for their signatures.
     store = BallotAndInvitationStore(expand_user(home) / INVITATIONS_AND_BALLOTS_FOLDER)
     try:
@@ -592,7 +602,7 @@ def _write_invitation(
         echo(f"Your peer will not forward this invitation to other members: {error}", err=True)
     if wait is not None:
         invitation = trio.run(wait_for_invitation_signatures, manifest, invitation, store, wait)
-        invitation.save(target)
+        _save_document(invitation, target, home, is_named=True)
     signature_summary = (
         f"signed {len(invitation.signatures)} time(s), {manifest.k_invite} founder signature(s) required"
     )

@@ -90,7 +90,7 @@ class Statistics(Script):
         if not swarm.audit.passed:
             echo(f"Audit failed: {swarm.audit.finding}. No report was written.", err=True)
             return EXIT_AUDIT_MISMATCH
-        return report_statistics(swarm.folder, swarm.state.manifest, swarm.history.view, out, exact=exact)
+        return report_statistics(swarm.folder, swarm.home, swarm.state.manifest, swarm.history.view, out, exact=exact)
 
 
 def kind_to_draft(request: NewProjectOptions) -> Script:

@@ -15,6 +15,7 @@ from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH, HistorySource, offl
 from swarmp2p.cli.home_chain import needs_chain
 from swarmp2p.cli.observe import deliver_prediction_response
 from swarmp2p.cli.program_kinds import kind_in
+from swarmp2p.cli.report_directory import require_report_directory
 from swarmp2p.cli.signing import check_optional_home_directory, format_utc, print_result, write_csv
 from swarmp2p.cli.statistics import exact_option
 from swarmp2p.cli.study_results import compare_runs_if_study
@@ -107,13 +108,7 @@ def report_command(
     """
     require_package_extra_installed("report", "matplotlib", "jinja2")
 
-    from swarmp2p.reporting.html_report import REPORT_PAGE_FILE
-
-    if out.is_dir() and any(out.iterdir()) and not (out / REPORT_PAGE_FILE).exists():
-        raise ConfigError(
-            f"The output directory {out} is not empty and does not contain an earlier report.",
-            "Choose a new or empty directory with --out.",
-        )
+    require_report_directory(out, "Choose a new or empty directory with --out.")
     state = load_local_dashboard_state(manifest, check_optional_home_directory(home), **display_args)
     audit, history, record = HistorySource(manifest, home, offline=offline).audit()
     if history is None or history.config.manifest != state.manifest.digest:

@@ -415,6 +415,7 @@ def execute_run_command(
             from swarmp2p.project.fits.progress import describe_resumed_fit
             from swarmp2p.project.member_background_tasks import MemberNodeServices
 
+            kind_in(trainer.folder.path).require_run_options(exports=bool(export or keep_best))
             if hint := describe_resumed_fit(trainer.folder.path, trainer.home, terms):
                 output.print_message(hint)
             stack.enter_context(record_command(expand_user(home)))

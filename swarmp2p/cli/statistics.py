@@ -13,8 +13,8 @@ from click.core import ParameterSource
 
 from swarmp2p.cli.console import echo
 from swarmp2p.cli.history_source import EXIT_AUDIT_MISMATCH
+from swarmp2p.cli.report_directory import require_report_directory
 from swarmp2p.common.project_dir import (
-    BEST_MODEL_FILE,
     DATA_DICTIONARY_FILE,
     DATA_DIR,
     DRAFT_MANIFEST_FILE,
@@ -22,7 +22,7 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_DIR,
     ProjectDir,
 )
-from swarmp2p.common.statistics_program import ANALYSIS_FILE
+from swarmp2p.common.statistics_program import ANALYSIS_FILE, find_final_model
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.core.errors import ConfigError
 
@@ -99,20 +99,24 @@ def simulate_statistics(
         raise click.UsageError(
             f"{unsupported[0]} does not apply to built-in analyses. Choose them in {TRAINING_SCRIPT_DIR}/{ANALYSIS_FILE}."
         )
+    if export is not None and not exact:
+        raise click.UsageError(
+            "--export would write exact counts, which must not be published. Add --exact to confirm."
+        )
     from swarmp2p.statistics.analyses.program import describe_site_differences, require_statistics_installed
 
     require_statistics_installed()
     from swarmp2p.sandbox.dry_run import load_project_swarm_settings
-    from swarmp2p.sandbox.file_trees import remove_tree
     from swarmp2p.statistics.analyses.accepted_models import find_accepted_models
     from swarmp2p.statistics.analyses.learner import read_statistics
     from swarmp2p.statistics.analyses.simulation import create_simulated_sites, simulate_sites
 
     folder = ProjectDir.require(Path())
+    out = folder / SIMULATED_RESULTS_DIR / (EXACT_REPORT_DIR if exact else "report")
+    require_report_directory(out, "Move that directory away.")
     terms, learners = load_project_swarm_settings(folder), create_simulated_sites(folder, members, partition, seed)
     history = simulate_sites(learners, rounds or terms.max_rounds)
     echo(f"Simulated {len(learners)} site{'s' * (len(learners) > 1)} for {len(history.rounds)} rounds.\n")
-    remove_tree(out := folder / SIMULATED_RESULTS_DIR / (EXACT_REPORT_DIR if exact else "report"))
     results = replace(read_statistics(history.final), title=f"{terms.name} (simulated)", purpose=terms.purpose)
     _show_results(results, out, exact)
     for name, learner in learners.items():
@@ -151,11 +155,14 @@ def find_statistics_run(directory: Path) -> Path:
     return settled[-1]
 
 
-def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Path, *, exact: bool = False) -> int:
+def report_statistics(
+    folder: Path, home: Path, manifest: "Manifest", view: "View", out: Path, *, exact: bool = False
+) -> int:
     """Print the results of a swarm's analyses and write their report, and return the command's exit code.
 
     Args:
         folder: The project directory or the folder of a study's run.
+        home: Its home directory.
         manifest: The swarm's manifest.
         view: The audited state of the swarm, against which the stored model is verified.
         out: The directory for the report.
@@ -168,7 +175,7 @@ def report_statistics(folder: Path, manifest: "Manifest", view: "View", out: Pat
     from swarmp2p.statistics.analyses.learner import read_statistics
     from swarmp2p.studies.results.run_folder import has_digest
 
-    if not (model := folder / BEST_MODEL_FILE).exists():
+    if not (model := find_final_model(folder, home)).exists():
         raise ConfigError("The analyses have not ended at this site.", "Keep its node running until the swarm stops.")
     if not has_digest(model, view.best):
         echo(f"Audit failed: {model} is not the model that the swarm has recorded. No report was written.", err=True)

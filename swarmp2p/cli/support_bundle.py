@@ -17,6 +17,7 @@ from importlib import metadata
 from pathlib import Path
 
 from swarmp2p.cli.console import echo
+from swarmp2p.common.default_outputs import is_foreign_text
 from swarmp2p.common.liveness import running_since
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
@@ -54,22 +55,14 @@ def write_bundle_afterward(path: Path, folder: Path, home: Path, checks: Sequenc
     Raises:
         ConfigError: If `path` exists and is not an earlier bundle.
     """
-    _require_replaceable(path)
+    if is_foreign_text(path, TITLE):
+        raise ConfigError(f"{path} exists and is not a support bundle.", "Pass a new file name to --bundle.")
     try:
         with unwrapped():
             yield
     finally:
         write_file_readable_by_others(path, _render_bundle(folder, home, checks, sys.exception()))
         echo(f"Wrote the support bundle {path}. Read it, and then send it to your coordinator.", err=True)
-
-
-def _require_replaceable(path: Path) -> None:
-    if path.is_file():
-        with path.open("rb") as file:
-            if file.read(len(TITLE)) in (TITLE.encode(), b""):
-                return
-    if path.exists():
-        raise ConfigError(f"{path} exists and is not a support bundle.", "Pass a new file name to --bundle.")
 
 
 def _render_bundle(folder: Path, home: Path, checks: Sequence[CheckResult], error: BaseException | None) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 import trio
 from multiformats import CID
 
+from swarmp2p.common.default_outputs import install_output, staging_path
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.home import Home, key_of
 from swarmp2p.common.identity import Key
@@ -257,7 +258,10 @@ class FleetNodeServices:
 
     async def on_stopped(self, peer: SwarmPeer) -> bool:
         """Export the best model, and keep serving the devices. Return True once they have reopened the swarm."""
-        await peer.export(self._folder / BEST_MODEL_FILE)
+        path = self._folder / BEST_MODEL_FILE
+        with staging_path(path) as staged:
+            await peer.export(staged)
+            await trio.to_thread.run_sync(install_output, staged, path, peer.context.site.home.path, "move aside")
         label = "best" if peer.result.is_best_judged else "latest"
         self._report(
             f"Saved the {label} model to {BEST_MODEL_FILE}. Devices that are late can still fetch it from this node "

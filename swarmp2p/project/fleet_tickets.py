@@ -6,6 +6,7 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
+from swarmp2p.common.default_outputs import is_foreign_text, move_aside
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.git_ignore import keep_secrets_out_of_git
 from swarmp2p.common.home import key_of
@@ -15,7 +16,7 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_list import read_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.peer.hosting.founder_records import FounderRecords
-from swarmp2p.peer.hosting.invitation_ticket import current_unix_day
+from swarmp2p.peer.hosting.invitation_ticket import current_unix_day, slugify_swarm_name
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_planning import format_ticket, lacks_seats, plan_ticket
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket
@@ -127,11 +128,15 @@ class FleetTickets:
         self._files.mkdir(mode=0o700, exist_ok=True)
         keep_secrets_out_of_git(self._files)
         for name, issued in tickets.items():
+            path = self._files / f"{name}.ticket"
+            is_foreign = is_foreign_text(path, f"{slugify_swarm_name(swarm_name)}-")
             if name in usable:
+                if is_foreign:
+                    move_aside(path)
                 ticket = format_ticket(issued, swarm_name, founder, multiaddrs, self._home)
-                write_atomically(self._files / f"{name}.ticket", f"{ticket}\n".encode())
-            else:
-                (self._files / f"{name}.ticket").unlink(missing_ok=True)
+                write_atomically(path, f"{ticket}\n".encode())
+            elif not is_foreign:
+                path.unlink(missing_ok=True)
         count = sum(not issued.is_revoked for issued in tickets.values())
         self._report(f"{count - len(unused)} of {count} devices have joined.")
         if expired:

@@ -24,6 +24,7 @@ from swarmp2p.common.project_dir import (
     TRAINING_SCRIPT_FILE,
     ProjectDir,
 )
+from swarmp2p.common.statistics_program import find_final_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
@@ -289,7 +290,7 @@ def load_model(
             f"docs/guides/results/export-and-publish.md.",
         )
     require_package_extra_installed("tables", "pandas")
-    path = project / BEST_MODEL_FILE if model is None else Path(model).expanduser().absolute()
+    path = find_final_model(project.path, runner.home) if model is None else Path(model).expanduser().absolute()
     if not path.is_file():
         raise ConfigError(
             f"Model file not found: {path}.",

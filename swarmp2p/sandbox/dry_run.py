@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 from multiformats import CID
 
+from swarmp2p.common.default_outputs import install_output, staging_path
 from swarmp2p.common.program_kinds import kind_in, kind_of
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
@@ -90,6 +91,7 @@ LOCAL_BASELINE_OUTPUT_DIR = "alone"
 """The directory in simulated/ for the output of `run --local-only`."""
 SCRIPT_TIMEOUT_WHILE_DEBUGGING = 1e9
 """A practically infinite timeout in seconds, for a script that its author may have paused in a debugger."""
+_COMPARED_OUTPUT_DIR = "compared"
 _PROJECT_KEYS = {"members.founders": None, "initial_model": INITIAL_MODEL_FILE, "program.folder": TRAINING_SCRIPT_DIR}
 """The settings that a project supplies itself, with the value that a draft may repeat."""
 
@@ -333,7 +335,8 @@ class TrainingScriptRunner:
             self.home / SANDBOX_RESULTS_COPIES_DIR
         )  # The output of a killed trial would otherwise come back at the next start.
         for path in [*(self.folder / SIMULATED_RESULTS_DIR).glob("*")]:
-            if (path.name == LOCAL_BASELINE_OUTPUT_DIR) == alone:
+            is_simulated = path.name.isdecimal() or path.name == _COMPARED_OUTPUT_DIR
+            if path.name == LOCAL_BASELINE_OUTPUT_DIR if alone else is_simulated:
                 path.unlink() if path.is_symlink() or not path.is_dir() else remove_tree(path)
         return self.folder / SIMULATED_RESULTS_DIR / (LOCAL_BASELINE_OUTPUT_DIR if alone else "")
 
@@ -509,7 +512,9 @@ def train_local_only_baseline(
         on_round=report_round,
         metric=replace(terms.metric, target=None),
     )
-    history.save(folder / BASELINE_MODEL_FILE, "best")
+    with staging_path(folder / BASELINE_MODEL_FILE) as staged:
+        history.save(staged, "best")
+        install_output(staged, folder / BASELINE_MODEL_FILE, home, "move aside")
     metrics = dict(history.rounds[history.best_round - 1].metrics)
     save_command_state(home / BASELINE_METRICS_FILE, {"metrics": metrics})
     name = terms.metric.name
@@ -650,12 +655,14 @@ def simulate_swarm_with_script(
                 # A whole swarm runs at once. Each start has its own results, so that it finds no earlier checkpoint.
                 if member in repeats:
                     repeats[member].close()
-                repeats[member] = start_learner(results=results / "compared" / f"{member}-{next(repeat_numbers)}")
+                repeats[member] = start_learner(
+                    results=results / _COMPARED_OUTPUT_DIR / f"{member}-{next(repeat_numbers)}"
+                )
                 return repeats[member]
             if hasattr(baselines, "learner"):  # Baseline learners run one after another in each thread.
                 baselines.learner.close()
             name = "all" if member is None else str(member)
-            learner = baselines.learner = start_learner(results=results / "compared" / name)
+            learner = baselines.learner = start_learner(results=results / _COMPARED_OUTPUT_DIR / name)
             return learner
 
         # Each script selects its own part of its data, so the data here is only the members' indices.

@@ -10,7 +10,9 @@ from functools import partial
 import trio
 
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.project_dir import BEST_MODEL_FILE, ProjectDir
+from swarmp2p.common.program_kinds import kind_in
+from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.common.statistics_program import find_final_model
 from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.dataplane.relay.loopback import LOOPBACK
@@ -47,8 +49,8 @@ async def run_while_chain_lasts(ctx: ServiceContext, train: Callable[[], Awaitab
     ctx.report(
         f"The first swarm, {site.first_swarm.name}, has ended here, because this site no longer runs its blockchain."
     )
-    model = site.path / BEST_MODEL_FILE
-    if not model.exists() and await trio.to_thread.run_sync(
+    model = kind_in(site.path).final_model_path(site.path, site.home)
+    if not find_final_model(site.path, site.home).exists() and await trio.to_thread.run_sync(
         export_best_stored_model, site.home, site.first_swarm, model
     ):
         ctx.report(f"Saved the unfinished model to {model}.")
@@ -105,12 +107,13 @@ async def _wait_for_home(ctx: ServiceContext) -> None:
 
 async def _wait_for_exit_or_stop(ctx: ServiceContext, node: trio.Process, linger: float) -> int:
     """Return the node's exit code, or 0 once it has had nothing to do for `linger` seconds in a stopped swarm."""
-    record, best_model = record_path(ctx.site.home, ctx.site.first_swarm), ctx.site.path / BEST_MODEL_FILE
+    record = record_path(ctx.site.home, ctx.site.first_swarm)
     started_at, checked = time.time(), 0.0
     while True:
         with trio.move_on_after(_POLL_INTERVAL):
             return await node.wait()
         with suppress(SwarmError, OSError):
+            best_model = find_final_model(ctx.site.path, ctx.site.home)
             last_change = max(started_at, best_model.stat().st_ctime, record.stat().st_mtime)
             if last_change > checked and time.time() >= last_change + linger:
                 checked = last_change

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from swarmp2p.common.default_outputs import is_foreign_text, move_aside
 from swarmp2p.common.project_dir import write_file_readable_by_others
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.dataplane.dialing.relay_list import read_relays
@@ -77,7 +78,10 @@ def write_service_description(
         folder=_code(str(site.path)),
         ledgers=_code(str(ledgers)),
     )
-    write_file_readable_by_others(site.path / SERVICE_DESCRIPTION_FILE, text)
+    path = site.path / SERVICE_DESCRIPTION_FILE
+    if is_foreign_text(path, _TEMPLATE.partition("\n")[0]):
+        move_aside(path)
+    write_file_readable_by_others(path, text)
 
 
 def _code(text: str) -> str:

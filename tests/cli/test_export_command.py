@@ -136,6 +136,26 @@ def test_saved_models_need_no_manifest_and_get_the_names_of_tied_tensors(tmp_pat
     assert {name: array.tolist() for name, array in load_file(out).items()} == {"a": [1, 1], "b": [1, 1]}
 
 
+def test_the_default_file_is_replaced_only_if_an_export_wrote_it(home, out, run):
+    out.parent.mkdir(exist_ok=True)
+    out.write_bytes(b"a checkpoint")
+    assert "--out model.safetensors" in run("export", "--home", home).err
+    assert [*out.parent.iterdir()] == [out]
+    assert out.read_bytes() == b"a checkpoint"
+    for options in (["--out", "model.safetensors"], ["--latest"], [], []):
+        assert run("export", "--home", home, "--json", *options).json["cid"] == cid_of(out)
+    (home / "written.json").unlink()  # An earlier release has written the file, or the home is read-only.
+    assert run("export", "--home", home).code == 0
+
+
+def test_a_report_does_not_replace_another_page(tmp_path, run):
+    project = extract("masked_table_projects", tmp_path / "sites") / "founder/heart"
+    (project / "report").mkdir()
+    (project / "report/report.html").write_text("My own report")
+    assert "does not contain an earlier report" in run("report", "--offline", cwd=project).err
+    assert (project / "report/report.html").read_text() == "My own report"
+
+
 def test_unsafe_output_paths_are_refused(tmp_path, run):
     project = extract("unfinished_table_projects", tmp_path / "project") / "founder/heart"
     before = {path: path.read_bytes() for path in project.rglob("*") if path.is_file() and path.name != "status.asked"}
@@ -154,17 +174,19 @@ def test_an_unfinished_fit_is_not_called_the_best_model(tmp_path, run):
 @pytest.mark.parametrize("command", ["export", "status"])
 def test_statistics_have_neither_shares_nor_a_best_model(tmp_path, run, command):
     project = extract("statistics_projects", tmp_path / "sites") / "south/heart"
-    done = run(command, cwd=project)
+    done = run(command, *(["--exact"] if command == "export" else []), cwd=project)
     assert " merges" in done.out
     assert "of the data" not in done.out
     assert "Too few members" not in done.out
-    assert ("holds exact counts" in done.err) == (command == "export")
 
 
-def test_statistics_are_recognized_outside_their_project(tmp_path, run):
+def test_statistics_need_a_flag_even_outside_their_project(tmp_path, run):
     project = extract("statistics_projects", tmp_path / "sites") / "south/heart"
     shutil.rmtree(project / "program")
-    assert "holds exact counts" in run("export", cwd=project).err
+    assert "pass --exact" in run("export", cwd=project).err
+    assert not (project / "model.safetensors").exists()
+    assert run("export", "--exact", cwd=project).code == 0
+    assert "plan" in load_file(project / "model.safetensors")
 
 
 def test_the_footer_of_the_report_has_the_same_round_as_the_export(tmp_path, run):

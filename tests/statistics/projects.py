@@ -17,5 +17,6 @@ def write_analysis(project, analysis):
 
 
 def simulate_project(project, *options):
-    """Simulate a project, export its model to `model.safetensors`, and return the printed results with single spaces."""
-    return " ".join(run_in_process(project, "simulate", "--export", "model.safetensors", *options).split())
+    """Simulate a project, and return the printed results with single spaces. With `--exact`, export `model.safetensors`."""
+    export = ("--export", "model.safetensors") if "--exact" in options else ()
+    return " ".join(run_in_process(project, "simulate", *export, *options).split())

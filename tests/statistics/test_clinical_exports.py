@@ -34,6 +34,7 @@ def test_rows_without_the_label_are_counted_and_stay_in_the_curves(tmp_path, set
     assert text.startswith("Flow of rows", text.index("rounds.") + 8)
     assert f"excluded: missing ill{' or age' * (setting == 'skip')} 135 " in text
     assert ("older releases of swarmp2p skip them" in text) == (setting == "skip")
+    simulate_project(project, "--exact")
     results = read_statistics(project / "model.safetensors")
     assert (results.regression.excluded_rows, results.survival.kaplan_meier.cases) == (137, 600)
     pooled, last = (
@@ -53,7 +54,7 @@ def test_a_censoring_indicator_needs_the_value_of_the_event(tmp_path, label):
     with pytest.raises(ConfigError, match=r"'CNSR'.*event_value = 0"):
         simulate_project(project)
     write_analysis(project, analysis + "event_value = 0")
-    assert f"The event is CNSR = {'0' if label == 'CNSR' else 'no (0)'}," in simulate_project(project)
+    assert f"The event is CNSR = {'0' if label == 'CNSR' else 'no (0)'}," in simulate_project(project, "--exact")
     events = read_statistics(project / "model.safetensors").survival.kaplan_meier.events
     assert events == (PATIENTS.event & (PATIENTS.time <= 20)).sum()
 
@@ -74,6 +75,7 @@ def test_twelve_visits_count_as_one_patient(tmp_path, treatment):
     text = simulate_project(project)
     assert "rows n 120 " in text
     assert "hiv yes * " in text
+    simulate_project(project, "--exact")
     model = read_statistics(project / "model.safetensors").regression
     assert model.flow.analyzed == (120 if treatment == "first" else 1440, 120)
     pooled = smf.logit("I(ill * 1) ~ age", PATIENTS[:120]).fit(

@@ -71,13 +71,15 @@ def test_a_new_project_is_simulated_without_any_edit(tmp_path, monkeypatch):
     table[["hospital", "age", "stage", "smoker", "ill"]].to_csv(tmp_path / "patients.csv", index=False)
     assert run("new", tmp_path / "study", "--for", "statistics", "--data", tmp_path / "patients.csv").exit_code == 0
     monkeypatch.chdir(tmp_path / "study")
-    result = run("simulate", "--partition", "by_column;column=hospital", "--export", "model.safetensors")
+    command = ("simulate", "--partition", "by_column;column=hospital", "--export", "model.safetensors")
+    assert "Add --exact" in run(*command).output
+    result = run(*command, "--exact")
     assert result.exit_code == 0, result.output
     assert re.findall(r"Warning for (\w+): Check the column '(\w+)'", result.stderr) == [("Chur", "age")]
     results = read_statistics("model.safetensors")
     assert results.site_names == ("Basel", "Bern", "Chur")
     assert results.regression.size == (len(table), table.ill.sum())
-    assert [*(tmp_path / "study/simulated/report").glob("*.csv")]
+    assert [*(tmp_path / "study/simulated/report-exact").glob("*.csv")]
 
     assert "--compare does not apply" in run("simulate", "--compare").output
     for setting, message in {

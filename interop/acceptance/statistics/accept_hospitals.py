@@ -97,14 +97,14 @@ def assert_cohort_equals_pooled(model):
 
 def test_first_swarm_and_preapproved_study_run_without_manual_approval(consortium):
     cleveland, hungary, zurich, _ = sites = consortium.sites
-    assert_cohort_equals_pooled(hungary.folder / "best_model.safetensors")
+    assert_cohort_equals_pooled(hungary.folder / "me/totals.safetensors")
     assert "up to 1 cohort table in any 30 days" in " ".join((zurich.folder / "SERVICE.md").read_text().split())
 
     propose(hungary, "table1", "--cohort", analysis=COHORT)
     study = consortium.wait_for_results("table1", sites)
     assert len(study.store.find(Approval, study.id)) == 4
     assert "Approved the study table1 under the [statistics] policy" in zurich.service.said
-    assert_cohort_equals_pooled(zurich.study_dir("table1") / "runs" / "main" / "best_model.safetensors")
+    assert_cohort_equals_pooled(zurich.study_dir("table1") / "runs" / "main" / "me/totals.safetensors")
 
     # Only the site with the other unit is warned.
     consortium.wait(lambda: "Check the column 'trestbps'" in zurich.service.said)
@@ -150,11 +150,11 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     assert "suspended after a failed secure aggregation" not in log.read_text()
 
     zurich.kill_service()
-    assert not (run / "best_model.safetensors").exists(), "The service was killed too late."
+    assert not (run / "me/totals.safetensors").exists(), "The service was killed too late."
     zurich.serve()
     consortium.wait_for_results("risk", consortium.sites)
 
-    results = read_statistics(run / "best_model.safetensors")
+    results = read_statistics(run / "me/totals.safetensors")
     complete = PATIENTS.dropna(subset=["thalch", "oldpeak"])
     pooled = smf.logit(FORMULA, complete).fit(disp=0, tol=1e-12)
     assert len(results.regression.coefficients) == len(pooled.params)
@@ -172,5 +172,5 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     print(printed)
     in_run_folder = hungary.inside("studies/risk/runs/main")("report", "--out", "risk-report")
     assert in_run_folder[in_run_folder.index("Flow of rows") :] == printed[printed.index("Flow of rows") :]
-    (run / "best_model.safetensors").write_bytes((zurich.folder / "best_model.safetensors").read_bytes())
+    (run / "me/totals.safetensors").write_bytes((zurich.folder / "me/totals.safetensors").read_bytes())
     assert "is not the model that the swarm has recorded" in zurich("report", "risk", code=3)

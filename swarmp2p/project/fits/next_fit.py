@@ -14,6 +14,7 @@ from pathlib import Path
 
 import trio
 
+from swarmp2p.common.default_outputs import WRITTEN_FILES_RECORD
 from swarmp2p.common.earlier_fits import EARLIER_FITS_FILE, FITS_DIR, count_earlier_fits
 from swarmp2p.common.home import KEY_FILE, Home
 from swarmp2p.common.liveness import running_since
@@ -71,6 +72,7 @@ _LASTING_HOME_FILES = (
     *(KEY_FILE, "lock", ".gitignore", "journal.sqlite", "sent.sqlite", BUILTIN_BLOCKCHAIN_DIR),
     *(NODE_SETTINGS_FILE, TICKETS_DIR, ACCEPTED_MEMBERSHIP_OFFER_FILE, "relays.json", "addresses.json"),
     *(EARLIER_FITS_FILE, TRAINING_SCRIPT_VERSIONS_DIR, "packages", "bytecode", "events.jsonl", "table_codes.json"),
+    WRITTEN_FILES_RECORD,
 )
 """The beginnings of the names that belong to the site. SQLite adds suffixes to its files."""
 _SAME_SPLIT_WARNING = (

@@ -13,6 +13,7 @@ from pathlib import Path
 import trio
 from multiaddr import Multiaddr
 
+from swarmp2p.common.default_outputs import foreign_file_error, is_foreign_file, record_written_file
 from swarmp2p.common.earlier_fits import count_earlier_fits
 from swarmp2p.common.home import Home
 from swarmp2p.common.interrupts import run_with_safe_interrupts
@@ -248,9 +249,12 @@ def _prepare_swarm_manifest(
     _validate_purpose_and_contact_files(runner, draft, settings, report)
     # A model is initialized at random, and partners may already have seen this one.
     reuse_model = settings.first_model_of == program.digest.hex() and model.exists()
+    if not settings.first_model_of and is_foreign_file(model, home.path):
+        raise foreign_file_error(model, "Move it away. The training script creates the initial model under this name.")
     require_runnable_script(
         runner, program, draft, model if reuse_model else None, report, first=None if reuse_model else model
     )
+    record_written_file(model, home.path)
     TrainingScriptStore(home.path).keep(program)
     for stale in home.path.glob(f"{SWARM_PURPOSE_FILE_STEM}*"):
         stale.unlink()

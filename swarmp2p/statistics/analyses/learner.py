@@ -217,7 +217,7 @@ def read_statistics(model: WeightsOrPath) -> StatisticsResults:
     The results are exact, and small counts are not redacted. Publish only the output of `swarmp2p report`.
 
     Args:
-        model: The model's tensors, or the path of its file, such as `best_model.safetensors`.
+        model: The model's tensors, or the path of its file, such as a project's `me/totals.safetensors`.
 
     Returns:
         The results. An analysis that has failed or has not finished is listed in their `errors`.
@@ -228,7 +228,7 @@ def read_statistics(model: WeightsOrPath) -> StatisticsResults:
 
     Example:
         ```python
-        results = read_statistics("best_model.safetensors")
+        results = read_statistics("me/totals.safetensors")
         print(results.site_names, results.errors)
         ```
     """

@@ -28,6 +28,7 @@ from swarmp2p.common.project_dir import (
     save_command_state,
     write_file_readable_by_others,
 )
+from swarmp2p.common.statistics_program import TOTALS_FILE, find_final_model, holds_statistics
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.audit.record import Record, load_record, record_path
 from swarmp2p.control.terms.manifest import Manifest
@@ -173,7 +174,7 @@ class RunFolder:
         candidates = (
             self.home / CONTENT_STORE_FOLDER / "objects" / digest.hex(),
             self.home / STATEFUL_BEST_MODEL_FILE,
-            self.path / BEST_MODEL_FILE,
+            find_final_model(self.path, self.home),
             self.path / INITIAL_MODEL_FILE,
         )
         return next((path for path in candidates if has_digest(path, digest)), None) if self.exists else None
@@ -194,7 +195,9 @@ class RunFolder:
         """Save the best model for good, given the file in which the swarm stored it."""
         schema = read_schema(stored)
         weights = exported_schema(schema, rule_from_id(manifest.rule))
-        if weights.head == schema.head and not omitted_aliases(schema):
+        if holds_statistics(schema.by_name()):
+            replace_with_copy(stored, self.home / TOTALS_FILE)
+        elif weights.head == schema.head and not omitted_aliases(schema):
             replace_with_copy(stored, self.path / BEST_MODEL_FILE)
         else:
             replace_with_copy(stored, self.home / STATEFUL_BEST_MODEL_FILE)

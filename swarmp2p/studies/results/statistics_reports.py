@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
-from swarmp2p.common.project_dir import BEST_MODEL_FILE
+from swarmp2p.common.statistics_program import find_final_model
 from swarmp2p.statistics.analyses.program import require_statistics_installed
 from swarmp2p.studies.results.run_folder import RunFolder, has_digest
 from swarmp2p.studies.results.run_results import RunResultReader
@@ -15,7 +15,8 @@ def find_verified_model(study: StudyState, reader: RunResultReader) -> tuple[Pat
     """Return the path and digest of the latest finished run's model, if it is the one that the run's record names."""
     if not (finished := [run.finished for run in study.runs if run.finished and RunFolder(run.finished).is_settled]):
         return None
-    model = RunFolder(finished[-1]).path / BEST_MODEL_FILE
+    folder = RunFolder(finished[-1])
+    model = find_final_model(folder.path, folder.home)
     digest = reader.read(finished[-1].run, study.store.names()).best_model
     return (model, digest) if digest and has_digest(model, bytes.fromhex(digest)) else None
 
