@@ -1,4 +1,4 @@
-"""`BoostingLearner` takes the same steps as releases 0.3.0, 0.4.0 and 0.6.0 in their default fits, and opens their pickles."""
+"""`BoostingLearner` resumes the default fits of releases 0.3.0, 0.4.0 and 0.6.0 step by step, and opens their pickles."""
 
 import pickle
 
