@@ -10,7 +10,6 @@ import pytest
 import trio
 import trio.testing
 
-from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.testing.local_swarm import LOCAL_SETTINGS
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, MemorySwarm, open_memory_swarm
 from swarmp2p.testing.virtual_time import VirtualTime
@@ -56,6 +55,5 @@ async def open_quick_swarm(
     with time_control:
         async with open_memory_swarm(weights, members, **(terms | options)) as swarm:
             swarm.peer = partial(swarm.peer, weight=WEIGHT)
-            swarm.max_weight = MAX_MEMBER_AGGREGATION_WEIGHT
             swarm.saves_models = False
             yield swarm

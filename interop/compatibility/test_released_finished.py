@@ -47,7 +47,8 @@ def test_each_home_of_a_finished_swarm_has_its_latest_and_best_model(name, tmp_p
     assert_released_models(tmp_path, tmp_path / MODELS_DIR)
 
 
-@pytest.mark.parametrize("name", [*map(long_case, NAMES)])
+# A finished app's founder exits at once, and its members would wait for its chain.
+@pytest.mark.parametrize("name", [long_case(name) for name in NAMES if "_apps-" not in name])
 def test_the_members_of_a_finished_swarm_start_again_and_keep_their_models(name, tmp_path):
     extract_archive(ARCHIVES / f"{name}.tar.xz", tmp_path)
     finish(name, tmp_path)

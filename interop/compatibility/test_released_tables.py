@@ -74,6 +74,14 @@ def test_a_site_reads_and_predicts_as_before(disks, caplog, name, guesses):
     assert caplog.text.count("Release 0.2.0 guessed") == guesses
 
 
+@pytest.mark.parametrize("name", ["founder", "partner"])
+def test_a_finished_project_of_0_6_0_predicts_as_before(tmp_path, name):
+    site = unpack(ARCHIVES / "116b3d5b.tar.xz", tmp_path) / name
+    run_in_process(site / "heart", "predict", "../new.csv", "--out", "../now.csv")
+    now, then = (pd.read_csv(site / file).drop(columns="warning") for file in ("now.csv", "predictions.csv"))
+    pd.testing.assert_frame_equal(now, then)
+
+
 def test_a_migrated_code_is_also_missing_in_a_prediction(disks):
     (new := disks / "new.csv").write_text("age,grade,kg,chol\n60,9,80,6\n60,,80,6\n60,8,80,6\n60,x,80,6\n")
     coded, empty, extreme, invalid = load_model(disks / "partner/heart").predict(new).probability_yes
@@ -129,7 +137,8 @@ def test_an_unfinished_project_adds_to_its_trees_and_predicts(commit: str, tmp_p
 
 @pytest.mark.needs("sandbox")
 @pytest.mark.parametrize(
-    ("commit", "partners_release"), [("6ea9773b", None), *long_cases([("97b59142", None), ("6ea9773b", "6ea9773b")])]
+    ("commit", "partners_release"),
+    [("6ea9773b", None), *long_cases([("97b59142", None), ("116b3d5b", None), ("6ea9773b", "6ea9773b")])],
 )
 def test_a_masked_project_resumes_with_its_small_site_and_grows_trees(
     commit: str, partners_release: str | None, tmp_path: Path

@@ -7,7 +7,7 @@ import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.swarm_access import has_ticket_or_create
@@ -135,20 +135,6 @@ def translate_hpe_arguments(
     return translated
 
 
-def choose_default_post_training_mode(arguments: Collection[str]) -> Literal["snapshot", "inactive"]:
-    """Return the default of `on_train_end`, the option that sets what a member submits after its own training has
-    ended.
-
-    The default is `"inactive"` (resubmit the merged model with the minimum weight). If the callback's keyword
-    `arguments` use HPE Swarm Learning's names, it is HPE's default, `"snapshot"` (resubmit the member's final weights).
-    """
-    return (
-        "inactive"
-        if {*HPE_TO_SWARMP2P_ARGUMENT_NAMES, *ARGUMENTS_FIXED_BY_MANIFEST, "useAdaptiveSync"}.isdisjoint(arguments)
-        else "snapshot"
-    )
-
-
 def accepted_callback_keyword_names(*callbacks: Callable[..., Any]) -> tuple[str, ...]:
     """Return the keyword-only parameter names of `callbacks` and of `SwarmPeer.open`, except `learner`."""
     parameters = [
@@ -236,8 +222,7 @@ def accepts_hpe_arguments(init: ConstructorT) -> ConstructorT:
     """Decorate a callback's constructor so that it also accepts HPE Swarm Learning's argument names.
 
     The constructor's first argument must be the manifest. It receives translated arguments, such as `weight` for
-    `nodeWeightage`, and `self._default_at_end` is set before it runs. Invalid arguments raise `ConfigError`, as in
-    `translate_hpe_arguments`.
+    `nodeWeightage`. Invalid arguments raise `ConfigError`, as in `translate_hpe_arguments`.
     """
     parameters = inspect.signature(init).parameters.values()
     positional = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
@@ -251,7 +236,6 @@ def accepts_hpe_arguments(init: ConstructorT) -> ConstructorT:
         options = positional_by_name | translate_hpe_arguments(
             kwargs, known, load_manifest, find_missing_callback_arguments(kwargs, "weight")
         )
-        self._default_at_end = choose_default_post_training_mode(kwargs)
         init(self, manifest, *args, **options)
 
     return cast(ConstructorT, translating_init)

@@ -17,7 +17,6 @@ import numpy as np
 from swarmp2p.adapters.frozen_tensors import FINGERPRINT_SAMPLE_SIZE, FrozenTensorCheck, TensorFingerprint
 from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     accepted_callback_keyword_names,
-    choose_default_post_training_mode,
     explain_missing_callback_arguments,
     find_missing_callback_arguments,
     translate_hpe_arguments,
@@ -129,6 +128,9 @@ class KerasModel:
         self._description = WeightsWithMetadata({}, **{**discovered, **(names or {})})
         self._description.metadata |= {} if has_personal_layers else _describe_constants(constants)
         self._finalized_weights: list[bytes] = []
+        self.batches_per_step = 1
+        """The number of batches over which the optimizer accumulates gradients, as of `before_training`."""
+        self._batches = 0
         self.use_method(method)
 
     def use_method(self, method: str) -> None:
@@ -150,9 +152,16 @@ class KerasModel:
 
     def before_training(self) -> None:
         """Let the training method prepare for the next batches."""
+        optimizer = getattr(self._model(), "optimizer", None)
+        optimizer = getattr(optimizer, "inner_optimizer", optimizer)  # Mixed precision wraps it.
+        self.batches_per_step = getattr(optimizer, "gradient_accumulation_steps", None) or 1
         if self._auto is not None:
-            self._model()
             self._auto.before_training()
+
+    def count_batch(self, steps: int) -> int:
+        """Return the interval's optimizer steps after a batch that followed `steps`. A training loop calls this."""
+        self._batches += 1
+        return steps if self._batches % self.batches_per_step else steps + 1
 
     def _fingerprint_tensors(self, names: Collection[str]) -> dict[str, TensorFingerprint]:
         fingerprints = {}
@@ -298,7 +307,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
             swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
-            of `SwarmPeer.open`, such as `home`. Here, `on_train_end` defaults to `"inactive"`.
+            of `SwarmPeer.open`, such as `home`.
 
     Raises:
         ConfigError: If an argument is missing or unknown, or `metric` is given without `validation_data`.
@@ -331,7 +340,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
         self._method = require_general_method(method, "Keras")
         self._access = SwarmAccess(manifest, options)
         known = accepted_callback_keyword_names(type(self), TrainingLoop)
-        self._options = {"on_train_end": choose_default_post_training_mode(options)} | translate_hpe_arguments(
+        self._options = {"on_train_end": "stop"} | translate_hpe_arguments(
             options,
             known,
             self._access.terms,
@@ -397,9 +406,7 @@ class SwarmCallback(keras.callbacks.Callback):  # type: ignore[misc]  # Keras ha
 
     @simplify_user_facing_errors()
     def on_train_end(self, logs: Any = None) -> None:
-        """Keep taking part in the swarm's rounds after `fit` has ended, until the swarm stops. The `on_train_end`
-        option sets which weights are submitted meanwhile.
-        """
+        """Keep taking part in the swarm's rounds after `fit` has ended, until the swarm stops."""
         _active_fit_thread_local.loop = None
         try:
             self.loop.__exit__(None, None, None)

@@ -98,9 +98,9 @@ class KerasLearner(KerasModel):
             )
 
     def train(self, interval: int) -> None:
-        """Train the model on the next `interval` batches."""
+        """Train the model for `interval` optimizer steps."""
         self.before_training()
-        for _ in range(interval):
+        for _ in range(interval * self.batches_per_step):
             self._require_samples()
             rows = next(self._batches)
             self.model.train_on_batch(self._x[rows], self._y[rows])

@@ -9,8 +9,8 @@ from swarmp2p.peer.hosting.keywords import CreateKeywords, Terms, TicketKeywords
 from swarmp2p.peer.options import OpenKeywords
 from swarmp2p.sandbox.prediction import PredictFunction
 
-PostTrainingParticipationMode: TypeAlias = Literal["active", "snapshot", "inactive"]
-"""The ways in which a member can contribute to the remaining rounds after its own training has ended."""
+PostTrainingParticipationMode: TypeAlias = Literal["stop", "active", "snapshot", "inactive", "leave"]
+"""The values of `on_train_end`, which says what happens if a member's training ends before the swarm does."""
 
 
 class NewSwarm(CreateKeywords, total=False):

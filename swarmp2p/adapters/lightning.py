@@ -28,7 +28,7 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
     """A callback that makes a Lightning `Trainer` a member of a swarm.
 
     `trainer.fit()` starts from the swarm's model, merges every `sync_interval` optimizer steps, and ends when the swarm
-    stops. If its epochs run out first, it takes part in the remaining rounds in the mode that `on_train_end` sets.
+    stops. If its epochs run out first, the swarm stops before the model forgets this site's data.
     During and after training, the `loop` attribute is a `TrainingLoop` that provides `history`, `result` and `save`.
 
     Args:
@@ -40,7 +40,7 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
             swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `weight` defaults to the number of
-            training samples and `on_train_end` to `"inactive"`.
+            training samples.
 
     Raises:
         ConfigError: If the manifest is missing, an option is unknown, both `metric` and `evaluate` are given, or

@@ -228,12 +228,10 @@ class SwarmCallback(MultiRankTrainingLoop):
         if self._private_training is not None:  # Before `make_private`, the weights are still the swarm's merged model.
             self._private_training.note_update()
 
-    def _follow_remaining_rounds(
-        self, end_mode: PostTrainingParticipationMode, *, is_budget_spent: bool = False
-    ) -> None:
-        if self._budget is not None:
-            self._require_private()
-        super()._follow_remaining_rounds(end_mode, is_budget_spent=is_budget_spent)
+    def _follow_remaining_rounds(self, end_mode: PostTrainingParticipationMode) -> None:
+        # More epochs would not help a site whose budget is spent, so it does not end the others' training.
+        is_spent = self._budget is not None and self._require_private().account.is_spent
+        super()._follow_remaining_rounds("inactive" if is_spent and end_mode in ("stop", "leave") else end_mode)
 
     def _steps_until_merge(self) -> int:
         """Return the number of steps until the next merge, or 0 if the swarm has stopped."""
@@ -242,7 +240,7 @@ class SwarmCallback(MultiRankTrainingLoop):
 
     @simplify_user_facing_errors()
     def on_batch_end(self, timeout: float | None = None) -> bool:
-        """Count one optimizer step and merge when the interval is complete, as `TrainingLoop.on_batch_end` does.
+        """Count one batch and merge when the interval is complete, as `TrainingLoop.on_batch_end` does.
 
         Once the privacy budget is spent, the call takes part in the remaining rounds and returns only when the swarm
         has stopped.
@@ -260,7 +258,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         if self._budget is None:
             return super().on_batch_end(timeout)
         if self._require_private().account.is_spent and not self.stopped:
-            self._follow_remaining_rounds(self._end_mode or "inactive", is_budget_spent=True)
+            self._follow_remaining_rounds(self._end_mode or "inactive")
             return True
         return not self.stopped and super().on_batch_end(timeout)
 

@@ -210,32 +210,33 @@ class TorchLearner(TorchModel):
             self._private_training.account.record_update(round_)
 
     def train(self, interval: int) -> PartialTrainingResult | None:
-        """Train on `interval` batches, or on as many as the privacy budget allows.
+        """Train for `interval` optimizer steps, or for as many as the privacy budget allows.
 
         Args:
-            interval: The number of batches to train.
+            interval: The number of steps. A batch that only accumulates gradients does not count.
 
         Returns:
-            A `PartialTrainingResult` object with the number of batches trained if the budget ran out or the dataset
+            A `PartialTrainingResult` object with the number of steps taken if the budget ran out or the dataset
             was emptied, and otherwise `None`.
 
         Raises:
             ConfigError: If `batches` yields no batch, or private training bypassed the private optimizer.
         """
         self._modes.enter_training()
-        self._steps.ignore_other_steps()
         self.before_training()
-        for self._remaining_batches in range(interval, 0, -1):
+        steps = 0
+        while steps < interval:
+            self._remaining_batches = interval - steps
             if self._is_dataset_emptied():
-                return PartialTrainingResult(interval - self._remaining_batches)
+                return PartialTrainingResult(steps)
             batch = next(self._batches)
             self._has_trained = True
             self.by_method.train_batch(partial(self._step, *(batch if isinstance(batch, tuple | list) else (batch,))))
-            self.after_batch()
             if self._private_training is not None:
                 self._private_training.require_private()
             if self.finished:  # The budget was spent, so this batch changed nothing.
-                return PartialTrainingResult(interval - self._remaining_batches)
+                return PartialTrainingResult(steps)
+            steps = self.count_batch(steps)
         return None
 
     def _is_dataset_emptied(self) -> bool:

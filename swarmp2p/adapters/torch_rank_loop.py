@@ -166,7 +166,7 @@ class MultiRankTrainingLoop(TrainingLoop):
 
     @simplify_user_facing_errors()
     def on_batch_end(self, timeout: float | None = None) -> bool:
-        """Count one optimizer step, and merge when the interval is complete, as `TrainingLoop.on_batch_end` does."""
+        """Count one batch, and merge when the interval is complete, as `TrainingLoop.on_batch_end` does."""
         if self._replicas is None and (ranks := world_size()) > 1:
             raise ConfigError(
                 f"The callback was created before the process group of {ranks} processes, so only one process would "

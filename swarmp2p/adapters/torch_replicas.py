@@ -108,14 +108,9 @@ class DataParallelReplicaGroup:
         layout = [(name, [*tensor.shape], tensor.dtype) for name, tensor in tensors.items()]
         self._run_step(command, layout, tensors=tensors)
 
-    def after_batch(self) -> None:
-        """Count a batch of rank 0."""
-        self._model.after_batch()
-
-    @property
-    def batches_per_step(self) -> int | None:
-        """The number of batches over which rank 0 accumulates gradients, once that has been observed."""
-        return self._model.batches_per_step
+    def count_batch(self, steps: int) -> int:
+        """Return the interval's optimizer steps on rank 0 after a batch that followed `steps`."""
+        return self._model.count_batch(steps)
 
     def reset_training_state(self) -> None:
         """Reset the optimizers and the training method on all ranks."""

@@ -11,7 +11,6 @@ import torch
 
 from swarmp2p.adapters.hpe_swarm_learning_arguments import (
     accepted_callback_keyword_names,
-    choose_default_post_training_mode,
     translate_hpe_arguments,
 )
 from swarmp2p.adapters.keywords import select_declared_classes
@@ -99,7 +98,7 @@ class BaseTrainerSwarmCallback:
                 "Use your own training loop with SwarmCallback(…, privacy=PrivacyBudget(…)). "
                 "See docs/guides/training/pytorch.md.",
             )
-        self._options = {"on_train_end": choose_default_post_training_mode(options)} | translate_hpe_arguments(
+        self._options = {"on_train_end": "stop"} | translate_hpe_arguments(
             options, accepted_callback_keyword_names(type(self), TrainingLoop), self._access.terms
         )
         if metric is not None and options.get("evaluate") is not None:

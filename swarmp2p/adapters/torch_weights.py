@@ -437,14 +437,9 @@ class TorchModel:
         """Restore the trained tensors that are not shared. A restarted peer calls this."""
         self.set_personal_weights(read_weights(path, "torch"))
 
-    def after_batch(self) -> None:
-        """Count a batch, in the thread that has trained it."""
-        self._steps.after_batch()
-
-    @property
-    def batches_per_step(self) -> int | None:
-        """The number of batches over which the training accumulates gradients, or `None` until that has been observed."""
-        return self._steps.batches_per_step
+    def count_batch(self, steps: int) -> int:
+        """Return the interval's optimizer steps after a batch that followed `steps`. A training loop calls this."""
+        return self._steps.count_batch(steps)
 
     def find_trained_model(self) -> object:
         """Return the module without its wrappers. Peers and simulations call this."""
@@ -471,6 +466,7 @@ class TorchModel:
 
     def before_training(self) -> None:
         """Let the training method prepare for the next batches."""
+        self._steps.ignore_other_steps()
         self.by_method.before_training()
 
     def _load_state(self, tensors: Mapping[str, Any]) -> None:

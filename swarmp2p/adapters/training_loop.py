@@ -37,6 +37,7 @@ from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.metric_choice import try_evaluation
 from swarmp2p.peer.options import parse_integer_option
+from swarmp2p.peer.round.ended_loops import has_end
 from swarmp2p.peer.training.learner_capabilities import (
     LearnerCapabilities,
     PersonalWeightsFinder,
@@ -149,6 +150,11 @@ class TrainingThreadProxyLearner:
         """Whether local training has ended for good."""
         return self._end_mode is not None
 
+    @property
+    def has_ended_loop(self) -> bool:
+        """Whether the user's loop has run out of batches, so that the swarm should not forget this site."""
+        return self._end_mode == "stop"
+
     def has_no_contribution(self, ends_early: bool) -> bool:
         """Return whether this member now only resubmits the merged model without training, so that its updates should
         get the minimum aggregation weight.
@@ -157,7 +163,9 @@ class TrainingThreadProxyLearner:
             ends_early: Whether training can be cut short, as by a spent privacy budget. Such a member gets the minimum
                 weight even with `on_train_end="active"`.
         """
-        return self._final_weights is None and (self._end_mode == "inactive" or (ends_early and self.finished))
+        return self._final_weights is None and (
+            self._end_mode in ("stop", "inactive") or (ends_early and self.finished)
+        )
 
     def serve_requests(self, timeout: float | None) -> None:
         """Execute the swarm peer's queued calls, such as `get_weights`, in the training thread until the peer asks for
@@ -271,16 +279,11 @@ class TrainingThreadProxyLearner:
         """Keep the peer's function for `find_personal_weights`."""
         self.find_personal_weights = find
 
-    def after_batch(self) -> None:
-        """Let the model observe a batch of the user's loop. Call this in the training thread."""
+    def count_batch(self, steps: int) -> int:
+        """Return the interval's optimizer steps after a batch that followed `steps`. Call this in the training thread."""
         self._has_trained_ahead |= not self.is_training
-        if (observe := getattr(self._model, "after_batch", None)) is not None:
-            observe()
-
-    @property
-    def batches_per_step(self) -> int | None:
-        """The number of batches over which the user's loop accumulates gradients, if the model has observed that."""
-        return LearnerCapabilities(self._model).batches_per_step
+        count: Callable[[int], int] | None = getattr(self._model, "count_batch", None)
+        return steps + 1 if count is None else count(steps)
 
     def use_training_plan(self, plan: TrainingPlan) -> None:
         """Pass the plan on to a model that takes one, in the training thread."""
@@ -422,13 +425,6 @@ _NO_BATCHES_TRAINED_WARNING = (
     "This member has not trained on any batch, so %s. Check whether the dataset is smaller than one batch and "
     "drop_last=True is set."
 )
-_EARLY_FINISH_WARNING_BY_MODE = {
-    "inactive": "The other sites continue without this site's data.",
-    "active": 'With on_train_end="active", this site keeps submitting the aggregated model at full weight, '
-    "which slows learning at the other sites (except with secure aggregation).",
-    "snapshot": 'With on_train_end="snapshot", this site keeps submitting its last weights, which pulls every '
-    "later model toward them (except with secure aggregation).",
-}
 _active_training_loop_thread_local = threading.local()
 """Thread-local state whose `open` attribute holds the unfinished loop that `on_train_begin` started."""
 _completed_swarm_runs: set[tuple[Path, str, str]] = set()
@@ -459,14 +455,15 @@ class TrainingLoop:
             or a count. A joining member takes the swarm's (see docs/guides/training/non-iid-data.md).
         predict: In a project's training script, a function that applies the model to a table of unlabeled rows for
             `swarmp2p predict`.
-        sync_interval: The number of local batches between two merges, as in `SwarmPeer.open`. Defaults to the
+        sync_interval: The number of optimizer steps between two merges, as in `SwarmPeer.open`. Defaults to the
             manifest's value.
         timeout: Seconds to wait for a merge, and for the swarm when the block is entered. With `None`, there is no
             limit.
-        on_train_end: How this member contributes to the remaining rounds after its own training ends. `"snapshot"`
-            submits its final weights in every round. `"active"` submits each round's merged model. `"inactive"` does so
-            with the minimum weight. With `None`, the member disconnects when the block ends and may come back later.
-            Without a `manifest`, and in `on_train_end()`, `None` means `"inactive"`.
+        on_train_end: What happens if this member's loop ends before the swarm does. With the default, `"stop"`, the
+            swarm stops before the model forgets this member's data. The other values let the swarm go on: `"inactive"`
+            contributes nothing, `"active"` submits each merged model at full weight, and `"snapshot"` its final weights.
+            With `"leave"`, which needs a `manifest`, the member disconnects and may come back later. A `with` block does
+            that by default if there is a `manifest` and the swarm has a pace or no end.
         restore_best_weights: Whether to end with the best merged weights instead of the last ones.
         on_round: A function that is called with each `Round`, in the training thread.
         on_reset: A function that resets your own training state, such as an Optax optimizer's, after a rollback. It is
@@ -494,8 +491,6 @@ class TrainingLoop:
         ```
     """
 
-    _default_at_end: PostTrainingParticipationMode
-    """The mode to use if `on_train_end` is not given. It is set by `accepts_hpe_arguments`."""
     _may_end_early = False
     """Whether training may have to end before the user's loop does, as when a privacy budget runs out.
 
@@ -538,14 +533,19 @@ class TrainingLoop:
                 f"Invalid value for `on_train_end`: {on_train_end!r}.",
                 f"Pass one of {', '.join(get_args(PostTrainingParticipationMode))}, or None.",
             )
+        # A project's training script would be restarted if it exited early, and a founder may host the chain.
+        if on_train_end == "leave" and manifest is None:
+            raise ConfigError(
+                'on_train_end="leave" needs a manifest.', 'Pass "inactive" to let the other members go on.'
+            )
         if after_end not in ("load", None):
             raise ConfigError(f"Invalid value for `after_end`: {after_end!r}.", 'Pass "load" or None.')
         if not require_general_method(method, "This callback").is_plain:
             model = AutoModel(model)
         self._model = model
         self._timeout = timeout
-        # A project's training script would be restarted if it exited early, and a founder may host the chain.
-        self._end_mode = on_train_end or (None if manifest else self._default_at_end)
+        self._end_mode = on_train_end
+        self._may_leave = manifest is not None
         self._restore_best = restore_best_weights
         self._on_round = require_callable("on_round", on_round)
         self._interval_batches = 0
@@ -632,7 +632,7 @@ class TrainingLoop:
         if self._is_forked:
             return
         try:
-            if error is None and (self._end_mode is not None or (self.stopped and self.result is not None)):
+            if error is None and ((self.stopped and self.result is not None) or self._stays_after_block()):
                 self.on_train_end()
             elif error is None and not (self._has_trained or self._learner.finished or self.stopped):
                 _log.warning(_NO_BATCHES_TRAINED_WARNING, "the other members are left waiting for its update")
@@ -640,6 +640,12 @@ class TrainingLoop:
             self._close(exit_error)
             raise
         self._close(error)
+
+    def _stays_after_block(self) -> bool:
+        """Return whether the end of the `with` block ends this member's training, rather than interrupting it."""
+        if self._end_mode is None and self._may_leave:
+            return self._has_trained and has_end(self._access.terms())
+        return self._end_mode != "leave"
 
     def _close(self, error: BaseException | None) -> None:
         atexit.unregister(self._warn_on_early_exit)
@@ -732,7 +738,10 @@ class TrainingLoop:
 
     @simplify_user_facing_errors()
     def on_batch_end(self, timeout: float | None = None) -> bool:
-        """Count one optimizer step, and merge with the swarm on every `sync_interval`-th call.
+        """Count one batch, and merge with the swarm after every `sync_interval` optimizer steps.
+
+        With PyTorch and Keras, a batch that only accumulates gradients is not counted. With other frameworks, call this
+        once per optimizer step.
 
         If the peer has ended with an error, such as `LearnerFailed` or `NotAMember`, that error is raised here.
 
@@ -752,10 +761,11 @@ class TrainingLoop:
         if learner.ended:
             self._count_batch_after_stop()
             return False
-        learner.after_batch()
-        self._interval_batches += 1
+        earlier_steps = self._interval_batches
+        self._interval_batches = learner.count_batch(earlier_steps)
         self._has_trained = True
-        if learner.is_training and self._interval_batches < learner.interval:
+        is_accumulating = self._interval_batches == earlier_steps
+        if is_accumulating or (learner.is_training and self._interval_batches < learner.interval):
             return False
         waited_already = not learner.is_training
         learner.complete_interval()
@@ -780,10 +790,8 @@ class TrainingLoop:
     def on_train_end(self) -> None:
         """Submit the last trained weights, and take part in the remaining rounds until the swarm stops.
 
-        The `on_train_end` option sets what is submitted in those rounds. It defaults to `"inactive"` (the merged model,
-        with the minimum weight), or to `"snapshot"` (this member's final weights) if the callback was given HPE Swarm
-        Learning's argument names. If that option is set, or in a project's training script, the end of the `with` block
-        calls this method automatically.
+        By default, the swarm stops before the model forgets this member's data. The `on_train_end` option changes that.
+        The end of a `with` block calls this method automatically, unless the member leaves.
 
         Raises:
             SwarmWaiting: If the swarm needs nothing from this member for `timeout` seconds.
@@ -796,8 +804,8 @@ class TrainingLoop:
                 self._close(None if self.stopped else SwarmError("closing"))
 
     def _finish(self) -> None:
-        if not self._learner.ended:
-            self._follow_remaining_rounds(self._end_mode or self._default_at_end)
+        if not self._learner.ended and self._end_mode != "leave":
+            self._follow_remaining_rounds(self._end_mode or "stop")
         self._load_final_model()
 
     def _load_final_model(self, *, best: bool = False) -> None:
@@ -811,9 +819,7 @@ class TrainingLoop:
         if self.result is not None:
             self._load_merged_model("best" if best or self._restore_best else "head")
 
-    def _follow_remaining_rounds(
-        self, end_mode: PostTrainingParticipationMode, *, is_budget_spent: bool = False
-    ) -> None:
+    def _follow_remaining_rounds(self, end_mode: PostTrainingParticipationMode) -> None:
         """Stop submitting newly trained weights, even if the user's loop continues, and answer the local peer's
         requests until the swarm stops.
 
@@ -824,8 +830,6 @@ class TrainingLoop:
         if not (self._has_trained or self._may_end_early or learner.finished):
             _log.warning(_NO_BATCHES_TRAINED_WARNING, "it contributes almost nothing to the aggregated model")
             end_mode = "inactive"
-        elif not (learner.finished or is_budget_spent):  # A spent budget has a warning of its own.
-            self._log_early_finish(end_mode)
         if not (self._may_end_early and learner.finished):
             learner.end_training(end_mode, self._interval_batches)
             self._interval_batches = 0
@@ -834,20 +838,6 @@ class TrainingLoop:
             self._report_new_rounds()
         learner.serve_requests(None)  # This raises the error with which the peer ended, if any.
         self._after_merge()
-
-    def _log_early_finish(self, end_mode: PostTrainingParticipationMode) -> None:
-        """Log which weights this site submits now that its training has ended, if the swarm still has whole rounds to
-        go.
-        """
-        merged_rounds, max_rounds = self._round_counts or (0, 0)
-        if merged_rounds + bool(self._interval_batches) < max_rounds:
-            _log.warning(
-                "Training at this site ended after %d of %d rounds. %s "
-                "To take part in every round, keep the training loop running until the swarm stops.",
-                merged_rounds + bool(self._interval_batches),
-                max_rounds,
-                _EARLY_FINISH_WARNING_BY_MODE[end_mode],
-            )
 
     @property
     def _is_open(self) -> bool:
@@ -889,8 +879,8 @@ class TrainingLoop:
             self._peer, ScriptSidePeerProxy
         ):  # This peer may learn of a round only together with the next one.
             self._round_counts = self._peer.status().merged_rounds, self._peer.status().max_rounds
-        if self._learner.ended and self._restore_best and self._peer.best != self._peer.head:
-            self._load_merged_model("best")
+        if self._learner.ended:  # After a stop by vote, the model may hold weights that were never merged.
+            self._load_final_model()
 
     def _report_new_rounds(self) -> None:
         while self._reported_rounds < len(self.history):

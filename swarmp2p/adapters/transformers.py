@@ -28,7 +28,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
     """A callback that makes a Hugging Face `Trainer` a member of a swarm.
 
     `trainer.train()` starts from the swarm's model, merges every `sync_interval` optimizer steps, and ends when the
-    swarm stops. If its steps run out first, it takes part in the remaining rounds in the mode that `on_train_end` sets.
+    swarm stops. If its steps run out first, the swarm stops before the model forgets this site's data.
 
     During and after training, the `loop` attribute is a `TrainingLoop` that provides `history`, `result` and `save`.
     `close()` stops the peer of an interrupted run, which the next run also does automatically.
@@ -44,7 +44,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
             swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `ticket`, `create`, `weight`, `evaluate` and `on_round`, and
             of `SwarmPeer.open`, such as `home`. Here, `weight` defaults to the number of
-            training samples and `on_train_end` to `"inactive"`.
+            training samples.
 
     Raises:
         ConfigError: If `trainer` is not a `Trainer`, or an option is invalid.

@@ -32,7 +32,7 @@ _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "observes": "only observes or evaluates",
     "left": "no longer a member",
     "absent": "never joined",
-    "few_steps": "too few optimizer steps",
+    "few_steps": "too few optimizer steps",  # Only records of release 0.6.0 have this role.
 }
 
 
@@ -81,7 +81,7 @@ class Contribution:
     A replaced device and its replacement divide one such fraction by the lengths of their memberships.
     """
     role: TrainingRole
-    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent" and "few_steps"."""
+    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left" and "absent"."""
     since_round: int | None
     """The contract's number for the first round in that role, if the member does not train and the round is known."""
     is_mostly_missing: bool
@@ -171,7 +171,7 @@ def list_contributions(
         role, since = _find_role(member, notices.get(owner), tally.head_round, may_withhold=may_withhold)
         missed = member.possible_merges - member.merges
         shares = member.equal_shares if ignores_weights(rule) else member.weighted_shares
-        is_expected = role in ("trains", "few_steps") and not is_paced
+        is_expected = role == "trains" and not is_paced
         contributions.append(
             Contribution(
                 name=name_by_owner[text],
@@ -318,11 +318,6 @@ def describe_shortfall(contribution: Contribution) -> str:
         return (
             f"{name} is mostly missing: only {contribution.merges} of {contribution.possible_merges} merges included "
             "it. The model may perform worse on its data."
-        )
-    if contribution.role == "few_steps":
-        return (
-            f"{name} accumulates gradients, and takes far fewer optimizer steps than another site. "
-            "The model may perform worse on its data."
         )
     if contribution.role == "unchanged":
         since = contribution.since_training_round or contribution.since_round

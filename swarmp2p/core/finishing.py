@@ -5,7 +5,7 @@ from swarmp2p.core.config import Config
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.presence import has_left
 from swarmp2p.core.round_rules import count_awaited_members, count_consecutive_missed_rounds, is_majority
-from swarmp2p.core.types import Bitmap, Phase, bitmap_of
+from swarmp2p.core.types import Address, Bitmap, Phase, StopReason, bitmap_of
 
 
 def may_stop(view: View, config: Config) -> bool:
@@ -19,6 +19,17 @@ def has_finished_training(view: View, store: LocalState, config: Config) -> bool
     own_update = store.draft or store.update
     is_untrained = own_update is not None and not own_update.trained and own_update.base == view.head
     return is_untrained and may_stop(view, config)
+
+
+def members_that_end_training(view: View, store: LocalState) -> list[Address]:
+    """Return the members at whose request no further training is merged, or nobody if there are too few of them.
+
+    A request lasts until the next vote passes. It therefore ends if its author is expelled or the swarm is reopened.
+    """
+    ballot = view.ballot - (view.phase is Phase.STOPPED and view.stop_reason is StopReason.VOTE)
+    members = [member for member, requested_at in store.end_requests.items() if requested_at == ballot]
+    needed = store.end_requests_needed
+    return members if needed is not None and len(members) >= needed else []
 
 
 def members_still_training(view: View, store: LocalState, config: Config, now: float) -> Bitmap:

@@ -139,6 +139,11 @@ class Result(_CidReprMixin, _JsonMixin):
     """Which of the `total_rounds` merged `head`, or None if this peer lacks the history."""
     best_round: int | None = field(default=None, compare=False)
     """Which of the `total_rounds` merged `best`, or None if this peer lacks the history."""
+    ended_by: tuple[str, ...] = field(default=(), compare=False)
+    """The members whose training loops ran out, so that the swarm stopped before the model could forget their data.
+
+    It is empty if the swarm stopped for another reason, or before this peer started.
+    """
 
 
 @accepts_older_pickles

@@ -42,7 +42,6 @@ from swarmp2p.peer.notices.presence import PresenceMonitor
 from swarmp2p.peer.notices.role_exchange import RoleExchange
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.notices.size_exchange import SizeExchange
-from swarmp2p.peer.notices.step_exchange import StepExchange
 from swarmp2p.peer.notices.stragglers import StragglerTracker
 from swarmp2p.peer.record.contribution_tracker import ContributionTracker
 from swarmp2p.peer.record.history_recorder import HistoryRecorder
@@ -165,8 +164,7 @@ class PeerMainLoop:
         self._retention = ContentGarbageCollector(ctx, assembler.forget_dropped)
         self.recorder = HistoryRecorder(ctx, self._retention.collect_unpinned_models)
         self.proposals = ProposalService(ctx)
-        self._steps = StepExchange(ctx, self._delivery)
-        self._roles = RoleExchange(ctx, self._delivery, self._steps)
+        self._roles = RoleExchange(ctx, self._delivery)
         self.contributions = ContributionTracker(ctx, self._roles.known)
         self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals, self._roles)
         self._presence = PresenceMonitor(ctx)
@@ -233,7 +231,6 @@ class PeerMainLoop:
             nursery.start_soon(self.recorder.run)
             nursery.start_soon(self.contributions.run)
             nursery.start_soon(self._roles.run)
-            nursery.start_soon(self._steps.run)
             nursery.start_soon(keep_verifying_invitations, self._ctx)
             nursery.start_soon(log_round_outcomes, self._ctx, self.current_error, self._work_timer)
             nursery.start_soon(self._delivery.run)

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from swarmp2p.core.decisions.ending import members_without_final_model
+from swarmp2p.core.finishing import members_that_end_training
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.chain.chain_watcher import publish_own_multiaddr_changes
@@ -228,4 +229,5 @@ class Participation:
             total_rounds=summary.rounds,
             head_round=summary.latest.round,
             best_round=summary.best.round,
+            ended_by=tuple(sorted(map(ctx.name_of, members_that_end_training(ctx.view, ctx.store)))),
         )

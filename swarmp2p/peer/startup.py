@@ -100,6 +100,7 @@ from swarmp2p.peer.options import (
     PeerOptions,
     describe_excessive_weight,
 )
+from swarmp2p.peer.round.ended_loops import count_sites_that_end_training
 from swarmp2p.peer.round.line import LinePosition
 from swarmp2p.peer.round.residual import CompressionResidualStore
 from swarmp2p.peer.state.clock import ChainCorrectedClock
@@ -399,6 +400,7 @@ async def _enroll_and_create_context(
             weight=_declared_weight(options) or _find_last_weight(view, experiment, layers.contract.account),
             started_at=clock(),
             pace=manifest.every or 0,
+            end_requests_needed=count_sites_that_end_training(manifest),
             max_submission_delay=manifest.wait_limit or manifest.grace - manifest.contract_grace,
             wait=WaitRecord(
                 manifest.wait_limit,

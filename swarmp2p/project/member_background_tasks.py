@@ -43,6 +43,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.ticket_server import TicketServer
+from swarmp2p.peer.options import round_to_two_significant_digits as round_to_two_significant_digits
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
 from swarmp2p.project.fits.decisions import Decisions, NodeOperator
 from swarmp2p.project.fits.progress import FitProgress, describe_next_fit
@@ -59,7 +60,6 @@ from swarmp2p.reporting.fitted_model import FittedModel
 from swarmp2p.reporting.local_metrics import read_local_metrics, save_local_metrics
 from swarmp2p.sandbox.dry_run import SCRATCH_DIR, TrainingScriptRunner
 from swarmp2p.sandbox.proxy_learner import ScriptStarter, TrainingScriptProxyLearner
-from swarmp2p.sandbox.proxy_learner import round_to_two_significant_digits as round_to_two_significant_digits
 from swarmp2p.sandbox.script_info import read_swarm_progress
 
 _log = logging.getLogger(__name__)

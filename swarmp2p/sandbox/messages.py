@@ -87,6 +87,7 @@ class ReplyHeader(NamedTuple):
     """The keys that the script adds to each reply."""
 
     finished: bool
+    has_ended_loop: bool = False
 
 
 class TrainBatches(NamedTuple):
@@ -104,7 +105,6 @@ class BatchesTrained(NamedTuple):
     trained_tensors: list[str] | None = None
     """The tensors that these batches should have changed, if the learner knows them."""
     only_evaluates: bool = False
-    batches_per_step: int | Absent = Absent.KEY
     question: Question | None = None
     """What the site's operator must decide before any batch is trained. The node then repeats its request."""
 

@@ -145,7 +145,7 @@ class TrainingScriptProxyLearner:
         self._packages: Mapping[str, str] = {}
         self._unsent_rounds: deque[JsonIpcMessage] = deque(maxlen=1000)
         self._close_lock = threading.Lock()
-        self._closed = self.finished = False
+        self._closed = self.finished = self.has_ended_loop = False
         self.parts: int | None = None
         """In a simulation, the number of parts into which the script has split its data."""
         self.get_progress: Callable[[], SwarmProgress] = self._dry_run_progress
@@ -540,8 +540,6 @@ class TrainingScriptProxyLearner:
                 break
         self.trained_tensors = frozenset(answer.trained_tensors or ())
         self.only_evaluates = answer.only_evaluates
-        if answer.batches_per_step is not messages.Absent.KEY:
-            self.batches_per_step = _require_int_in_range(answer.batches_per_step, 1, 2**63)
         return _require_int_in_range(answer.batches, 0, batches)
 
     def _fetch_weights(self, channel: TrainingScriptIpcChannel) -> None:
@@ -616,7 +614,7 @@ class TrainingScriptProxyLearner:
 
     def _receive_reply(self, channel: TrainingScriptIpcChannel, reply_type: type[_ReplyT]) -> _ReplyT:
         values = channel.connection.receive(self._timeout)
-        self.finished = decode_message(messages.ReplyHeader, values).finished
+        self.finished, self.has_ended_loop = decode_message(messages.ReplyHeader, values)
         return decode_message(reply_type, values)
 
     @contextmanager

@@ -369,7 +369,8 @@ class ScriptSidePeerProxy:
                     self.result, self._context.has_swarm_stopped = request.result, True
                     return self.result
                 reply = encode_message(self._handle_request(request))
-                incoming.send(reply | encode_message(messages.ReplyHeader(self._capabilities.has_finished())))
+                state = messages.ReplyHeader(self._capabilities.has_finished(), self._capabilities.has_ended_loop)
+                incoming.send(reply | encode_message(state))
         except ChannelClosedError:
             standalone_run = self._context.standalone_run
             raise (standalone_run and standalone_run.join()) or SwarmError(
@@ -390,8 +391,7 @@ class ScriptSidePeerProxy:
                 if isinstance(trained, PartialTrainingResult):
                     batches = int(trained.batches)
                 tensors = sorted(self._capabilities.trained_tensors) or None
-                batches_per_step = self._capabilities.batches_per_step or messages.Absent.KEY
-                return messages.BatchesTrained(batches, tensors, self._capabilities.only_evaluates, batches_per_step)
+                return messages.BatchesTrained(batches, tensors, self._capabilities.only_evaluates)
             case messages.GetUpdateWeight():
                 weight = self._weight() if callable(self._weight) else self._weight
                 return messages.UpdateWeight(parse_integer_option("weight", weight))

@@ -184,8 +184,8 @@ class SimulatedModelUpdate:
     """Whether the update is unusually large, so that the member must `release` it before it can be merged."""
     is_limited: bool = False
     """Whether the update was scaled down."""
-    batches_per_step: int | None = None
-    """The number of batches over which the member accumulates gradients, if that is known."""
+    has_ended_loop: bool = False
+    """Whether the member's training loop has run out of batches."""
 
 
 def _transmitted_size(padded_chunk: bytes | bytearray | memoryview) -> int:

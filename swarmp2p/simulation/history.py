@@ -110,6 +110,7 @@ class History:
         best_round: The round of that model.
         best_by: The name of the metric by which they chose it.
         stop_reason: Why the members stopped before the last round, if they did.
+        ended_by: The members whose training loops ran out and ended the training.
         is_best_judged: Whether enough members validated to choose `best`.
         model_comparisons: The members for which `best` and `final` clearly differ.
     """
@@ -150,7 +151,9 @@ class History:
     best_by: str | None = None
     """The name of the members' metric by which they chose `best`."""
     stop_reason: str | None = None
-    """Why the members stopped before the last round: "patience" or "target". None if they did not."""
+    """Why the members stopped before the last round: "patience", "target", or "vote" with `ended_by`. Otherwise None."""
+    ended_by: tuple[str, ...] = field(default=(), kw_only=True)
+    """The members whose training loops ran out, so that the swarm stopped before the model could forget their data."""
     is_best_judged: bool = False
     """Whether enough members validated to choose `best`. Otherwise, it is the last merged model."""
     model_comparisons: Mapping[str, ModelComparison] = field(default_factory=dict)
@@ -277,7 +280,12 @@ class History:
     def describe_best(self) -> str:
         """Return a sentence about the best model and any early stop, or an empty string if the last model is the best."""
         sentences = []
-        if self.stop_reason is not None:
+        if self.ended_by:
+            sentences.append(
+                f"Training stopped early, because the training loop ended at {', '.join(self.ended_by)}. To train for more "
+                "rounds, give it more epochs."
+            )
+        elif self.stop_reason is not None:
             cause = "reached its target" if self.stop_reason == "target" else "no longer improved"
             sentences.append(f"Training stopped early, because the model {cause}.")
         if 0 < self.best_round < len(self.rounds):

@@ -158,6 +158,7 @@ class SimulatedMember:
         self.swarm_schema: ModelFileSchema | None = None
         """The schema of the swarm's model, whose training method the member takes."""
         self._update_count = 0
+        self._largest_weight = 0
         self._has_loaded = False
         self._untrained_checksums: TensorChecksums | None = None
         """The values that the learner has held so far, until its first update, if it lacks `find_trained_model`."""
@@ -198,6 +199,11 @@ class SimulatedMember:
                 "Set the learner's `weight` attribute to its number of local samples.",
             )
         return parse_integer_option("weight", self._samples if declared is None else declared)
+
+    def _scoring_weight(self, learner: Learner) -> int:
+        """Return the weight of the member's scores, which stays that of its data once it has finished training."""
+        weight = self.weight(learner)
+        return max(weight, self._largest_weight) if has_finished_training(learner) else weight
 
     def apply_model(
         self,
@@ -249,7 +255,7 @@ class SimulatedMember:
         return MemberModelEvaluation(
             local_metrics,
             global_metrics,
-            self.weight(learner),
+            self._scoring_weight(learner),
             _extract_site_results(self.name, local),
             _extract_site_results("the test set of `evaluate`", overall),
             LearnerCapabilities(learner).manages_rounds,
@@ -314,15 +320,16 @@ class SimulatedMember:
             self._call_with_owners(learner, lambda owners, own: owners.train(name, remaining, own))
             if self._find_personal_layers(learner):
                 self._call_with_owners(learner, lambda owners, own: owners.claim_personal_layers(name, own))
-        weight = self.weight(
-            learner
-        )  # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
+        # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
+        weight = self.weight(learner)
+        has_ended_loop = LearnerCapabilities(learner).has_ended_loop
+        self._largest_weight = max(weight, self._largest_weight)
         write_validated_weights(learner.get_weights(), self._weights, terms.weights_schema, terms.max_abs, hashed=False)
         self._update_count += 1
         if trains and remaining:
             tensors = LearnerCapabilities(learner).trained_tensors
             self._unchanged_training.review(memory_map_model_file(self._weights), self._update_count, tensors)
-        update = SimulatedModelUpdate(self._weights, weight, trains)
+        update = SimulatedModelUpdate(self._weights, weight, trains, has_ended_loop=has_ended_loop)
         if trains and LearnerCapabilities(learner).should_change_weights and terms.limits_updates:
             measured = measure_update(memory_map_model_file(self._weights), memory_map_model_file(head))
             update = replace(update, magnitude=UpdateMagnitude.of(measured), is_held=self._guard.is_unusual(measured))

@@ -9,11 +9,17 @@ from pathlib import Path
 
 from swarmp2p.control.terms.manifest import colluders_by_default
 from swarmp2p.core.errors import InvalidUpdate
-from swarmp2p.core.optimizer_steps import StepRate, find_matching_interval
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod
 from swarmp2p.peer.learner import make_deduplicating_warner
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
-from swarmp2p.simulation.data import MergedModelSequence, Metrics, ModelMergeSettings, SimulatedModelUpdate
+from swarmp2p.peer.round.ended_loops import ForgettingCheck, count_sites_that_end_training
+from swarmp2p.simulation.data import (
+    UNNAMED_METRIC,
+    MergedModelSequence,
+    Metrics,
+    ModelMergeSettings,
+    SimulatedModelUpdate,
+)
 from swarmp2p.simulation.executor import SimulatedMemberExecutor
 from swarmp2p.simulation.history import SimulatedRound
 from swarmp2p.simulation.inner_swarms import InnerSwarms
@@ -34,15 +40,17 @@ def run_rounds(
     overlap: bool = False,
     inner: InnerSwarms | None = None,
     on_evaluated: Callable[[Sequence[MemberModelEvaluation]], object] | None = None,
+    on_ended: Callable[[tuple[str, ...]], object] | None = None,
 ) -> Iterator[SimulatedRound]:
     """Run the swarm's rounds, and yield each one after all members have evaluated its merged model.
 
     Training starts from the latest model in `models`, with `batches` batches between merges. `rounds`, `on_turn` and
     `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model.
+    `on_ended` receives the names of the members that end the training, because their training loops have run out.
     """
     swarm = pool.swarm
     merger = _RoundMerger(pool, models, batches, inner)
-    has_warned_of_steps = False
+    checks = [ForgettingCheck(maximize=swarm.manifest.metric.maximize) for _ in swarm.members]
     # In a single turn, a member evaluates the model of round `number` and trains for the next round. The first turn
     # therefore has nothing to evaluate, and the last one does not train.
     for number in range(rounds + 1):
@@ -59,7 +67,6 @@ def run_rounds(
         )
         evaluations, updates = _run_turns(pool, turn, number + 1, None if is_last_turn else on_turn)
         updates = _release_held_updates(pool, updates)
-        has_warned_of_steps = has_warned_of_steps or _warn_of_few_steps(swarm, updates, batches)
         if number > 0:
             round_ = merger.describe_round(number, evaluations)
             if number == 1:
@@ -67,6 +74,10 @@ def run_rounds(
             if on_evaluated is not None:
                 on_evaluated(evaluations)
             yield round_
+            if ending := _find_members_that_end_training(swarm, number, checks, evaluations, updates):
+                if on_ended is not None:
+                    on_ended(ending)
+                return
         if is_last_turn or not merger.merge_round(number + 1, updates):
             return
 
@@ -298,27 +309,25 @@ def _bytes_received_per_round(
     return round((mergers * (members - 1) * update + (members - mergers) * model) / members)
 
 
-def _warn_of_few_steps(swarm: SimulatedSwarm, updates: Sequence[SimulatedModelUpdate | None], batches: int) -> bool:
-    """Warn of each member that takes far fewer optimizer steps than another, and return whether there is any."""
-    rates = {
-        member.name: StepRate(batches, update.batches_per_step)
-        for member, update in zip(swarm.members, updates, strict=True)
-        if update is not None and update.batches_per_step
-    }
-    distinct_rates = {*rates.values()}
-    intervals = {
-        name: needed for name, rate in rates.items() if (needed := find_matching_interval(rate, distinct_rates))
-    }
-    for name, needed in intervals.items():
-        _log.warning(
-            "Member %s accumulates gradients over %d batches, so it takes far fewer optimizer steps per round than another "
-            "member, and the model learns little from its data. As a real site, it needs its own sync_interval=%d. In a "
-            "simulation, split each batch inside `step` instead.",
-            name,
-            rates[name].batches_per_step,
-            needed,
-        )
-    return bool(intervals)
+def _find_members_that_end_training(
+    swarm: SimulatedSwarm,
+    round_: int,
+    checks: Sequence[ForgettingCheck],
+    evaluations: Sequence[MemberModelEvaluation],
+    updates: Sequence[SimulatedModelUpdate | None],
+) -> tuple[str, ...]:
+    """Return the finished members at whose request real peers would stop now."""
+    names = []
+    for member, check, evaluation, update in zip(swarm.members, checks, evaluations, updates, strict=True):
+        if update is not None:
+            score = evaluation.metrics.get(swarm.manifest.metric.name, evaluation.metrics.get(UNNAMED_METRIC))
+            check.record(round_, score, has_ended_loop=update.has_ended_loop)
+        if check.must_end_training:
+            names.append(member.name)
+    if not names or len(swarm.members) == 1 or swarm.nesting is not None:
+        return ()
+    needed = count_sites_that_end_training(swarm.manifest)
+    return tuple(names) if needed is not None and len(names) >= needed else ()
 
 
 def _warn_if_no_metrics(

@@ -249,6 +249,7 @@ class _SwarmTraining:
             overlap=bool(swarm.manifest.settings.overlap),
             inner=self.inner,
             on_evaluated=self._keep_evaluations,
+            on_ended=self._keep_ending_members,
         ):
             self._record_round(round_, models.head)
             if on_round is not None:
@@ -256,15 +257,20 @@ class _SwarmTraining:
             if self.selector.stop_reason is not None and round_.number < max_rounds:
                 self.history.stop_reason = self.selector.stop_reason
                 max_rounds = round_.number
-                # The members have already trained for the next round, but should end with the final model.
-                for _ in self.pool.map_members(partial(_load_model_at_member, model=models.head)):
-                    pass
                 break
+        if self.history.stop_reason is not None:
+            # The members have already trained for the next round, but should end with the final model.
+            for _ in self.pool.map_members(partial(_load_model_at_member, model=models.head)):
+                pass
         self.selector.warn_if_never_judged()
         self.settings.warn_if_ended_early(len(self.history.rounds))
         if self.history.best is self.history.final:  # A caller may change either in place.
             self.history.best = self._read_weights(models.head)
         return len(self.history.rounds) if max_rounds == UNLIMITED_ROUNDS else max_rounds
+
+    def _keep_ending_members(self, names: tuple[str, ...]) -> None:
+        self.history.stop_reason = "vote"
+        self.history.ended_by = names
 
     def _keep_evaluations(self, evaluations: Sequence[MemberModelEvaluation]) -> None:
         self.last_evaluations = evaluations

@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from numbers import Real
 from pathlib import Path
 from types import EllipsisType
 from typing import Any, Unpack, cast
@@ -44,7 +43,6 @@ from swarmp2p.peer.events import Result, StepHook
 from swarmp2p.peer.hosting.creating import prepare_initial_model
 from swarmp2p.peer.hosting.hosted_member import MemberSetup
 from swarmp2p.peer.hosting.keywords import CreateKeywords, DraftWithDefaults
-from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.learner import Learner, LearnerThread
@@ -81,8 +79,8 @@ class MemorySwarm:
         folder: The directory that holds the members' home directories.
         real_layers: Whether the members connect through libp2p and TLS instead of `network`.
         invitations: Invitations to use instead of the founders' default ones, by member name.
-        max_weight: The largest aggregation weight that the founders' default invitations allow. With None, the
-            limits are those of `create` and of a ticket.
+        max_weight: The largest aggregation weight that the founders' default invitations allow. With None, there is
+            no limit.
         observers: The names of the members that are invited only to follow the swarm.
         options: The default options of `peer`, by member name.
         saves_models: Whether peers save their models for `load_weights`.
@@ -119,27 +117,18 @@ class MemorySwarm:
         Returns:
             The entry in `invitations`, or else a new invitation that the founders have signed.
         """
-        return self._invite(name, None)
-
-    def _invite(self, name: str, weight: object) -> Invitation:
         if name in self.invitations:
             return self.invitations[name]
         config = self.chain.model.config
         until = int(self._now()) + SECONDS_PER_YEAR
         member = self.chain.model.member_of(self.keys[name].address)
-        max_weight = self._max_weight_of(name, weight)
+        max_weight = self._max_weight_of(name)
         return self._sign_as_founders(new_invitation_payload(member, config.purpose, max_weight, until, until))
 
-    def _max_weight_of(self, name: str, weight: object) -> int:
+    def _max_weight_of(self, name: str) -> int:
         if name in self.observers:
             return 0
-        if self.max_weight is not None:
-            return self.max_weight
-        ticket_limit = NodeSettings().max_weight
-        needs_larger_ticket = isinstance(weight, Real) and float(weight) > ticket_limit
-        if needs_larger_ticket or self.keys[name].address in self.manifest.founders:
-            return MAX_MEMBER_AGGREGATION_WEIGHT
-        return ticket_limit
+        return MAX_MEMBER_AGGREGATION_WEIGHT if self.max_weight is None else self.max_weight
 
     def _sign_as_founders(self, body: Invite) -> Invitation:
         invitation = Invitation(MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, body)
@@ -192,7 +181,7 @@ class MemorySwarm:
                 "A real peer refuses it. Give the learner that attribute, or pass `weight`.",
             )
             options["weight"] = _DEPRECATED_DEFAULT_WEIGHT
-        options.setdefault("invitation", self._invite(name, options.get("weight")))
+        options.setdefault("invitation", self.invitation(name))
         virtual = self._virtual_time
         hooks = PeerHooks(member_names=lambda: {key.address: each for each, key in self.keys.items()})
         with unwrapped(), Home.open(self.folder / name) as home:

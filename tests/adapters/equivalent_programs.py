@@ -39,7 +39,6 @@ TABLE = [{"x": x, "y": y} for x, y in zip(INPUTS, TARGETS, strict=True)]
 class Program:
     rows: str = "subset"
     accumulates: int = 1
-    sync_interval: int | None = None
     wrapper: str | None = None
     has_personal_head: bool = False
     interrupted_at: int | None = None
@@ -248,7 +247,7 @@ def train_without_swarm(program):
 def compare_with_plain_training(
     adapter: str, changes: dict[str, Any], folder, rpc
 ) -> tuple[float, list[str], list[str]]:
-    """Train south's program beside north. Return its largest error, the log's warnings and the members' roles."""
+    """Train south's program beside north. Return its largest error and the log's warnings."""
     warnings.simplefilter("ignore")
     log = BufferingHandler(1000)
     log.setLevel(logging.WARNING)
@@ -263,19 +262,19 @@ def compare_with_plain_training(
         local_swarm(first, ["north", "south"], folder=folder, rpc=rpc, **terms) as swarm,
         BlockingSwarmPeer(swarm.manifest, learner=north, **swarm.options("north")) as peer,
     ):
-        options = swarm.options("south") | {"sync_interval": program.sync_interval, "timeout": 600}
+        options = swarm.options("south") | {"timeout": 600}
         if program.interrupted_at:
             with suppress(Exception):
                 ADAPTERS[adapter](program, swarm.manifest, options)
             assert 0 < peer.status().merged_rounds < ROUNDS
         trained = ADAPTERS[adapter](replace(program, interrupted_at=None), swarm.manifest, options)
-        roles = [each.role for each in peer.run().contributions]
+        peer.run()
         if program.runs_again:
             after_end = {} if adapter == "TorchLearner" else {"after_end": "load"}
             trained = ADAPTERS[adapter](program, swarm.manifest, options | after_end)
     expected = train_without_swarm(program)
     error = max((tensor - expected[name]).abs().max().item() for name, tensor in trained.state_dict().items())
-    return error, [record.getMessage() for record in log.buffer], roles
+    return error, [record.getMessage() for record in log.buffer]
 
 
 def restart_on_two_ranks(parallelism, swarm, rank, port) -> float:

@@ -29,7 +29,7 @@ PROGRAMS = {
     "batch sampler": ({"rows": "batch sampler"}, COUNT_ROWS, ()),
     "own sampler": ({"rows": "own sampler"}, COUNT_ROWS, ()),
     "accumulation by the trainer": ({"accumulates": 4}, COUNT_STEPS, ()),
-    "accumulation with the advised interval": ({"accumulates": 4, "sync_interval": 80}, COUNT_BATCHES, ()),
+    "accumulation by the program": ({"accumulates": 4}, COUNT_BATCHES, (LOOP,)),
     "compile": ({"wrapper": "compile"}, ALL, ()),
     "accelerate": ({"wrapper": "accelerate", "rows": "subset sampler"}, COUNT_BATCHES, (LEARNER,)),
     "ddp": ({"wrapper": "ddp"}, COUNT_BATCHES, ()),
@@ -56,18 +56,9 @@ def run(adapter, changes, folder, rpc):
     ],
 )
 def test_a_program_gives_the_result_of_plain_federated_averaging(adapter, changes, tmp_path, chain_url):
-    error, warnings, roles = run(adapter, changes, tmp_path, chain_url)
+    error, warnings = run(adapter, changes, tmp_path, chain_url)
     assert error < TOLERANCE
-    assert "few_steps" not in roles
-    assert not [warning for warning in warnings if "weight=" in warning or "optimizer steps" in warning]
-
-
-@pytest.mark.parametrize("adapter", [pytest.param(LEARNER, marks=pytest.mark.long), LOOP])
-def test_a_site_that_accumulates_alone_is_told_its_interval_and_marked(adapter, tmp_path, chain_url):
-    error, warnings, roles = run(adapter, {"accumulates": 4}, tmp_path, chain_url)
-    assert error > TOLERANCE
-    assert sum("restart this site with sync_interval=80" in warning for warning in warnings) == 1
-    assert sorted(roles) == ["few_steps", "trains"]
+    assert not [warning for warning in warnings if "weight=" in warning]
 
 
 @pytest.mark.long

@@ -203,7 +203,7 @@ def test_on_train_end_mode_follows_native_and_hpe_arguments(loops: list[Loop]) -
     for given in ({}, {"on_train_end": None}, {"checkinModelOnTrainEnd": "active"}, {"useAdaptiveSync": False}):
         model().fit(X, Y, verbose=0, callbacks=[SwarmCallback("swarm.toml", weight=1, **given)])
     kept = [{name: value for name, value in loop.options.items() if name != "weight"} for loop in loops]
-    assert kept == [{"on_train_end": at_end} for at_end in ("inactive", None, "active", "snapshot")]
+    assert kept == [{"on_train_end": at_end} for at_end in ("stop", None, "active", "stop")]
 
 
 def test_constructor_rejects_invalid_arguments(loops: list[Loop]) -> None:

@@ -251,15 +251,15 @@ def test_a_weight_that_the_invitation_does_not_allow_is_refused(tmp_path: Path, 
 @pytest.mark.parametrize(
     ("rule", "options", "last"),
     [
-        ("weighted_mean", {}, 4),
-        pytest.param("weighted_mean", {"useAdaptiveSync": False}, 65 / 27, marks=pytest.mark.long),
-        pytest.param("weighted_mean;wire=masked", {}, 1, marks=pytest.mark.long),
+        ("weighted_mean", {"on_train_end": "inactive"}, 4),
+        pytest.param("weighted_mean", {"checkinModelOnTrainEnd": "snapshot"}, 65 / 27, marks=pytest.mark.long),
+        pytest.param("weighted_mean;wire=masked", {"on_train_end": "inactive"}, 1, marks=pytest.mark.long),
     ],
 )
-def test_a_site_that_finishes_early_does_not_hold_the_model_back(
-    rule: str, options: dict[str, Any], last: float, tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
+def test_a_site_that_finishes_early_can_let_the_others_go_on(
+    rule: str, options: dict[str, Any], last: float, tmp_path: Path, chain_url: str
 ) -> None:
-    """Each round adds 1. Only a script with HPE's argument names keeps HPE's default, which merges its old weights.
+    """Each round adds 1, unless the finished site's old weights are merged too.
 
     With masks the swarm stops instead, because each of the two remaining sites could read the other's update from the sum.
     """
@@ -279,4 +279,3 @@ def test_a_site_that_finishes_early_does_not_hold_the_model_back(
     ):
         list(pool.map(train, models))
     assert [model.weights["w"][0] for model in models.values()] == pytest.approx([last] * 3, abs=0.01)
-    assert sum("Training at this site ended after 1 of 4 rounds" in message for message in caplog.messages) == 1

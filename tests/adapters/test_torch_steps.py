@@ -1,17 +1,13 @@
-"""A site that accumulates gradients while the others do not is told how to catch up, and is marked until it has."""
+"""A site that accumulates gradients takes as many optimizer steps per round as the others."""
 
 import pytest
 import torch
-import trio
 from sklearn.datasets import load_digits
 from torch.utils.data import DataLoader, TensorDataset
 
 from swarmp2p import TorchLearner, simulate
-from swarmp2p.adapters.torch_steps import OptimizerStepObserver
-from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.optimizer_steps import StepRate
-from swarmp2p.peer.notices.step_exchange import decode_step_notice, encode_step_notice
-from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
+from swarmp2p.adapters.torch_steps import MAX_BATCHES_PER_STEP, OptimizerStepObserver
+from swarmp2p.testing.memory_swarm import run_memory_swarm
 
 X, Y = map(torch.tensor, load_digits(return_X_y=True))
 X = X.float() / 16
@@ -38,82 +34,35 @@ def make_learner(site, accumulates):
     return learner
 
 
-def make_learners(*accumulates):
-    return {name: make_learner(site, accumulates[site]) for site, name in enumerate(SITES)}
-
-
-def test_a_site_that_accumulates_alone_is_told_its_interval_and_marked(caplog):
-    result = run_memory_swarm(make_learners(1, 1, 8), rounds=6, sync_interval=20)
-    assert sum("sync_interval=160" in message for message in caplog.messages) == 1
-    assert {each.name: each.role for each in result.contributions} == {
-        "east": "trains",
-        "north": "trains",
-        "south": "few_steps",
-    }
-    assert "too few optimizer steps" in str(result.contributions[-1])
-
-
-async def test_the_advised_interval_teaches_the_model_that_sites_classes(autojump_clock, caplog):
-    learners = make_learners(1, 1, 8)
-    results = []
-
-    async def train(name):
-        async with swarm.peer(name, learners[name], sync_interval=160 if name == "south" else None) as peer:
-            results.append(await peer.run())
-
-    async with (
-        open_memory_swarm(learners["east"], SITES, rounds=12, sync_interval=20) as swarm,
-        trio.open_nursery() as nursery,
-    ):
-        for name in SITES:
-            nursery.start_soon(train, name)
+def test_the_model_learns_the_classes_of_a_site_that_accumulates_alone():
+    learners = {name: make_learner(site, (1, 1, 8)[site]) for site, name in enumerate(SITES)}
+    run_memory_swarm(learners, rounds=12, sync_interval=20)
     rows = Y % 3 == 2
     assert (learners["south"].model(X[rows]).argmax(1) == Y[rows]).float().mean() > 0.6
-    assert {each.role for result in results for each in result.contributions} == {"trains"}
-    assert "optimizer steps" not in caplog.text
 
 
-def test_sites_that_accumulate_alike_train_for_the_swarms_interval_without_a_warning(caplog):
-    learners = make_learners(4, 4, 4)
-    result = run_memory_swarm(learners, rounds=3, sync_interval=20)
-    assert [learner.count_batches() for learner in learners.values()] == [60] * 3
-    assert {each.role for each in result.contributions} == {"trains"}
-    assert "optimizer steps" not in caplog.text
-
-
-def test_a_founder_is_advised_to_pass_a_function(caplog):
-    run_memory_swarm(make_learners(4, 1, 1), rounds=3, sync_interval=20)
-    assert "sync_interval=lambda _: 80," in caplog.text
-
-
-def test_a_simulation_names_the_site_too(caplog):
-    simulate(lambda member: make_learner(member, (1, 1, 4)[member]), members=3, rounds=3, sync_interval=20)
-    assert sum("sync_interval=80" in message for message in caplog.messages) == 1
+def test_simulated_members_take_the_same_number_of_steps():
+    learners = [make_learner(site, accumulates) for site, accumulates in enumerate((1, 2, 4))]
+    simulate(lambda member: learners[member], members=3, rounds=3, sync_interval=5)
+    assert [learner.count_batches() for learner in learners] == [15, 30, 60]
 
 
 @pytest.mark.parametrize(
-    ("gaps", "expected"),
+    ("pattern", "expected"),
     [
-        ([1] * 6, 1),
-        ([8] * 6, 8),
-        pytest.param([8, 3] * 4, 8, id="a step at the end of each short epoch"),
-        pytest.param([9, 1, 1, 2, 1, 1], 1, id="steps that mixed precision skips"),
-        pytest.param([8, 8], None, id="too early to tell"),
+        pytest.param("sss", 3, id="a step per batch"),
+        pytest.param("...s...s..", 2, id="accumulation"),
+        pytest.param("...", 3, id="no optimizer"),
+        pytest.param("s" + "." * (MAX_BATCHES_PER_STEP + 2), 3, id="an optimizer that is no longer used"),
     ],
 )
-def test_the_observer_finds_the_usual_number_of_batches_per_step(gaps, expected):
+def test_a_batch_counts_unless_it_only_accumulates(pattern, expected):
     optimizers = [torch.optim.SGD([torch.zeros(1, requires_grad=True)]) for _ in range(2)]
     observer = OptimizerStepObserver()
-    for gap in gaps:
-        for _ in range(gap - 1):
-            observer.after_batch()
-        for optimizer in optimizers:
-            optimizer.step()
-        observer.after_batch()
-    assert observer.batches_per_step == expected
-
-
-def test_a_notice_with_a_count_of_zero_is_refused():
-    assert decode_step_notice(encode_step_notice(3, StepRate(20, 8))) == (20, 8)
-    with pytest.raises(MessageRefused):
-        decode_step_notice(encode_step_notice(3, StepRate(20, 0)))
+    steps = 0
+    for batch in pattern:
+        if batch == "s":
+            for optimizer in optimizers:
+                optimizer.step()
+        steps = observer.count_batch(steps)
+    assert steps == expected

@@ -67,8 +67,8 @@ def test_unchanged_and_finished_sites_are_named_but_not_a_converged_one(options,
     ]
     assert result.is_best_judged
     assert count_warnings(caplog, "this member has changed no weight") == 1
-    assert count_warnings(caplog, "training at broken") == count_warnings(caplog, "small has finished") == 3
-    assert count_warnings(caplog, "") == 7
+    assert count_warnings(caplog, "training at broken") == 3
+    assert count_warnings(caplog, "") == 4
     in_script = decode_message(Result, json.loads(json.dumps(encode_message(result))))
     assert in_script.contributions == result.contributions
 

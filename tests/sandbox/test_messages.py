@@ -25,7 +25,7 @@ def transmit(message):
         messages.Hello([], {}),
         messages.Hello([], {}, budget=None),
         messages.Hello(["belongs_to"], {"torch": "2.9.0"}, 3, messages.DeclaredBudget("ward", 8)),
-        messages.BatchesTrained(5, batches_per_step=8),
+        messages.BatchesTrained(5, only_evaluates=True),
         messages.PersonalWeightsLoaded(""),
         messages.Predictions(),
         messages.Predictions(None),

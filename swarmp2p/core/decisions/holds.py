@@ -15,6 +15,7 @@ from swarmp2p.core.finishing import (
     enough_trainers_submitted,
     has_finished_training,
     members_still_training,
+    members_that_end_training,
 )
 from swarmp2p.core.local_state import LocalState, PendingSubmission
 from swarmp2p.core.model_votes import awaited_comparisons, is_vote_open
@@ -71,7 +72,8 @@ def find_hold(
     if isinstance(action, act.SendUpdate):
         wait = (
             wait
-            or _wait_for_trainers(view, store, config, now, held_since.get(WaitReason.STOP_VOTE, now))
+            or _wait_for_stop_vote(view, store, config, now, held_since.get(WaitReason.STOP_VOTE, now))
+            or _wait_for_trainers(view, store, config, now)
             or _wait_for_masking_partners(view, store, config, now)
             or _hold_for_signers(view, store, config, now, held_since.get(WaitReason.SIGNERS, now))
         )
@@ -97,15 +99,23 @@ def wait_for_work(view: View, store: LocalState, now: float) -> Wait | None:
     return Wait(WaitReason.UPDATES, members, until, count=view.wait_for.bit_count())
 
 
-def _wait_for_trainers(view: View, store: LocalState, config: Config, now: float, voting_since: float) -> Wait | None:
+def _wait_for_stop_vote(view: View, store: LocalState, config: Config, now: float, since: float) -> Wait | None:
+    """Start no further merge while the members vote to stop, because the training is over."""
+    have_all_finished = has_finished_training(view, store, config) and not members_still_training(
+        view, store, config, now
+    )
+    if not (have_all_finished or members_that_end_training(view, store)):
+        return None
+    until = since + store.wait.stop_vote_timeout
+    return Wait(WaitReason.STOP_VOTE, until=until) if now < until and can_peers_pass_vote(view, config) else None
+
+
+def _wait_for_trainers(view: View, store: LocalState, config: Config, now: float) -> Wait | None:
     """Keep a finished member's unchanged weights from starting the grace period for the members that still train."""
     if not has_finished_training(view, store, config):
         return None
     training = members_still_training(view, store, config, now)
-    if not training:
-        until = voting_since + store.wait.stop_vote_timeout
-        return Wait(WaitReason.STOP_VOTE, until=until) if now < until and can_peers_pass_vote(view, config) else None
-    if enough_trainers_submitted(view, config, training):
+    if not training or enough_trainers_submitted(view, config, training):
         return None
     # Offline members get the time of one round's training, in which they may restart. The others get all the time.
     without_offline = training & (view.submitted | ~offline_members(view, store))

@@ -15,18 +15,9 @@ from swarmp2p.dataplane.network.messages import decode_change_notification, enco
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
-from swarmp2p.peer.notices.step_exchange import StepExchange
 
 ROLE_TOPIC = "role"
-ROLES_BY_CODE: tuple[TrainingRole, ...] = (
-    "trains",
-    "finished",
-    "evaluates",
-    "unchanged",
-    "no_data",
-    "observes",
-    "few_steps",
-)
+ROLES_BY_CODE: tuple[TrainingRole, ...] = ("trains", "finished", "evaluates", "unchanged", "no_data", "observes")
 MAX_ROUNDS_APART = 4
 """The rounds by which a notice may be ahead of its receiver's view, or behind that of its sender."""
 MIN_SAVE_INTERVAL = 1.0
@@ -50,9 +41,8 @@ def decode_role_notice(data: bytes) -> RoleNotice:
 class RoleExchange:
     """A background task that announces this member's role, and stores those of all members in `known`."""
 
-    def __init__(self, context: Context, delivery: MessageDelivery, steps: StepExchange) -> None:
+    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
         self._ctx = context
-        self._steps = steps
         self._delivery = delivery
         self.known = KnownRoles.read(context.site.home.path, context.manifest.contract)
         self._saved = deepcopy(self.known)
@@ -128,8 +118,7 @@ class RoleExchange:
             if not ctx.config.mask_group:
                 self._note_role(me, "unchanged", detector.unchanged_since)
         elif update is not None and update.base == ctx.view.head:
-            training_role: TrainingRole = "few_steps" if self._steps.is_behind else "trains"
-            self._note_role(me, training_role if update.trained else "finished")
+            self._note_role(me, "trains" if update.trained else "finished")
 
     async def _announce(self) -> None:
         ctx = self._ctx

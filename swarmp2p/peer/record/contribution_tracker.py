@@ -89,24 +89,15 @@ class ContributionTracker:
                 continue
             if not each.describe_role() or (each.address, each.role) in self._logged:
                 continue
-            if each.role in ("finished", "few_steps") and view.head_round <= self._head_round_at_start:
-                continue  # The swarm may have been reopened, so that the member trains again, or with another interval.
+            if each.role == "finished" and view.head_round <= self._head_round_at_start:
+                continue  # The swarm may have been reopened, so that the member trains again.
             self._logged.add((each.address, each.role))
             is_own = me is not None and each.address == f"0x{me.owner.hex()}"
             if each.role == "unchanged" and is_own:
                 ctx.unchanged_training.warn(each.since_round or 1)
-            elif each.role == "few_steps" and is_own and not each.is_mostly_missing:
-                continue  # `StepExchange` has named the remedy.
             elif warning := describe_shortfall(each):
                 shares = each.is_mostly_missing and each.describe_shares()
                 _log.warning("%s%s Check that member's log.", warning, f" It has {shares}." if shares else "")
-            elif each.role == "finished" and not is_own and not ctx.site.learner.capabilities.shares_statistics:
-                _log.warning(
-                    "%s has finished training, so the rounds from %d on learn nothing new from its data. If it "
-                    "trains for a number of epochs, let it train until the swarm stops instead.",
-                    each.name,
-                    each.since_training_round or each.since_round,
-                )
             else:
                 _log.info("%s", each)
 

@@ -12,6 +12,7 @@ from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Train
 from swarmp2p.core.errors import InvalidUpdate
+from swarmp2p.core.finishing import members_that_end_training
 from swarmp2p.core.local_state import PublishedModelUpdate
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Digest
@@ -22,6 +23,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.notices.size_exchange import SizeExchange
 from swarmp2p.peer.round.apply import DuringMergeTrainer
+from swarmp2p.peer.round.ended_loops import ForgettingCheck
 from swarmp2p.peer.round.interval import TrainingIntervalPlanner
 from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.round.masking import SecureAggregationMasker
@@ -59,6 +61,7 @@ class LocalUpdateTrainer:
         self._interval = TrainingIntervalPlanner(context, context.interval, context.manifest.interval_seconds)
         self._line = line
         self._cut_count = 0
+        self._forgetting = ForgettingCheck(maximize=context.manifest.metric.maximize)
         self._checked_roster: Roster | None = None
 
     async def train(self, action: Train) -> None:
@@ -78,10 +81,29 @@ class LocalUpdateTrainer:
             ctx.store.sits_out_until = None
             ctx.notify_change()
         ctx.report_step("train", round_)
-        batches = await self._train_interval(action.base, round_)
+        is_over = members_that_end_training(ctx.view, ctx.store)  # If the vote to stop fails, the model stays as it is.
+        batches = 0 if is_over else await self._train_interval(action.base, round_)
+        self._end_training_if_forgotten(round_)
         if batches:
             await self._line.state.carried.add_server_momentum(action.base)
         await self._write_and_publish(action.base, round_, batches)
+
+    def _end_training_if_forgotten(self, round_: int) -> None:
+        """Decide this before the update exists, because its submission could complete another round."""
+        ctx = self._ctx
+        me = ctx.view.member(ctx.store.me)
+        # The other members of an inner swarm stand for this site in the outer one, so they go on.
+        if ctx.is_nested or me is None or not (me.last_round and ctx.view.merged_rounds):
+            return
+        learner = ctx.site.learner
+        # Without a best model, the swarm would end with one that has forgotten the site. The first vote takes two rounds.
+        may_keep_best = ctx.view.merged_rounds < 2 or ctx.summarize().is_best_judged
+        score = learner.metrics.get(ctx.manifest.metric.name) if may_keep_best else None
+        self._forgetting.record(round_, score, has_ended_loop=learner.capabilities.has_ended_loop)
+        has_others = ctx.view.active & ~(1 << me.index)
+        if self._forgetting.must_end_training and has_others:
+            ctx.store.end_requests[ctx.store.me] = ctx.view.ballot
+            ctx.notify_change()
 
     async def _check_earlier_spending(self) -> None:
         """Repeat the check of the peer's start, because a restored home learns the latest roster only from others."""
@@ -188,7 +210,8 @@ class LocalUpdateTrainer:
                 self._sit_out()
                 return
             written, weight = result
-            ctx.store.weight = weight
+            if writer.has_trained:  # A finished member's scores keep the weight of its data.
+                ctx.store.weight = weight
             if isinstance(written, HeldUpdate):
                 written = await self._release(written, writer, scratch)
             is_limited = writer.size_check.is_limited

@@ -24,7 +24,7 @@ _PHRASES: Mapping[WaitReason, str] = {
     WaitReason.SUSPENSION: "{names}, suspended after a failed secure aggregation",
     WaitReason.TOO_FEW_UPDATES: "{count} more update{s}, because too few members are active",
     WaitReason.SCORES: "the validation scores of {names}",
-    WaitReason.STOP_VOTE: "the vote to stop, because all members have finished training",
+    WaitReason.STOP_VOTE: "the vote to stop, because the training has ended",
     WaitReason.SIGNERS: "{count} more member{s} to come online and merge the round in place of {names}",
     WaitReason.MERGERS: "{count} more member{s} to merge, because these only train: {names}",
     WaitReason.DOWNLOADS: "the updates of {names}, which cannot be downloaded",

@@ -347,10 +347,9 @@ class LearnerCapabilities:
         return names if isinstance(names, frozenset) else frozenset()
 
     @property
-    def batches_per_step(self) -> int | None:
-        """The number of batches over which the learner accumulates gradients, if it has observed its optimizer."""
-        batches = getattr(self._learner, "batches_per_step", None)
-        return batches if type(batches) is int and batches > 0 else None
+    def has_ended_loop(self) -> bool:
+        """Whether the learner stands for a training loop that has run out of batches, whose site must not be forgotten."""
+        return getattr(self._learner, "has_ended_loop", None) is True
 
     @property
     def unwrapped(self) -> object:

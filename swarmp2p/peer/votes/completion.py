@@ -1,9 +1,9 @@
-"""Automatic stop of a swarm once all members have finished training (docs/reference/protocol.md, section 9).
+"""Automatic stop of a swarm once its training is over (docs/reference/protocol.md, section 9).
 
 A member that has finished training announces this in each round. A finished member that hears the same from all others
-signs a ballot to stop. A swarm is therefore never stopped while a member is still training. If some members cannot vote
-or do not announce it, as with earlier releases, the rounds continue until the last one. After the stop, members may
-exit once all of them have the final model.
+signs a ballot to stop. All members also sign if a finished one asks them to, before the model forgets its data (see
+`peer.round.ended_loops`). If too few members can vote, the rounds continue until the last one, without any training. After
+the stop, members may exit once all of them have the final model.
 """
 
 import logging
@@ -15,7 +15,7 @@ from swarmp2p import timeouts
 from swarmp2p.control.terms.ballot import Ballot, create_vote_proposal
 from swarmp2p.control.terms.document_store import ballot_or_invitation_id
 from swarmp2p.core.errors import MessageRefused, SwarmError
-from swarmp2p.core.finishing import has_finished_training, may_stop, members_still_training
+from swarmp2p.core.finishing import has_finished_training, may_stop, members_still_training, members_that_end_training
 from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import NO_DIGEST, Address, Bitmap, Phase, ValidationReportFlag, VoteKind, bitmap_of
 from swarmp2p.dataplane.network.messages import decode_change_notification, encode_change_notification
@@ -23,6 +23,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.notices.role_exchange import RoleExchange
 from swarmp2p.peer.round.masking import min_masking_group_size
+from swarmp2p.peer.status.status_text import list_first_names
 from swarmp2p.peer.votes.proposals import ProposalService
 
 TRAINING_FINISHED_TOPIC = "finished"
@@ -68,10 +69,14 @@ class TrainingCompletionTracker:
             return False
         # A member whose view is one block behind hears about the next round before it sees that round.
         in_time = 0 <= hint.round - self._ctx.view.round <= 1
-        return in_time and hint.digest == NO_DIGEST and self._ctx.view.member(author) is not None
+        return in_time and self._ctx.view.member(author) is not None
 
     def _on_finished_message(self, author: Address, data: bytes) -> None:
-        self._finished_rounds[author] = decode_change_notification(data).round
+        hint = decode_change_notification(data)
+        self._finished_rounds[author] = hint.round
+        member = self._ctx.view.member(author)
+        if hint.digest != NO_DIGEST and member is not None and member.last_round and not member.is_observer:
+            self._ctx.store.end_requests[author] = int.from_bytes(hint.digest) - 1
         if self._finished_rounds[author] == self._ctx.view.round:  # The next round can also mean the final model.
             self._roles.note_finished(author)
         self._ctx.notify_change()
@@ -117,12 +122,16 @@ class TrainingCompletionTracker:
         return may_exit_at - now if now < may_exit_at < math.inf else FINISHED_MESSAGE_RESEND_INTERVAL
 
     def _has_finished(self) -> bool:
-        return has_finished_training(self._ctx.view, self._ctx.store, self._ctx.config)
+        view, store = self._ctx.view, self._ctx.store
+        has_ended_it = view.phase is not Phase.STOPPED and store.me in members_that_end_training(view, store)
+        return has_ended_it or has_finished_training(view, store, self._ctx.config)
 
     def _is_training_over(self) -> bool:
-        """Return whether no member trains any more or, with secure aggregation, so few do that the aggregate would
-        reveal one member's model update.
+        """Return whether a finished member has ended the training, no member trains any more or, with secure aggregation,
+        so few do that the aggregate would reveal one member's model update.
         """
+        if members_that_end_training(self._ctx.view, self._ctx.store):
+            return may_stop(self._ctx.view, self._ctx.config)
         masked = self._ctx.config.mask_group != 0
         if self._has_finished():
             return self._members_in_training().bit_count() < (min_masking_group_size(self._ctx.config) if masked else 1)
@@ -145,7 +154,9 @@ class TrainingCompletionTracker:
         is_due = now >= self._announced_at + timeouts.scale_for_latency(FINISHED_MESSAGE_RESEND_INTERVAL)
         if self._finished_rounds.get(self._ctx.store.me) != round_ or (is_due and not self._ctx.activity.is_idle):
             self._finished_rounds[self._ctx.store.me], self._announced_at = round_, now
-            self._delivery.send(TRAINING_FINISHED_TOPIC, encode_change_notification(Hint(round_)))
+            ballot = self._ctx.store.end_requests.get(self._ctx.store.me)
+            request = NO_DIGEST if ballot is None else (ballot + 1).to_bytes(len(NO_DIGEST))
+            self._delivery.send(TRAINING_FINISHED_TOPIC, encode_change_notification(Hint(round_, request)))
 
     def _members_in_training(self) -> Bitmap:
         return members_still_training(self._ctx.view, self._ctx.store, self._ctx.config, self._ctx.monotonic_time())
@@ -170,8 +181,18 @@ class TrainingCompletionTracker:
                 if ballot_or_invitation_id(ballot) not in self._signed_ballot_ids:
                     await self._proposals.add(ballot.signed(ctx.site.key, ctx.domain))
                     self._signed_ballot_ids.add(ballot_or_invitation_id(ballot))
-                    _log.info("All members have finished training, so this member voted to stop the swarm")
+                    self._log_vote()
         except (SwarmError, OSError) as error:
-            _log.warning(
-                "All members have finished training, but this member could not vote to stop the swarm: %s", error
+            _log.warning("The training has ended, but this member could not vote to stop the swarm: %s", error)
+
+    def _log_vote(self) -> None:
+        ctx = self._ctx
+        if members := members_that_end_training(ctx.view, ctx.store):
+            _log.log(
+                logging.INFO if ctx.site.learner.capabilities.has_ended_loop else logging.WARNING,
+                "The training loop at %s has ended, so the swarm stops before the model forgets the data there. To train "
+                "for more rounds, give that loop more epochs.",
+                list_first_names(sorted(map(ctx.name_of, members))),
             )
+        else:
+            _log.info("All members have finished training, so this member voted to stop the swarm")
