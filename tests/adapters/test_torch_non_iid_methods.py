@@ -182,8 +182,8 @@ def test_ditto_and_fedprox_with_zero_mu_give_the_same_global_model_as_fedavg() -
     def make(member: int) -> TorchLearner:
         return learner_of(member, lambda: Sequential(swarm_scaler(data_of(member)[0]), Dropout(), *normed()))
 
-    plain, (ditto, learners) = simulated(None, make)[0], simulated("ditto", make)
-    assert cids(plain) == cids(ditto) == cids(simulated("fedavg", make)[0]) == cids(simulated("fedprox;mu=0", make)[0])
+    plain, (ditto, learners) = simulated("fedavg", make)[0], simulated("ditto", make)
+    assert cids(plain) == cids(ditto) == cids(simulated("fedprox;mu=0", make)[0])
     with learners[1].personal():
         own = learners[1].model.state_dict()
         assert torch.equal(own["0.mean"], plain.final["0.mean"])
@@ -360,7 +360,7 @@ def test_grad_scaler_does_not_change_the_result(method: str, fused: bool) -> Non
 @pytest.mark.parametrize("method", METHODS)
 def test_local_baselines_train_without_the_method(method: str) -> None:
     make = partial(learner_of, make=normed)
-    plain = simulated(None, make, compare=True)[0]
+    plain = simulated("fedavg", make, compare=True)[0]
     named, own = (
         simulated(method, make, compare=True, processes=2)[0],
         simulated(None, partial(make, method=method), compare=True)[0],

@@ -76,7 +76,7 @@ def list_due_warnings(case):
     bad_round = 2 * task.ROUNDS_BEFORE_EVENT + 1 if case.is_masked else task.ROUNDS_BEFORE_EVENT + 1
     is_due_by_pattern = {
         "budget of frugal|this member has finished training": case.privacy == "short_budget",
-        f"^Round {bad_round}: .* far larger than usual|^Clipped the updates": case.event == "rollback",
+        f"^Round {bad_round}: .* was scaled down|^Clipped the updates": case.event == "rollback",
         "continues from its best model": case.event == "more_rounds",
         "lacks the personal layers": case.method == "fedbn",
     }
