@@ -14,6 +14,7 @@ from typing import Any
 import trio
 from multiformats import CID
 
+from swarmp2p.common import program_kinds
 from swarmp2p.common.default_outputs import ForeignFileAction, install_output, staging_path
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
 from swarmp2p.common.member_names import names_file, read_names
@@ -301,7 +302,7 @@ class MemberNodeServices:
     async def _save_model(self, peer: SwarmPeer) -> str:
         """Export the best model unless it is an untrained fit, and return the message for the user."""
         kind = kind_in(self._folder.path)
-        path = kind.final_model_path(self._folder.path, self._home)
+        path = program_kinds.kind_in(self._folder.path).final_model_path(self._folder.path, self._home)
         exported = self._home / SCRATCH_DIR / BEST_MODEL_FILE
         # A study needs the file of every run, and lists its failures itself.
         if self.study_run is None and peer.context.site.learner.capabilities.manages_rounds:
