@@ -130,7 +130,7 @@ class KerasModel:
         self._finalized_weights: list[bytes] = []
         self.batches_per_step = 1
         """The number of batches over which the optimizer accumulates gradients, as of `before_training`."""
-        self._batches = 0
+        self._counted_batches = 0
         self.use_method(method)
 
     def use_method(self, method: str) -> None:
@@ -160,8 +160,8 @@ class KerasModel:
 
     def count_batch(self, steps: int) -> int:
         """Return the interval's optimizer steps after a batch that followed `steps`. A training loop calls this."""
-        self._batches += 1
-        return steps if self._batches % self.batches_per_step else steps + 1
+        self._counted_batches += 1
+        return steps if self._counted_batches % self.batches_per_step else steps + 1
 
     def _fingerprint_tensors(self, names: Collection[str]) -> dict[str, TensorFingerprint]:
         fingerprints = {}

@@ -491,7 +491,10 @@ def _end_simulated_script(learner: TrainingScriptProxyLearner, history: History)
     learner.export = export
     last, best = (CID.decode(history.rounds[index].merged) for index in (-1, history.best_round - 1))
     reason = history.stop_reason or "max_rounds"
-    learner.notify_swarm_stopped(Result(reason, last, best, len(history.rounds), is_best_judged=history.is_best_judged))
+    result = Result(
+        reason, last, best, len(history.rounds), is_best_judged=history.is_best_judged, ended_by=history.ended_by
+    )
+    learner.notify_swarm_stopped(result)
 
 
 def train_local_only_baseline(

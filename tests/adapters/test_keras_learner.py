@@ -52,6 +52,15 @@ def test_keras_simulation_learns_and_is_reproducible() -> None:
     assert [each.merged for each in history.rounds] == [each.merged for each in again.rounds]
 
 
+def test_an_interval_counts_the_steps_of_an_optimizer_that_accumulates() -> None:
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+    model.compile(keras.optimizers.SGD(0.1, gradient_accumulation_steps=3), "mse")
+    learner = KerasLearner(model, X, Y)
+    learner.train(2)
+    assert int(model.optimizer.iterations) == 2
+    assert [learner.count_batch(0) for _ in range(6)] == [0, 0, 1] * 2  # This is how a callback counts.
+
+
 def test_empty_training_data_is_rejected() -> None:
     with pytest.raises(ConfigError, match="The training data passed to KerasLearner is empty"):
         make_learner(X[:0], Y[:0])

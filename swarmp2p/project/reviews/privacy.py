@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
 from swarmp2p.control.terms.manifest_schema import hides_only_sums
+from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.project.reviews.markdown import escape_plain_text, format_table, join_paragraphs
@@ -327,11 +328,12 @@ def _privacy_guarantee_rows(
         _ENFORCED_GUARANTEE_LABEL,
         "The node checks each connection against the contract's member list.",
     )
-    yield (
-        f"This site's aggregation weight is capped at {max_weight:,} samples.",
-        _ENFORCED_GUARANTEE_LABEL,
-        "The smart contract rejects a higher weight.",
-    )
+    if max_weight < MAX_MEMBER_AGGREGATION_WEIGHT:
+        yield (
+            f"This site's aggregation weight is capped at {max_weight:,} samples.",
+            _ENFORCED_GUARANTEE_LABEL,
+            "The smart contract rejects a higher weight.",
+        )
     yield (
         "Every aggregated model is computed correctly.",
         _ENFORCED_GUARANTEE_LABEL if terms.f else _UNENFORCED_GUARANTEE_LABEL,
