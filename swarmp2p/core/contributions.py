@@ -14,14 +14,12 @@ from swarmp2p.core.pickles import accepts_older_pickles
 from swarmp2p.core.types import Address
 
 TrainingRole: TypeAlias = Literal[
-    "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent", "few_steps"
+    "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent", "limited", "few_steps"
 ]
 
 UNWEIGHTED_RULES = frozenset({"coordinate_median", "trimmed_mean", "krum", "multi_krum"})
 MIN_MERGES_FOR_WARNING = 2
 """The number of missed or unchanged merges below which a member may just have had a slow start."""
-MAX_WITHHELD_MERGES = 4
-"""The number of first merges in which healthy members of an endless swarm may withhold updates, of norms up to 100,000."""
 
 _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "trains": "",
@@ -32,6 +30,7 @@ _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "observes": "only observes or evaluates",
     "left": "no longer a member",
     "absent": "never joined",
+    "limited": "most updates scaled down since round {}",
     "few_steps": "too few optimizer steps",  # Only records of release 0.6.0 have this role.
 }
 
@@ -42,6 +41,8 @@ class RoleNotice(NamedTuple):
     role: TrainingRole
     since: int
     until: int
+    weight: int = 0
+    """Its weight if its updates have been limited, because those reach the chain with the weight 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ class Contribution:
     A replaced device and its replacement divide one such fraction by the lengths of their memberships.
     """
     role: TrainingRole
-    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left" and "absent"."""
+    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "limited", "observes", "left" and "absent"."""
     since_round: int | None
     """The contract's number for the first round in that role, if the member does not train and the round is known."""
     is_mostly_missing: bool
@@ -139,7 +140,6 @@ def list_contributions(
     *,
     rule: str,
     is_paced: bool,
-    is_endless: bool = False,
     initial_members: int = 0,
     invitees: Sequence[Invitee] = (),
     training_round: Callable[[int], int | None] | None = None,
@@ -152,7 +152,6 @@ def list_contributions(
         names: The display names, by owner or node key.
         rule: The ID of the merge rule.
         is_paced: Whether the swarm merges at fixed times. Devices that are mostly off are normal there.
-        is_endless: Whether the swarm has no round limit, so that members withhold large first updates.
         initial_members: The number of training members that the swarm's terms promise.
         invitees: The sites that were asked to train, as far as this site knows them.
         training_round: Converts a round of the contract to that of the training.
@@ -161,17 +160,19 @@ def list_contributions(
         owner: names.get(bytes.fromhex(owner)) or names.get(bytes.fromhex(member.key)) or f"0x{owner}"
         for owner, member in tally.members.items()
     }
-    data_weights = _count_data(tally, name_by_owner)
+    weights = {
+        owner: _find_weight(member, notices.get(bytes.fromhex(owner))) for owner, member in tally.members.items()
+    }
+    data_weights = _count_data(tally, weights, name_by_owner)
     total_weight = sum(data_weights.values())
-    is_weighted_by_data = any(member.weight > 1 for member in tally.members.values())
-    may_withhold = is_endless and tally.merges <= MAX_WITHHELD_MERGES
+    is_weighted_by_data = any(weight > 1 for weight in weights.values())
     contributions = []
     for text, member in tally.members.items():
         owner = bytes.fromhex(text)
-        role, since = _find_role(member, notices.get(owner), tally.head_round, may_withhold=may_withhold)
+        role, since = _find_role(member, notices.get(owner), tally.head_round)
         missed = member.possible_merges - member.merges
         shares = member.equal_shares if ignores_weights(rule) else member.weighted_shares
-        is_expected = role == "trains" and not is_paced
+        is_expected = role in ("trains", "limited") and not is_paced
         contributions.append(
             Contribution(
                 name=name_by_owner[text],
@@ -264,7 +265,12 @@ def _list_absent_sites(
     return rows + [build_row(f"unknown site {number}", "") for number in range(1, unexplained + 1)]
 
 
-def _count_data(tally: MergeTally, name_by_owner: Mapping[str, str]) -> dict[str, float]:
+def _find_weight(member: MemberTally, notice: RoleNotice | None) -> int:
+    """Return a member's largest weight on the chain, or its own statement if only limited updates are there."""
+    return max(1, notice.weight) if notice is not None and member.weight == 1 else member.weight
+
+
+def _count_data(tally: MergeTally, weights: Mapping[str, int], name_by_owner: Mapping[str, str]) -> dict[str, float]:
     """Return the amount of data by owner.
 
     A former member and its replacement have the same name and the same data. That counts once, and is divided between them
@@ -276,26 +282,24 @@ def _count_data(tally: MergeTally, name_by_owner: Mapping[str, str]) -> dict[str
             sites[name_by_owner[owner]][owner] = member
     amounts: dict[str, float] = {}
     for members in sites.values():
-        former = [member.weight for member in members.values() if member.has_left]
-        present = sum(member.weight for member in members.values() if not member.has_left)
+        former = [weights[owner] for owner, member in members.items() if member.has_left]
+        present = sum(weights[owner] for owner, member in members.items() if not member.has_left)
         amount = max([present, *former])
-        parts = {owner: member.weight for owner, member in members.items()}
+        parts = {owner: weights[owner] for owner in members}
         if former:
             parts = {owner: weight * members[owner].possible_merges for owner, weight in parts.items()}
         amounts |= {owner: amount * part / sum(parts.values()) for owner, part in parts.items()}
     return amounts
 
 
-def _find_role(
-    member: MemberTally, notice: RoleNotice | None, model_round: int, *, may_withhold: bool
-) -> tuple[TrainingRole, int | None]:
+def _find_role(member: MemberTally, notice: RoleNotice | None, model_round: int) -> tuple[TrainingRole, int | None]:
     if member.is_observer:
         return "observes", None
     is_recent = notice is not None and member.last_merged_round <= notice.until  # It is repeated in each round.
     if notice is not None and is_recent and notice.role != "trains" and notice.since <= model_round:
         return notice.role, notice.since
     # Without a notice, as from earlier releases, an uncompressed update shows that it is just the previous model.
-    unchanged = 0 if may_withhold and member.unchanged_merges == member.merges else member.unchanged_merges
+    unchanged = member.unchanged_merges
     if unchanged and member.last_merged_weight == 1 < member.weight:
         return "finished", member.unchanged_since
     if unchanged == member.merges >= MIN_MERGES_FOR_WARNING:
@@ -318,6 +322,11 @@ def describe_shortfall(contribution: Contribution) -> str:
         return (
             f"{name} is mostly missing: only {contribution.merges} of {contribution.possible_merges} merges included "
             "it. The model may perform worse on its data."
+        )
+    if contribution.role == "limited" and contribution.merges >= MIN_MERGES_FOR_WARNING:
+        return (
+            f"Most updates of {name} were scaled down, because they were far larger than the other members'. The model "
+            "has learned little from its data."
         )
     if contribution.role == "unchanged":
         since = contribution.since_training_round or contribution.since_round

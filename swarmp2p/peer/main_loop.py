@@ -164,7 +164,7 @@ class PeerMainLoop:
         self._retention = ContentGarbageCollector(ctx, assembler.forget_dropped)
         self.recorder = HistoryRecorder(ctx, self._retention.collect_unpinned_models)
         self.proposals = ProposalService(ctx)
-        self._roles = RoleExchange(ctx, self._delivery)
+        self._roles = RoleExchange(ctx, self._delivery, lambda: line.state.guard.is_mostly_limited)
         self.contributions = ContributionTracker(ctx, self._roles.known)
         self._completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals, self._roles)
         self._presence = PresenceMonitor(ctx)

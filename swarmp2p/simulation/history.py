@@ -38,6 +38,7 @@ class SimulatedRound:
         members: Each member's own metrics for the merged model, by member name.
         seconds: The time of the merge, in seconds since the simulation began.
         bytes: The average number of bytes that a member of a real swarm would receive in the round.
+        limited: The members whose updates were scaled down.
     """
 
     number: int
@@ -53,6 +54,8 @@ class SimulatedRound:
     """The time of the merge, in seconds since the simulation began."""
     bytes: int
     """The average number of bytes that a member of a real swarm would receive in this round."""
+    limited: tuple[str, ...] = ()
+    """The names of the members whose updates were scaled down, because they were far larger than the others'."""
 
     @property
     def metric(self) -> float | None:

@@ -122,7 +122,7 @@ def _release_update(
     magnitudes = [each.magnitude for each in others if each and each.magnitude]
     member = swarm.members[index]
     with _discarding_invalid_update(member):
-        return member.release(own, magnitudes, is_alone=not magnitudes and all(others))
+        return member.release(own, magnitudes, is_alone=not magnitudes)
     return None
 
 
@@ -214,6 +214,7 @@ class _RoundMerger:
         self._started_at = time.monotonic()
         self._seconds_until_merge = 0.0
         self._merged_update_count = 0
+        self._limited: tuple[str, ...] = ()
         self._received_bytes = self._count_received_bytes()
 
     def merge_round(self, number: int, member_updates: Sequence[SimulatedModelUpdate | None]) -> bool:
@@ -235,6 +236,8 @@ class _RoundMerger:
             )
         self._models.merge(updates)
         self._merged_update_count = len(updates)
+        pairs = zip(self._swarm.members, member_updates, strict=True)
+        self._limited = tuple(member.name for member, update in pairs if update and update.is_limited)
         self._seconds_until_merge = time.monotonic() - self._started_at
         if self._models.sparse_delta_bytes is not None:
             self._received_bytes = self._count_received_bytes(
@@ -255,6 +258,7 @@ class _RoundMerger:
             member_metrics,
             self._seconds_until_merge,
             self._received_bytes,
+            self._limited,
         )
 
     def _select_updates(self, updates: list[SimulatedModelUpdate]) -> list[SimulatedModelUpdate]:

@@ -166,11 +166,11 @@ def test_a_rollback_does_not_count_as_a_judgment(validating, is_unjudged):
     assert tally_events(history.events, 1).has_returned_unjudged == is_unjudged
 
 
-def contribution_of(notice=None, *, is_endless=False, **counts):
+def contribution_of(notice=None, **counts):
     """Return the contribution of the only member of a swarm whose head is from round 5."""
     entry = MemberTally("61", **counts)
     tally = MergeTally(members={"61": entry}, merges=entry.merges, head_round=5)
-    options = {"rule": "weighted_mean/1", "is_paced": False, "is_endless": is_endless}
+    options = {"rule": "weighted_mean/1", "is_paced": False}
     return list_contributions(tally, {b"a": notice}, {b"a": "a"}, **options)[0]
 
 
@@ -183,14 +183,9 @@ def test_a_member_is_mostly_missing_after_two_merges_and_more_than_half(merges, 
     assert bool(describe_shortfall(contribution)) is is_missing
 
 
-@pytest.mark.parametrize(
-    ("merges", "is_endless", "role"),
-    [(1, False, "trains"), (2, False, "unchanged"), (4, True, "trains"), (5, True, "unchanged")],
-)
-def test_the_first_unchanged_updates_cause_no_warning(merges, is_endless, role):
-    contribution = contribution_of(
-        merges=merges, unchanged_merges=merges, is_endless=is_endless, weight=1, last_merged_weight=1
-    )
+@pytest.mark.parametrize(("merges", "role"), [(1, "trains"), (2, "unchanged")])
+def test_the_first_unchanged_update_causes_no_warning(merges, role):
+    contribution = contribution_of(merges=merges, unchanged_merges=merges, weight=1, last_merged_weight=1)
     assert contribution.role == role
     assert ("changed nothing" in describe_shortfall(contribution)) is (role == "unchanged")
 

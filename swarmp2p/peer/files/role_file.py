@@ -10,7 +10,6 @@ from swarmp2p.common.home import RECORD_FOLDER
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.control.audit.record_file import MALFORMED_DATA_ERRORS
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.contributions import Contribution, Invitee, RoleNotice, TrainingRole, list_contributions
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.merge_tally import MergeTally
@@ -33,8 +32,8 @@ class KnownRoles:
         try:
             file = read_saved_command_state(_path(home, contract))
             notices = {
-                bytes.fromhex(owner): RoleNotice(role, int(since), int(until))
-                for owner, (role, since, until) in file.get("notices", {}).items()
+                bytes.fromhex(owner): RoleNotice(role, *map(int, numbers))
+                for owner, (role, *numbers) in file.get("notices", {}).items()
                 if role in get_args(TrainingRole)
             }
         except (SwarmError, OSError, *MALFORMED_DATA_ERRORS) as error:
@@ -70,7 +69,6 @@ class KnownRoles:
             names,
             rule=manifest.rule,
             is_paced=bool(manifest.every),
-            is_endless=manifest.max_rounds == UNLIMITED_ROUNDS,
             initial_members=manifest.initial_members,
             invitees=[*invitees, *(Invitee("", founder) for founder in manifest.founders)],
             training_round=None if summary is None else summary.round_in_progress,

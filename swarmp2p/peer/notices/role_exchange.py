@@ -3,6 +3,7 @@
 A notice only labels its own author, and never affects a round or a count. Members that train normally send none.
 """
 
+from collections.abc import Callable
 from copy import deepcopy
 
 import trio
@@ -17,7 +18,15 @@ from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 
 ROLE_TOPIC = "role"
-ROLES_BY_CODE: tuple[TrainingRole, ...] = ("trains", "finished", "evaluates", "unchanged", "no_data", "observes")
+ROLES_BY_CODE: tuple[TrainingRole, ...] = (
+    "trains",
+    "finished",
+    "evaluates",
+    "unchanged",
+    "no_data",
+    "observes",
+    "limited",
+)
 MAX_ROUNDS_APART = 4
 """The rounds by which a notice may be ahead of its receiver's view, or behind that of its sender."""
 MIN_SAVE_INTERVAL = 1.0
@@ -25,23 +34,27 @@ MIN_SAVE_INTERVAL = 1.0
 
 
 def encode_role_notice(notice: RoleNotice) -> bytes:
-    body = bytes([ROLES_BY_CODE.index(notice.role)]) + notice.since.to_bytes(31)
+    body = bytes([ROLES_BY_CODE.index(notice.role)]) + notice.weight.to_bytes(4) + notice.since.to_bytes(27)
     return encode_change_notification(Hint(notice.until, body))
 
 
 def decode_role_notice(data: bytes) -> RoleNotice:
     """Decode an untrusted message, or raise `MessageRefused`."""
     hint = decode_change_notification(data)
-    since = int.from_bytes(hint.digest[1:])
+    since = int.from_bytes(hint.digest[5:])
     if hint.digest[0] >= len(ROLES_BY_CODE) or not 1 <= since <= hint.round:
         raise MessageRefused("A member's notice has an unknown role or an invalid round.")
-    return RoleNotice(ROLES_BY_CODE[hint.digest[0]], since, hint.round)
+    return RoleNotice(ROLES_BY_CODE[hint.digest[0]], since, hint.round, int.from_bytes(hint.digest[1:5]))
 
 
 class RoleExchange:
-    """A background task that announces this member's role, and stores those of all members in `known`."""
+    """A background task that announces this member's role, and stores those of all members in `known`.
 
-    def __init__(self, context: Context, delivery: MessageDelivery) -> None:
+    `is_limited` returns whether most of this member's recent updates were scaled down.
+    """
+
+    def __init__(self, context: Context, delivery: MessageDelivery, is_limited: Callable[[], bool]) -> None:
+        self._is_limited = is_limited
         self._ctx = context
         self._delivery = delivery
         self.known = KnownRoles.read(context.site.home.path, context.manifest.contract)
@@ -81,7 +94,10 @@ class RoleExchange:
         since = min(since or view.round, view.round)
         if old is not None and old.role == role:
             since = min(since, old.since)
-        self.known.notices[member.owner] = RoleNotice(role, since, view.round)
+        weight = 0 if old is None else old.weight
+        if role == "limited":
+            weight = min(self._ctx.store.weight, member.max_weight)
+        self.known.notices[member.owner] = RoleNotice(role, since, view.round, weight)
 
     def _is_valid(self, author: Address, data: bytes) -> bool:
         try:
@@ -118,7 +134,8 @@ class RoleExchange:
             if not ctx.config.mask_group:
                 self._note_role(me, "unchanged", detector.unchanged_since)
         elif update is not None and update.base == ctx.view.head:
-            self._note_role(me, "trains" if update.trained else "finished")
+            training_role: TrainingRole = "limited" if self._is_limited() else "trains"
+            self._note_role(me, training_role if update.trained else "finished")
 
     async def _announce(self) -> None:
         ctx = self._ctx

@@ -91,6 +91,8 @@ class ContributionTracker:
                 continue
             if each.role == "finished" and view.head_round <= self._head_round_at_start:
                 continue  # The swarm may have been reopened, so that the member trains again.
+            if each.role == "limited" and not describe_shortfall(each):
+                continue  # A single limited update is for its sender to log.
             self._logged.add((each.address, each.role))
             is_own = me is not None and each.address == f"0x{me.owner.hex()}"
             if each.role == "unchanged" and is_own:

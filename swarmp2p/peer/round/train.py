@@ -204,7 +204,7 @@ class LocalUpdateTrainer:
         me = ctx.view.member(ctx.store.me)
         max_weight = None if me is None else me.max_weight
         with ScratchFiles(ctx.content.scratch) as scratch:
-            with self._discard_if_invalid():
+            with self._discard_if_invalid(base):
                 result = await ctx.site.learner.call(lambda _: self._weigh_and_write(writer, scratch, max_weight))
             if result is None:
                 self._sit_out()
@@ -238,7 +238,7 @@ class LocalUpdateTrainer:
             finally:
                 scratch.remove_if_closed()
 
-        with self._discard_if_invalid():
+        with self._discard_if_invalid(writer.base):
             return await self._ctx.site.learner.call(finish)
 
     def _weigh_and_write(
@@ -272,12 +272,13 @@ class LocalUpdateTrainer:
             scratch.remove_if_closed()
 
     @contextlib.contextmanager
-    def _discard_if_invalid(self) -> Iterator[None]:
+    def _discard_if_invalid(self, base: Digest) -> Iterator[None]:
         """Discard the trained weights and explain the error if other members would reject the update."""
         try:
             yield
         except InvalidUpdate as error:
             ctx = self._ctx
+            self._sizes.record(base, None)
             ctx.site.learner.state.on_batches_consumed()
             ctx.record_outcome(peer_action_outcomes.record_learner_weights_unusable, ctx.store)
             raise InvalidUpdate(

@@ -57,6 +57,12 @@ async def test_only_the_rounds_after_the_checkpoint_are_read(archive, tmp_path, 
     assert len(parsed) == 4
 
 
+def test_the_weight_of_a_limited_member_is_read_from_its_archive():
+    assert KnownRoles.read(RELEASED.with_name("limited_roles"), CONTRACT).notices == {
+        A: RoleNotice("limited", 1, 60, 240)
+    }
+
+
 async def test_a_changed_history_is_counted_again(tmp_path):
     start = merges(A, 1, 60)
     for lines, last, head, expected in [

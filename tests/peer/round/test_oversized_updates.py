@@ -182,9 +182,12 @@ async def test_a_learner_that_shares_statistics_is_left_alone(tmp_path, caplog, 
 
 
 def test_a_simulation_names_the_member(caplog):
-    simulate(lambda member: Approaching(3, jump=5000 * member), members=["ann", "bob"], rounds=3, metric="accuracy")
+    history = simulate(
+        lambda member: Approaching(3, jump=5000 * member), members=["ann", "bob"], rounds=3, metric="accuracy"
+    )
     (warning,) = warnings_in(caplog)
     assert warning.startswith("Round 3: the update of member bob ")
+    assert [round_.limited for round_ in history.rounds] == [(), (), ("bob",)]
 
 
 @pytest.mark.integration
