@@ -90,10 +90,13 @@ def test_a_partners_own_codes_limits_and_patients_need_only_the_printed_line(tmp
         run_in_process(founder.folder, "new", "heart", "--data", save(ours, tmp_path / "ours.sav"))
         run_in_process(founder.cd("heart"), "simulate", "--members", 1, "--rounds", 1)
         opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
-        said = partner("accept", *tickets_of(opened, "south"), "--data", save(export, tmp_path / "t.csv"), given="y\n")
-        assert 'pressure.missing_values = ["999"]' in said
-        assert 'age.value_map = { ">80" = 80 }' in said
-        (partner.cd("heart") / "data/own.toml").write_text('pressure.missing_values = ["999"]')
+        accept = ("accept", *tickets_of(opened, "south"), "--data", save(export, tmp_path / "t.csv"))
+        assert 'pressure.missing_values = ["999"] in data/own.toml' in " ".join(
+            partner(*accept, given="y\n", code=1).split()
+        )
+        (partner.folder / "heart/data/own.toml").write_text('pressure.missing_values = ["999"]')
+        assert 'age.value_map = { ">80" = 80 }' in partner(*accept, given="y\n")
+        partner.cd("heart")
         assert re.search(r"its AUC is 0\.9\d* and its loss is 0\.\d+\.\n", partner("run"))
         opened.until(BEST)
         run_in_process(founder.folder, "predict", tmp_path / "new.csv", "--out", tmp_path / "out.csv")

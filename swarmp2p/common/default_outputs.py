@@ -43,7 +43,10 @@ def is_foreign_file(path: Path, home: Path) -> bool:
     """Return whether something is at `path` that no command of `home` has written in this form."""
     if not path.is_file():
         return os.path.lexists(path)
-    return _digest(path) not in read_saved_command_state(home / WRITTEN_FILES_RECORD).get("digests", [])
+    try:
+        return _digest(path) not in read_saved_command_state(home / WRITTEN_FILES_RECORD).get("digests", [])
+    except (OSError, ConfigError):  # Without proof, the file is kept.
+        return True
 
 
 def record_written_file(path: Path, home: Path) -> None:

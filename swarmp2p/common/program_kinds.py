@@ -7,11 +7,10 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from swarmp2p.common.project_dir import BEST_MODEL_FILE, TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
+from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.statistics_program import (
     ANALYSIS_FILE,
     OTHER_ANALYSES_HINT,
-    TOTALS_FILE,
     holds_statistics,
     is_statistics_project,
     runs_statistics,
@@ -38,10 +37,6 @@ class Script:
     def manifest_defaults(self, sites: int, *, is_unmasked: bool = False) -> dict[str, dict[str, Any]]:
         """Return the defaults that depend on the number of sites and on whether the draft declines masks, by section."""
         return {}
-
-    def final_model_path(self, folder: Path, home: Path) -> Path:
-        """Return the file to which a node writes the model when its swarm stops."""
-        return home / TOTALS_FILE if self.has_exact_counts else folder / BEST_MODEL_FILE
 
     def default_min_sites(self, sites: int, majority: int) -> int:
         """Return the number of sites without which a study's run does not continue."""

@@ -40,6 +40,11 @@ def holds_statistics(tensor_names: Collection[str]) -> bool:
     return "plan" in tensor_names and "check" in tensor_names
 
 
+def final_model_path(folder: Path, home: Path) -> Path:
+    """Return the file to which a project's node writes the model when its swarm stops."""
+    return home / TOTALS_FILE if is_statistics_project(folder) else folder / BEST_MODEL_FILE
+
+
 def find_final_model(folder: Path, home: Path) -> Path:
     """Return where a project's final model is, if it exists. Up to release 0.6.0, the totals were a best model too."""
     return home / TOTALS_FILE if (home / TOTALS_FILE).exists() else folder / BEST_MODEL_FILE
