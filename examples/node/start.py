@@ -12,7 +12,7 @@ from pathlib import Path
 KEY_BY_OPTION = {
     "--home": "NODE_HOME",
     "--listen": "LISTEN",
-    "--keep-best": "EXPORT",
+    "--keep-model": "EXPORT",
     "--export": "EXPORT",
     "--announce": "ANNOUNCE",
     "--ipfs": "IPFS",

@@ -71,7 +71,7 @@ service = Service()
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     """Train in a background task, so that the service also starts while the swarm cannot be reached."""
     try:
-        service.weights = load_weights(HOME)
+        service.weights = load_weights(HOME, "latest")
         service.round = None
     except SwarmError as error:
         _log.warning("Serving the untrained model. %s", error)

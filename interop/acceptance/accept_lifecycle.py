@@ -111,7 +111,7 @@ class Fleet(ExitStack):
 
     def count(self, number):
         with suppress(SwarmError):
-            return round(load_weights(self.home(number))["rounds"][0])
+            return round(load_weights(self.home(number), "latest")["rounds"][0])
 
     def train_to(self, rounds, machines):
         write_atomically(self.folder / "limit", str(rounds).encode())

@@ -89,9 +89,9 @@ def test_apps_are_restored_with_their_earlier_experiment(tmp_path):
         train(2, experiment="second")
         for rounds, site in ((3, north), (4, south)):  # The other one provides the model.
             restore_from_backup(site.folder, site.folder / "state", site.folder / "state")
-            assert load_weights(site.folder / "state")["rounds"] >= 2
+            assert load_weights(site.folder / "state", "latest")["rounds"] >= 2
             train(rounds)
-            assert load_weights(site.folder / "state", experiment="default")["rounds"] == 1
+            assert load_weights(site.folder / "state", "latest", experiment="default")["rounds"] == 1
 
 
 @pytest.mark.long

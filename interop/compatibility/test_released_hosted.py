@@ -75,7 +75,7 @@ def test_apps_finish_their_second_experiment_and_keep_the_first(tmp_path: Path, 
     extract_archive(path, tmp_path)
     homes = [tmp_path / name / app.HOME for name in APP_MEMBERS]
     for home in homes:
-        assert load_weights(home, experiment="default")["rounds"] == pytest.approx(app.ROUNDS)
+        assert load_weights(home, "latest", experiment="default")["rounds"] == pytest.approx(app.ROUNDS)
     finish_apps(tmp_path, "--experiment", "second")
     for home in homes:
         assert load_weights(home, "best", experiment="default")["rounds"] == pytest.approx(7)
@@ -94,7 +94,7 @@ def test_continued_apps_with_the_method_auto_end_with_the_weights_of_their_relea
     assert read_archived_status(tmp_path)["head"] in [round_["merged"] for round_ in audit["rounds"]]
     for site in sites:
         home = site.folder / app.HOME
-        latest = load_weights(home, framework="numpy")
+        latest = load_weights(home, "latest", framework="numpy")
         for name, expected in load_file(tmp_path / "finished.safetensors").items():
             np.testing.assert_allclose(latest[name], expected, atol=1e-4, err_msg=name)
         assert latest["rounds"].item() == pytest.approx(app.ROUNDS)
@@ -157,7 +157,7 @@ def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path, pa
         assert members[addresses[name]]["expires"] >= expiry_then[addresses[name]] + 86_400
     models = [founder.folder / "best_model.safetensors", *(each.folder / "best.safetensors" for each in (press, lathe))]
     assert len({model.read_bytes() for model in models}) == 1
-    assert load_weights(spare.folder / "home")["mean"].any()
+    assert load_weights(spare.folder / "home", "latest")["mean"].any()
 
 
 @pytest.mark.long
@@ -165,7 +165,7 @@ def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path, pa
 @each_archive("paced_fleets")
 def test_a_paced_fleet_opens_with_its_models_seats_and_orders(tmp_path, path):
     extract_archive(path, tmp_path)
-    assert load_weights(tmp_path / "lathe" / "home")["mean"].any()
+    assert load_weights(tmp_path / "lathe" / "home", "latest")["mean"].any()
     home = tmp_path / "founder" / ".swarmp2p"
     until = json.loads((home / "orders.json").read_text())["members_until"]
     finish_fleet(tmp_path, *SEATS)

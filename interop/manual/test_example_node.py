@@ -70,7 +70,7 @@ def test_devices_started_with_the_run_script_wait_for_readings_and_end_with_the_
         outputs = [node.ends() for node in nodes]
     assert [output.count("Waiting for readings in readings.csv") for output in outputs] == [0, 1]
     assert outputs[1].count("included 2") == 4
-    assert (early / "best.safetensors").read_bytes() == (late / "best.safetensors").read_bytes()
+    assert (early / "model.safetensors").read_bytes() == (late / "model.safetensors").read_bytes()
     model = load_weights(late / "home")
     np.testing.assert_allclose(model["scale"], genesis["scale"], rtol=1e-6)
 

@@ -114,7 +114,7 @@ def train_apps(stack: ExitStack, disks: Path, code: Path, *, experiment: str | N
     for command in (north, south, east):
         command.until("best 2")
     homes = [site.folder / app.HOME for site in sites]
-    consortium.wait(lambda: all(load_weights(home)["rounds"] == app.ARCHIVED_ROUNDS for home in homes))
+    consortium.wait(lambda: all(load_weights(home, "latest")["rounds"] == app.ARCHIVED_ROUNDS for home in homes))
     save_status(sites[0], disks, f"{app.HOME}/swarm.toml")
     east.kill()
     south.interrupt()
@@ -134,7 +134,7 @@ def train_continued_apps(stack: ExitStack, disks: Path, code: Path) -> list[str]
     for command in (north, south, east):
         command.until("(?m)^waiting$")
     homes = [site.folder / app.HOME for site in sites]
-    consortium.wait(lambda: all(load_weights(home)["rounds"] == app.AUTO_ARCHIVED_ROUNDS for home in homes))
+    consortium.wait(lambda: all(load_weights(home, "latest")["rounds"] == app.AUTO_ARCHIVED_ROUNDS for home in homes))
     assert (homes[0] / "experiments/default.1").is_dir(), "The swarm has continued in its first contract."
     save_status(sites[0], disks, f"{app.HOME}/swarm.toml")
     east.kill()
@@ -147,7 +147,7 @@ def train_continued_apps(stack: ExitStack, disks: Path, code: Path) -> list[str]
         site.folder = shutil.copytree(site.folder, copies / site.name, symlinks=True)
     for command in start_apps(sites, "--auto"):
         command.ends()
-    save_file(load_weights(sites[0].folder / app.HOME, framework="numpy"), disks / "finished.safetensors")
+    save_file(load_weights(sites[0].folder / app.HOME, "latest", framework="numpy"), disks / "finished.safetensors")
     return [*APP_MEMBERS, "finished.safetensors"]
 
 

@@ -146,7 +146,9 @@ def edit(path: Path, old: str, new: str) -> None:
 
 def maximize_accuracy(folder: Path) -> None:
     """Change the metric of a new project from the loss to the accuracy, for a script that replaces the template's."""
-    edit(folder / "draft.toml", 'name = "loss", direction = "minimize"', 'name = "accuracy", direction = "maximize"')
+    edit(
+        folder / "draft.toml", '"loss", direction = "minimize", named_only = true', '"accuracy", direction = "maximize"'
+    )
 
 
 def tickets_of(command: Command, *names: str) -> list[str]:

@@ -151,7 +151,7 @@ class SwarmCallback:
             weights: The final local weights.
 
         Returns:
-            The swarm's last weights, or its best ones if `restore_best_weights` is set.
+            The swarm's final weights, which are by default the best ones (see `restore_best_weights`).
 
         Raises:
             SwarmWaiting: If the swarm needs nothing from this member for `timeout` seconds.

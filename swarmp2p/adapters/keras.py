@@ -54,6 +54,7 @@ from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
+from swarmp2p.ml.personal_layers import split_personal_layers
 from swarmp2p.peer.runtime.path_arguments import anchor_path_arguments
 
 _log = logging.getLogger(__name__)
@@ -204,7 +205,10 @@ class KerasModel:
         variables = {name: variable for name, variable in self.variables.items() if name not in missing}
         require_matching_shapes(variables, weights)
         self._statistics.warn_if_missing(missing)
-        for name, variable in variables.items():
+        _, own = split_personal_layers(weights)
+        personal = {name: variable for name, variable in self._personal.items() if name in own}
+        require_matching_shapes(personal, weights)
+        for name, variable in (variables | personal).items():
             variable.assign(weights[name])
         self._refresh_derived_state()
         self._frozen_check.start()

@@ -46,7 +46,7 @@ class LoopKeywords(OpenKeywords, _HpeKeywords, total=False):
     predict: PredictFunction | None
     timeout: float | None
     on_train_end: PostTrainingParticipationMode | None
-    restore_best_weights: bool
+    restore_best_weights: bool | None
     on_round: Callable[[Round], object] | None
     on_reset: Callable[[], object] | None
     columns: Collection[Any] | None

@@ -25,7 +25,7 @@ from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.constant_digests import CONSTANT_DIGESTS_METADATA_KEY
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import compare_model_metadata
-from swarmp2p.ml.personal_layers import MissingLayers
+from swarmp2p.ml.personal_layers import describe_missing_layers, require_complete_model
 
 _log = logging.getLogger(__name__)
 
@@ -107,6 +107,7 @@ def _copy_for_inference(module: torch.nn.Module, weights: str | Path | None) -> 
 
 
 def _load_shared_tensors(model: torch.nn.Module, path: Path) -> None:
+    require_complete_model(path, "Load the result of load_weights(HOME) into the module, and pass weights=None.")
     tensors = read_weights(path, "torch")
     metadata = read_schema(path).metadata
     shared = {name: tensor for name, tensor in tensors.items() if not name.endswith(CONTROL_VARIATE_SUFFIX)}
@@ -118,8 +119,8 @@ def _load_shared_tensors(model: torch.nn.Module, path: Path) -> None:
         "The ONNX file gets the module's values for them, which may not go with this model. Pass the .pt file of "
         "callback.save(), or load the complete model into the module and pass weights=None."
     )
-    if warning := MissingLayers(_list_missing_layers(model, shared, has_frozen_base), hint).describe(path):
-        _log.warning("%s", warning)
+    if warning := describe_missing_layers(path, _list_missing_layers(model, shared, has_frozen_base)):
+        _log.warning("%s %s", warning, hint)
 
 
 def _list_missing_layers(model: torch.nn.Module, shared: Collection[str], has_frozen_base: bool) -> list[str]:

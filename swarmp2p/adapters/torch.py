@@ -269,7 +269,7 @@ class SwarmCallback(MultiRankTrainingLoop):
             self._private_training.close()
 
     @simplify_user_facing_errors()
-    def save(self, path: str | Path, which: str = "best") -> Path:
+    def save(self, path: str | Path, which: str | None = None) -> Path:
         """Write a merged model to a file. This also works after the `with` block has ended.
 
         In a distributed job, rank 0 writes the file. On the other ranks, the call does nothing and returns immediately.
@@ -278,7 +278,8 @@ class SwarmCallback(MultiRankTrainingLoop):
             path: The file to write, by default in safetensors format. A `.pt`, `.pth`, `.bin` or `.ckpt` file gets a
                 complete state dict for `torch.load`, with this member's own values for the tensors that are not shared.
                 Personal layers are those with which the model was scored.
-            which: `"best"` for the best merged model, or `"latest"` for the latest one.
+            which: `"best"` for the best merged model, or `"latest"` for the latest one. By default, the same one as in
+                `load_weights`.
 
         Returns:
             The path of the written file.

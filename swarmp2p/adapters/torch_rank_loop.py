@@ -179,7 +179,7 @@ class MultiRankTrainingLoop(TrainingLoop):
         self._run_on_rank_zero(super()._finish, "on_train_end()")
 
     @simplify_user_facing_errors()
-    def save(self, path: str | Path, which: str = "best") -> Path:
+    def save(self, path: str | Path, which: str | None = None) -> Path:
         """Write a merged model to a file, as `TrainingLoop.save` does. Ranks other than 0 write nothing."""
         return super().save(path, which) if self._mirrored is None else Path(path)
 

@@ -66,7 +66,7 @@ from swarmp2p.ml.merge.tensors import read_weights, write_weights
 from swarmp2p.ml.merge.training_methods import parse_training_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.merge.wrapped_names import OPACUS_NAME_PREFIX, WRAPPED_METADATA_KEY, has_wrapped_names, to_wrapped_name
-from swarmp2p.ml.personal_layers import PERSONAL_MODEL_PREFIX
+from swarmp2p.ml.personal_layers import PERSONAL_MODEL_PREFIX, split_personal_layers
 from swarmp2p.ml.tied_tensors import LOCAL_TENSORS_METADATA_KEY, TIED_TENSORS_METADATA_KEY, write_initial_model
 
 _log = logging.getLogger(__name__)
@@ -356,13 +356,14 @@ class TorchModel:
         """Load merged weights into the module.
 
         Args:
-            weights: The merged tensors by name.
+            weights: The merged tensors by name. A result of `load_weights` may also have personal layers.
 
         Raises:
             SchemaMismatch: If their names differ from those of the shared tensors, or they describe another model.
         """
         require_supported_parallelism(self._module, allow_sharded=True)  # DeepSpeed may have wrapped it since.
         self._description.require_same_meaning(weights)
+        weights, personal = split_personal_layers(weights)
         self._uses_wrapped_names = self._accepts_wrapped_names and has_wrapped_names(weights)
         weights = self._without_wrapped_names(weights)
         names = {shared_name: name for shared_name, name in self._shared_names.items() if shared_name in weights}
@@ -385,6 +386,8 @@ class TorchModel:
         torch.clear_autocast_cache()  # Inside an autocast block, it holds casts of the previous weights.
         self._frozen_check.start()
         self._personal.start()
+        if personal:
+            self._personal.restore({name: torch.as_tensor(value) for name, value in personal.items()})
         self.by_method.on_weights_loaded(weights)
         self._received_buffers = {
             name: torch.as_tensor(weights[name], device="cpu").clone()

@@ -24,7 +24,7 @@ from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.common.forks import require_same_process
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
-from swarmp2p.control.terms.manifest import Metric
+from swarmp2p.control.terms.manifest import Metric, ModelKind
 from swarmp2p.control.terms.metric_direction import known_direction
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
@@ -33,6 +33,7 @@ from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.peer.auto_learner import AutoModel
 from swarmp2p.peer.events import Result, Round
+from swarmp2p.peer.files.saved_models import parse_model_kind
 from swarmp2p.peer.hosting.keywords import Terms
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.metric_choice import try_evaluation
@@ -464,7 +465,8 @@ class TrainingLoop:
             contributes nothing, `"active"` submits each merged model at full weight, and `"snapshot"` its final weights.
             With `"leave"`, which needs a `manifest`, the member disconnects and may come back later. A `with` block does
             that by default if there is a `manifest` and the swarm has a pace or no end.
-        restore_best_weights: Whether to end with the best merged weights instead of the last ones.
+        restore_best_weights: Whether to end with the best merged weights or with the latest ones. By default, the loop
+            ends with the model that `load_weights` returns.
         on_round: A function that is called with each `Round`, in the training thread.
         on_reset: A function that resets your own training state, such as an Optax optimizer's, after a rollback. It is
             called in the training thread. The optimizers of PyTorch, Keras and scikit-learn are reset without it.
@@ -498,6 +500,8 @@ class TrainingLoop:
     """
     _owner: int | None = None
     """The ID of the process in which the peer is open, or None while it is not."""
+    _default_model: ModelKind = "best"
+    """The swarm's `Manifest.default_model`. It is set when the peer has started."""
     _swarm_key: tuple[Path, str, str]
     """This loop's entry in `_completed_swarm_runs`. It is set when the peer has started and selected its experiment."""
 
@@ -519,7 +523,7 @@ class TrainingLoop:
         sync_interval: Any = None,
         timeout: float | None = None,
         on_train_end: PostTrainingParticipationMode | None = None,
-        restore_best_weights: bool = False,
+        restore_best_weights: bool | None = None,
         on_round: Callable[[Round], object] | None = None,
         on_reset: Callable[[], object] | None = None,
         columns: Collection[Any] | None = None,
@@ -600,6 +604,7 @@ class TrainingLoop:
                 self._access.issue_tickets(self._peer)
             self._learner.serve_requests(self._timeout)  # The model loads the head before the first batch.
             self._learner.pop_new_weights_flag()
+            self._default_model = self._access.terms().default_model
             status = self._peer.status()
             self._round_counts = status.merged_rounds, status.max_rounds
             self._swarm_key = *self._run_key, self._access.current_experiment()
@@ -612,6 +617,8 @@ class TrainingLoop:
                     "For cross-validation, use `simulate` or create a swarm for each fold (see "
                     'docs/guides/training/index.md). To load the final model anyway, pass after_end="load".',
                 )
+            if self.stopped:
+                self._after_merge()
             has_no_progress_output = self._on_round is None and not isinstance(self._peer, ScriptSidePeerProxy)
             if (
                 has_no_progress_output and not self.stopped
@@ -681,7 +688,7 @@ class TrainingLoop:
 
     @property
     def stopped(self) -> bool:
-        """Whether the swarm has stopped. The model then holds the last or the best merged weights."""
+        """Whether the swarm has stopped. The model then holds the merged weights that `restore_best_weights` selects."""
         return self._learner.ended
 
     @property
@@ -712,13 +719,14 @@ class TrainingLoop:
         return self._peer
 
     @simplify_user_facing_errors()
-    def save(self, path: str | Path, which: str = "best") -> Path:
+    def save(self, path: str | Path, which: str | None = None) -> Path:
         """Write a merged model to a file. This also works after the `with` block has ended.
 
         Args:
             path: The file to write, by default in safetensors format and with only the shared tensors. For a PyTorch
                 model, a `.pt`, `.pth`, `.bin` or `.ckpt` file gets a complete state dict, as in `SwarmCallback.save`.
-            which: `"best"` for the best merged model, or `"latest"` for the latest one.
+            which: `"best"` for the best merged model, or `"latest"` for the latest one. By default, the same one as in
+                `load_weights`.
 
         Returns:
             The path of the written file.
@@ -727,12 +735,13 @@ class TrainingLoop:
             ConfigError: If `which` is invalid, or `path` cannot be written.
             ContentUnavailable: If the model is not stored locally and cannot be fetched.
         """
+        which = parse_model_kind(which, self._default_model)
         save_state_dict = getattr(self._model, "_save_state_dict", None)
         if save_state_dict is None or Path(path).suffix not in TORCH_PICKLE_SUFFIXES:
             return self._peer.export(path, which)
         destination = require_safe_output_path(lasting_output_path(Path(path)))
         with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
-            merged = self._peer._export_shared(Path(temp_dir) / "model.safetensors", which)
+            merged = self._peer.export(Path(temp_dir) / "model.safetensors", which)
             save_state_dict(merged, self._learner.find_personal_weights(which), destination)
         return destination
 
@@ -814,10 +823,16 @@ class TrainingLoop:
         This also works after the `with` block has ended. It does nothing if the swarm has not stopped.
 
         Args:
-            best: Whether to load the best model even without `restore_best_weights`.
+            best: Whether to load the best model, whatever `restore_best_weights` says.
         """
         if self.result is not None:
-            self._load_merged_model("best" if best or self._restore_best else "head")
+            self._load_merged_model("best" if best else self._final_model)
+
+    @property
+    def _final_model(self) -> ModelKind:
+        if self._restore_best is None:
+            return self._default_model
+        return "best" if self._restore_best else "latest"
 
     def _follow_remaining_rounds(self, end_mode: PostTrainingParticipationMode) -> None:
         """Stop submitting newly trained weights, even if the user's loop continues, and answer the local peer's
@@ -892,10 +907,10 @@ class TrainingLoop:
             if self._on_round is not None:
                 self._on_round(round_)
 
-    def _load_merged_model(self, which: str) -> None:
-        """Load the swarm's best (`"best"`) or latest (`"head"`) merged weights into the model."""
+    def _load_merged_model(self, which: ModelKind) -> None:
+        """Load the swarm's best or latest merged weights into the model."""
         with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temp_dir:
-            path = self._peer._export_shared(Path(temp_dir) / "model.safetensors", which)
+            path = self._peer.export(Path(temp_dir) / "model.safetensors", which)
             self._model.set_weights(read_weights(path, self._learner.view_model_weights()))
         load_personal = LearnerCapabilities(self._model).load_personal_weights
         if which == "best" and load_personal and (personal := self._learner.find_personal_weights(which)):

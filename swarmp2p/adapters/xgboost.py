@@ -74,7 +74,7 @@ def swarm_train(
         **options: Arguments of `TrainingLoop` and `SwarmPeer.open`, such as `on_round`, `home` and `invitation`.
 
     Returns:
-        The final model, which is the same at all members.
+        The swarm's best model, or without `evaluate` its latest one. It is the same at all members.
 
     Raises:
         ConfigError: If the parameters or the data are not supported.

@@ -52,17 +52,18 @@ _MODEL_FILES_OF_PEER = (INITIAL_MODEL_FILE, "residual.safetensors")
     type=click.Path(file_okay=False, path_type=Path),
     help="Directory to write instead of a file, for `from_pretrained` of Transformers or PEFT.",
 )
-@click.option("--latest", is_flag=True, help="Export the latest model instead of the best one.")
+@click.option("--latest", is_flag=True, help="Export the latest model, which is the default in a swarm without an end.")
+@click.option("--best", is_flag=True, help="Export the best model, which is the default in any other swarm.")
 @click.option("--exact", is_flag=True, help="Export the exact totals of built-in analyses. They must not be published.")
 @options.json_output_option
 def export_command(
-    manifest: Path, home: Path, out: Path, out_dir: Path | None, latest: bool, exact: bool, as_json: bool
+    manifest: Path, home: Path, out: Path, out_dir: Path | None, latest: bool, best: bool, exact: bool, as_json: bool
 ) -> None:
     """Write the swarm's best or latest model to a safetensors file.
 
     The command reads only your home directory, so it needs no network and no running peer. It is also safe while your
-    peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names. If it
-    lacks your personal layers, a warning names the file that has them.
+    peer is running. The file has no state of the aggregation rule, and has tied tensors under all their names. It lacks
+    any personal layers, and lists them in its header, so that `load_weights` does not take it for a complete model.
 
     With --out-dir, a Transformers model or a PEFT adapter is written together with its configuration.
 
@@ -77,8 +78,10 @@ def export_command(
     from swarmp2p.core.training_summary import describe_uncounted_merges
     from swarmp2p.ml.boosting.model import Stage
     from swarmp2p.ml.merge.tensors import read_schema, validate_model_output_path
+    from swarmp2p.ml.personal_layers import describe_missing_layers
     from swarmp2p.peer.files.role_file import KnownRoles
     from swarmp2p.peer.files.roster_file import read_roster_names
+    from swarmp2p.peer.files.saved_models import read_default_model
     from swarmp2p.peer.hosting.invitees import read_invitees
     from swarmp2p.reporting.fit_stage import read_file_stage
     from swarmp2p.reporting.fitted_model import read_model_warnings
@@ -87,9 +90,12 @@ def export_command(
     is_named = click.get_current_context().get_parameter_source("out") is ParameterSource.COMMANDLINE
     if out_dir and is_named:
         raise click.UsageError("Pass either --out or --out-dir.")
+    if latest and best:
+        raise click.UsageError("Pass either --latest or --best.")
     terms = _load_terms(manifest, home)
     require_existing_home(home)
-    kind: ModelKind = "latest" if latest else "best"
+    default = read_default_model(home) if terms is None else terms.default_model
+    kind: ModelKind = "latest" if latest else "best" if best else default
     if out_dir is None:
         _refuse_to_overwrite_swarm_files(f"--out {out}", out, home, manifest.parent)
         path = validate_model_output_path(out)
@@ -114,7 +120,7 @@ def export_command(
     if terms is not None:
         roles = KnownRoles.read(home, terms.contract)
         contributions = roles.list_contributions(model.summary, model.tally, terms, names, read_invitees(home, terms))
-    model_warnings = [*model_warnings, *filter(None, [model.warning, model.missing_layers.describe(out)])]
+    model_warnings = [*model_warnings, *filter(None, [model.warning if kind == default else ""])]
     program = kind_of_model(() if out_dir else read_schema(expand_user(out)).by_name())
     body = {
         "file": str(out),
@@ -126,6 +132,7 @@ def export_command(
         "missing": model.missing_cid
         and {"round": model.missing and model.missing.contract_round, "cid": model.missing_cid},
         "is_best_judged": model.is_best_judged,
+        "missing_layers": [*model.missing_layers],
         "contributions": [asdict(each) for each in contributions],
         "warnings": model_warnings,
     }
@@ -139,7 +146,8 @@ def export_command(
         as_json,
         body,
         f"Wrote {subject} to {out}: {_describe_model(model.merged, model.cid)}.",
-        *([model.best_note] if model.best_note and program.has_best_model and not latest else []),
+        *([model.best_note] if model.best_note and program.has_best_model and kind == "best" else []),
+        *filter(None, [describe_missing_layers(out, model.missing_layers)]),
         *(f"  {each}" for each in contributions),
         *filter(None, [describe_uncounted_merges(model.tally)]),
     )

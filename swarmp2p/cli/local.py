@@ -329,7 +329,10 @@ def validate_demo_options(demo_options: DemoOptions) -> None:
     help="Plot the learning curves to FILE (.pdf, .svg or .png).",
 )
 @click.option(
-    "--export", type=options.OUTPUT_FILE_TYPE, metavar="FILE", help="Write the final aggregated model to FILE."
+    "--export",
+    type=options.OUTPUT_FILE_TYPE,
+    metavar="FILE",
+    help="Write the model that a real swarm would export to FILE.",
 )
 @click.option(
     "--export-best",

@@ -256,11 +256,18 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     type=options.IntegerRange(1),
     help="Keep the home directory below this size, by ending the local record of the swarm's history in time.",
 )
-@click.option("--export", type=options.OUTPUT_FILE_TYPE, help="Write the best model to this file when training ends.")
+@click.option(
+    "--export", type=options.OUTPUT_FILE_TYPE, help="Write the model to this file when training ends, as `export` does."
+)
+@click.option(
+    "--keep-model",
+    type=options.OUTPUT_FILE_TYPE,
+    help="Keep this file updated with the model that `export` would write, for use by inference programs.",
+)
 @click.option(
     "--keep-best",
     type=options.OUTPUT_FILE_TYPE,
-    help="Keep this file updated with the best model so far, for use by inference programs.",
+    help="Keep this file updated with the best model so far, even in a swarm without an end.",
 )
 @click.option("--dashboard", is_flag=True, help="Serve a web dashboard that shows the swarm's training progress.")
 @options.max_gas_price_option
@@ -367,6 +374,7 @@ def execute_run_command(
     weight: int | None = None,
     export: Path | None = None,
     keep_best: Path | None = None,
+    keep_model: Path | None = None,
     dashboard: bool = False,
     max_gas_price: float | None = None,
     log: str | None = None,
@@ -436,7 +444,13 @@ def execute_run_command(
 
         raise_open_file_limit()
         train = partial(
-            open_peer_and_train_until_stopped, output, manifest, export=export, keep_best=keep_best, node=node
+            open_peer_and_train_until_stopped,
+            output,
+            manifest,
+            export=export,
+            keep_best=keep_best,
+            keep_model=keep_model,
+            node=node,
         )
         run_peer_for_home(describe_home(home, manifest), train, open_kwargs, output.print_message)
 
@@ -493,6 +507,7 @@ async def open_peer_and_train_until_stopped(
     keep_best: Path | None,
     node: "MemberNodeServices | FleetNodeServices | None" = None,
     open_peer: "Callable[..., AbstractAsyncContextManager[SwarmPeer]] | None" = None,
+    keep_model: Path | None = None,
 ) -> None:
     """Open a peer, train until the swarm has stopped, and report the progress to `output`.
 
@@ -500,10 +515,11 @@ async def open_peer_and_train_until_stopped(
         output: The destination of progress messages.
         manifest: The path of the manifest.
         open_kwargs: The arguments of `SwarmPeer.open`, or of `NestedPeer.open` if they include `outer`.
-        export: The file to which the best model is written at the end, if any.
+        export: The file to which the default model is written at the end, if any.
         keep_best: The file that is kept up to date with the best model so far, if any.
         node: The services of a member with a project folder or of a fleet's founder, if there are any.
         open_peer: The function that takes `open_kwargs` in place of `open`, such as `SwarmPeer.create`.
+        keep_model: The file that is kept up to date with the swarm's default model, if any.
     """
     from swarmp2p.peer import SwarmPeer
     from swarmp2p.peer.nested import NestedPeer
@@ -525,7 +541,7 @@ async def open_peer_and_train_until_stopped(
         nursery.start_soon(announce_pending_votes, peer, manifest, output.print_message)
         report_peer_started(output.emit, peer, open_kwargs.get("max_ipfs_peers"))
         while True:
-            await _follow_training_rounds(output, peer, keep_best, node)
+            await _follow_training_rounds(output, peer, keep_best, keep_model, node)
             # The swarm was reopened, and no round has been merged since.
             if node is not None and peer.status().phase != "stopped":
                 await peer.context.wait_for_change()
@@ -546,10 +562,16 @@ async def open_peer_and_train_until_stopped(
         nursery.cancel_scope.cancel()
 
 
+async def _keep_latest_model(peer: "SwarmPeer", path: Path) -> None:
+    async for _ in peer._watch(path, "latest"):
+        pass  # Each round already has its line of output.
+
+
 async def _follow_training_rounds(
     output: PlainTextRunOutput,
     peer: "SwarmPeer",
     keep_best: Path | None,
+    keep_model: Path | None,
     node: "MemberNodeServices | FleetNodeServices | None",
 ) -> None:
     from swarmp2p.reporting.fit_stage import read_file_stage
@@ -557,6 +579,10 @@ async def _follow_training_rounds(
     async with trio.open_nursery() as nursery:
         if keep_best is not None:
             nursery.start_soon(report_best_models, output, peer.watch_best(keep_best))
+        if keep_model is not None and peer.context.manifest.default_model == "best":
+            nursery.start_soon(report_best_models, output, peer.watch_best(keep_model))
+        elif keep_model is not None:
+            nursery.start_soon(_keep_latest_model, peer, keep_model)
         async for round_ in peer.rounds():
             if peer.context.site.learner.capabilities.manages_rounds:
                 with suppress(SwarmError):  # The model may already have been collected.

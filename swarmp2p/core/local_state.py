@@ -320,6 +320,8 @@ class LocalState:
 
     It is None after a restart and while other weights are being loaded.
     """
+    holds_final_model: bool = False
+    """Whether the stopped swarm's best model has replaced `loaded` in the learner."""
     held: set[Digest] = field(default_factory=set)
     """The digests of the files that are completely stored."""
     update: PublishedModelUpdate | None = None

@@ -81,6 +81,9 @@ def _track_global_model_round(view: View, store: LocalState) -> None:
         store.applied = store.loaded = None
         if store.update is not None and store.update.base == view.head:
             store.update = None
+    if store.holds_final_model and view.phase is not Phase.STOPPED:
+        store.holds_final_model = False
+        store.loaded = None
     store.head_round = view.head_round
     store.merged_rounds = view.merged_rounds
 

@@ -27,6 +27,11 @@ def record_model_loading_started(store: LocalState) -> None:
     store.loaded = None
 
 
+def record_final_model_loading_started(store: LocalState) -> None:
+    """Record that the learner of a stopped swarm gets the best model, so that a reopening loads the latest one again."""
+    store.holds_final_model = True
+
+
 def record_model_loaded(store: LocalState, model: Digest) -> None:
     """Record that the learner has the weights of `model`."""
     store.loaded = model

@@ -572,14 +572,14 @@ class BlockingSwarmPeer:
 
         return self._run_in_trio(run_query)
 
-    def export(self, path: str | Path, which: str = "best") -> Path:
+    def export(self, path: str | Path, which: str | None = None) -> Path:
         """Write a merged model to a safetensors file. See `SwarmPeer.export`.
 
         This also works after the `with` block has ended, if the model is in the peer's store.
 
         Args:
             path: The destination file.
-            which: The model to write, `"best"` or `"latest"`.
+            which: The model to write, `"best"` or `"latest"`. By default, the same one as in `load_weights`.
 
         Returns:
             The path of the written file.
@@ -592,13 +592,6 @@ class BlockingSwarmPeer:
         if self._thread.ended.done():
             return peer.export_held(path, which)
         return self._run_in_trio(lambda: peer.export(path, which))
-
-    def _export_shared(self, path: Path, which: str) -> Path:
-        """Write a merged model for a caller that adds the personal layers, and so needs no warning about them."""
-        peer = self._peer
-        if self._thread.ended.done():
-            return peer._export_held(path, which, is_for_user=False)
-        return self._run_in_trio(lambda: peer._fetch_and_export(path, which, is_for_user=False))
 
 
 def _wait_for_future(future: Future[ResultT], timeout: float | None = None, *, cancellable: bool) -> ResultT:

@@ -70,6 +70,6 @@ def require_named_result(returned: Any, metric: Metric) -> None:
     if metric.named_only and list_metric_names(returned) == ():
         raise LearnerFailed(
             "evaluate() returns a bare number, and the swarm's settings do not say what that number measures.",
-            f'If it is the {metric.name}, return {{"{metric.name}": value}}. Otherwise, the founder must name the metric '
-            'for a new swarm, as with metric="loss", or with `name` under [metric] in the draft.',
+            f'If it is the {metric.name}, return {{"{metric.name}": value}}. Otherwise, the founder must name your metric '
+            "for a new swarm, with the argument `metric`, or with `name` in place of `named_only` in the draft.",
         )

@@ -18,6 +18,7 @@ from swarmp2p.peer.events import Result, Round, Status
 from swarmp2p.peer.hosting.hosted_member import HostedMember
 from swarmp2p.peer.hosting.membership import Membership
 from swarmp2p.peer.main_loop import PeerMainLoop
+from swarmp2p.peer.record.final_model import load_final_model
 from swarmp2p.peer.record.merged_models import MergedModels
 from swarmp2p.peer.runtime.round_stream import CompletedRoundStream
 from swarmp2p.peer.status.codec_advice import CodecAdvisor
@@ -116,6 +117,8 @@ class Participation:
         await self.models.save_best()
         await self.save_progress()
         await self.main_loop.contributions.complete()
+        if not self.context.is_nested:
+            await load_final_model(self.context, self.models, self.main_loop.line)
 
     async def save_progress(self) -> None:
         """Save the newest models, and bring the local record up to date."""

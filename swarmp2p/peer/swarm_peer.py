@@ -25,7 +25,7 @@ from swarmp2p.dataplane.network.interface import OpenHost
 from swarmp2p.ml.merge.tensors import ArrayFramework, validate_model_output_path
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, Event, MergedModel, Result, Round, Status, StepHook
-from swarmp2p.peer.files.saved_models import parse_model_kind, require_array_framework
+from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind, require_array_framework
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.hosted_member import HostedMember, MemberSetup, open_member
 from swarmp2p.peer.hosting.keywords import CreateKeywords, JoinKeywords, TicketKeywords
@@ -623,7 +623,7 @@ class SwarmPeer:
         return self._founder_records
 
     async def run(self, on_round: Callable[[Round], object] | None = None) -> Result:
-        """Wait until the swarm stops.
+        """Wait until the swarm stops. The learner then holds the model that `load_weights` returns by default.
 
         Args:
             on_round: A function that is called with each merged round.
@@ -874,19 +874,18 @@ class SwarmPeer:
         await trio.to_thread.run_sync(content.export, digest, destination)
         return destination
 
-    async def export(self, path: str | Path, which: str = "best") -> Path:
+    async def export(self, path: str | Path, which: str | None = None) -> Path:
         """Write a merged model to a safetensors file, fetching it first if necessary.
 
         The file has the model's CID, unless the swarm's merge rule stores its own state, such as server momentum, as
         tensors in models. Those tensors are left out. The CID also differs if the model has tied tensors, which the
         swarm stores once and the file has under all their names.
 
-        A warning is logged if the model is clearly worse on this member's validation data than the other of the two, or
-        if the file lacks this member's personal layers.
+        The file has no personal layers. If this member has any, it lists them as missing, and then has another CID too.
 
         Args:
             path: The destination file, which is replaced atomically.
-            which: The model to write, `"best"` or `"latest"`.
+            which: The model to write, `"best"` or `"latest"`. By default, the same one as in `load_weights`.
 
         Returns:
             The path of the written file.
@@ -897,22 +896,22 @@ class SwarmPeer:
         """
         if self._bridge is not None and self._bridge.is_closed:
             return await asyncio.to_thread(self.export_held, path, which)
-        return await self._fetch_and_export(path, which, is_for_user=True)
+        return await self._fetch_and_export(path, which)
 
     @runs_in_peer_thread
-    async def _fetch_and_export(self, path: str | Path, which: str, *, is_for_user: bool) -> Path:
-        model = self._models.current(parse_model_kind(which))
+    async def _fetch_and_export(self, path: str | Path, which: str | None) -> Path:
+        model = self._models.select(which)
         destination = validate_model_output_path(path)
         await self._models.fetch(model)
-        await trio.to_thread.run_sync(self._models.export, destination, model, is_for_user)
+        await trio.to_thread.run_sync(self._models.export, destination, model)
         return destination
 
-    def export_held(self, path: str | Path, which: str = "best") -> Path:
+    def export_held(self, path: str | Path, which: str | None = None) -> Path:
         """Write a locally stored model to a safetensors file. This call blocks, and works after the peer is closed.
 
         Args:
             path: The destination file, which is replaced atomically.
-            which: The model to write, `"best"` or `"latest"`.
+            which: The model to write, `"best"` or `"latest"`. By default, the same one as in `load_weights`.
 
         Returns:
             The path of the written file.
@@ -921,11 +920,7 @@ class SwarmPeer:
             ConfigError: If `which` is invalid, or `path` is not writable or holds a key or a manifest.
             ContentUnavailable: If the model is not stored locally.
         """
-        return self._export_held(path, which, is_for_user=True)
-
-    def _export_held(self, path: str | Path, which: str, *, is_for_user: bool) -> Path:
-        model = self._models.current(parse_model_kind(which))
-        return self._models.export(validate_model_output_path(path), model, is_for_user).path
+        return self._models.export(validate_model_output_path(path), self._models.select(which)).path
 
     def models(
         self, which: Literal["latest", "best"] = "latest", *, framework: ArrayFramework | None = None
@@ -966,8 +961,11 @@ class SwarmPeer:
             ConfigError: If `path` is not writable, or it holds a key or a manifest.
             ContentUnavailable: During iteration, if the best model cannot be fetched.
         """
+        return self._watch(path, "best")
+
+    def _watch(self, path: str | Path, kind: ModelKind) -> AsyncIterator[BestModel]:
         export = partial(self._models.export, validate_model_output_path(path))
-        return self._adapt_iterator(ModelIterator(self._models, "best", export))
+        return self._adapt_iterator(ModelIterator(self._models, kind, export))
 
     def _adapt_iterator(self, models: AsyncIterator[ItemT]) -> AsyncIterator[ItemT]:
         """Make an iterator that waits in trio usable from the caller's event loop."""

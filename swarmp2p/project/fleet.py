@@ -257,12 +257,12 @@ class FleetNodeServices:
         """Do nothing, because the founder has no learner."""
 
     async def on_stopped(self, peer: SwarmPeer) -> bool:
-        """Export the best model, and keep serving the devices. Return True once they have reopened the swarm."""
+        """Export the model, and keep serving the devices. Return True once they have reopened the swarm."""
         path = self._folder / BEST_MODEL_FILE
         with staging_path(path) as staged:
             await peer.export(staged)
             await trio.to_thread.run_sync(install_output, staged, path, peer.context.site.home.path, "move aside")
-        label = "best" if peer.result.is_best_judged else "latest"
+        label = peer.context.manifest.default_model if peer.result.is_best_judged else "latest"
         self._report(
             f"Saved the {label} model to {BEST_MODEL_FILE}. Devices that are late can still fetch it from this node "
             f"until you press Ctrl-C."

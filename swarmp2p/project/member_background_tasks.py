@@ -219,7 +219,7 @@ class MemberNodeServices:
         ctx.models.first_model_file = self._folder / INITIAL_MODEL_FILE
         if learner is not None:
             learner.get_progress = lambda: read_swarm_progress(ctx)
-            learner.export = lambda which, path: peer._export_held(path, which, is_for_user=False)
+            learner.export = lambda which, path: peer.export_held(path, which)
         if self.study_run is None:
             self._offer_operator(ctx)
             self.start_services(ctx, nursery)
@@ -261,9 +261,8 @@ class MemberNodeServices:
             self._learner.queue_round(round_)
 
     def _summarize_metrics(self, peer: SwarmPeer) -> str:
-        model, whose = (
-            (str(peer.best), "its") if str(peer.best) in self._metrics else (str(peer.head), "the last model's")
-        )
+        saved = str(peer.best if self._manifest.default_model == "best" else peer.head)
+        model, whose = (saved, "its") if saved in self._metrics else (str(peer.head), "the last model's")
         if model not in self._metrics:
             return ""
         name, auc = self._manifest.metric.name, self._aucs.get(model)
@@ -323,7 +322,7 @@ class MemberNodeServices:
             action: ForeignFileAction = "move aside" if self.study_run is None else "replace"
             await trio.to_thread.run_sync(install_output, staged, path, self._home, action)
         selects_own_model = peer.context.site.learner.capabilities.shares_statistics
-        label = "best" if peer.result.is_best_judged or selects_own_model else "latest"
+        label = self._manifest.default_model if peer.result.is_best_judged or selects_own_model else "latest"
         self._final_notices = [(kind.describe_saved_model(str(path), label),)]
         return kind.describe_saved_model(os.path.relpath(path), label) + kind.describe_results(
             self._summarize_metrics(peer)

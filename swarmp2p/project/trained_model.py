@@ -29,6 +29,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError, MalformedModel, SchemaMismatch
 from swarmp2p.ml.merge.tensors import read_schema, read_weights, require_weights_match_schema
+from swarmp2p.ml.personal_layers import require_complete_model
 from swarmp2p.ml.tabular.data_dictionary import DataDictionary, SiteSettings, read_data_dictionary, read_site_settings
 from swarmp2p.ml.tabular.scaling import ScaledColumn
 from swarmp2p.ml.tabular.script_label import with_script_label
@@ -180,6 +181,8 @@ class TrainedModel:
                 restore = (
                     personal.restore_latest if differs_from_best(self.path, self._runner.home) else personal.restore
                 )
+                if not personal.exists():
+                    require_complete_model(self.path, "Predict at a site that has trained the model, with its home.")
                 restore(LearnerCapabilities(learner))
                 learner.set_weights(self.path)
                 predictions = learner.predict(

@@ -33,8 +33,7 @@ from swarmp2p.core.training_summary import ModelSummary, TrainingSummary
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file, parse_cid
 from swarmp2p.ml.merge.registry import rule_from_id
-from swarmp2p.ml.personal_layers import NO_MISSING_LAYERS, MissingLayers
-from swarmp2p.peer.files.personal_weights import find_missing_layers
+from swarmp2p.peer.files.personal_weights import find_personal_layers
 from swarmp2p.peer.files.roster_file import read_earlier_training
 from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
@@ -74,7 +73,7 @@ class ExportedModel:
         is_best_judged: Whether validation has chosen the swarm's best model, or None if the home does not know.
         best_note: The explanation if too few members have validated.
         warning: The explanation if the swarm's other model is clearly better on the member's validation data.
-        missing_layers: The member's personal layers, which the file lacks.
+        missing_layers: The names of the member's personal layers, which the file lacks.
     """
 
     cid: str
@@ -88,7 +87,7 @@ class ExportedModel:
     is_best_judged: bool | None = None
     best_note: str = ""
     warning: str = ""
-    missing_layers: MissingLayers = NO_MISSING_LAYERS
+    missing_layers: tuple[str, ...] = ()
 
     @property
     def is_final(self) -> bool:
@@ -304,20 +303,22 @@ def _export_from(home: Path, source: _Source, kind: ModelKind, destination: Path
             break
         previous = files
         for digest, path in files:
-            if (size := _write_if_intact(path, digest, source.rule, destination)) is None:
+            is_latest = digest == models.find_current("latest")
+            personal = find_personal_layers(home, source.contract, digest, is_latest=is_latest)
+            missing_layers = () if personal is None else personal.names
+            if (size := _write_if_intact(path, digest, source.rule, destination, missing_layers)) is None:
                 continue
             has_stopped = models.has_stopped_with(kind, current) and not source.is_continued
             warning = explain_worse_saved_model(source.folder, digest)
             if models.describe(kind, digest) is None and _wait_until_recorded(home, source.manifest, models, digest):
                 models = _HomeModels(home, source)
-            is_latest = digest == models.find_current("latest")
             model = ExportedModel(
                 cid_text(digest, size),
                 models.describe(kind, digest),
                 has_stopped,
                 terms=source.manifest,
                 warning=warning,
-                missing_layers=find_missing_layers(home, source.contract, digest, is_latest=is_latest),
+                missing_layers=missing_layers,
             )
             if digest != current:
                 model = replace(model, missing_cid=cid_text(current, size), missing=models.describe(kind, current))
@@ -353,7 +354,9 @@ def _no_model_error(home: Path) -> ContentUnavailable:
     )
 
 
-def _write_if_intact(source: Path, digest: Digest, rule: str, destination: Path) -> int | None:
+def _write_if_intact(
+    source: Path, digest: Digest, rule: str, destination: Path, personal: tuple[str, ...]
+) -> int | None:
     """Export a stored model and return its size, or return None if it is missing or damaged.
 
     It is verified and converted as a private copy, because a running peer may delete or reuse the original.
@@ -371,7 +374,7 @@ def _write_if_intact(source: Path, digest: Digest, rule: str, destination: Path)
         if hashed.digest != digest:
             _log.warning("Skipping the damaged model %s", source)
             return None
-        write_exported_model(copy, destination, rule_from_id(rule), partial(_move_durably, copy, destination))
+        write_exported_model(copy, destination, rule_from_id(rule), partial(_move_durably, copy, destination), personal)
         return hashed.size
 
 

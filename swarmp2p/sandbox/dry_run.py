@@ -483,8 +483,7 @@ def _end_simulated_script(learner: TrainingScriptProxyLearner, history: History)
     def export(which: str, path: Path) -> None:
         if which == "best" and history.best_round != len(history.rounds):
             path.unlink(missing_ok=True)
-            # The script has only the last round's personal layers, whichever format it saves.
-            history._write(path, "best", subject=f"The best model, of round {history.best_round},")
+            history.save(path, "best")
         else:
             export_last(which, path)
 

@@ -36,7 +36,6 @@ from swarmp2p.ml.merge.tensors import (
     write_weights,
     write_weights_with_framework_metadata,
 )
-from swarmp2p.ml.personal_layers import MissingLayers, list_personal_layers
 from swarmp2p.ml.privacy import ledger
 from swarmp2p.ml.tabular.data_dictionary import loaded_data_dictionary_paths
 from swarmp2p.peer.events import Result, Round
@@ -304,7 +303,6 @@ class ScriptSidePeerProxy:
         self._weights_kind: ArrayFramework | Path | None = None
         self._warn = make_deduplicating_warner()
         self.result: Result | None = None
-        self._personal_layers: tuple[str, ...] = ()
         if use_finder := self._capabilities.use_personal_weights_finder:
             use_finder(self._find_exported_personal_weights)
 
@@ -407,9 +405,7 @@ class ScriptSidePeerProxy:
                     model if isinstance(self._weights_kind, Path) else read_weights(model, self._weights_kind)
                 )
             case messages.WritePersonalWeights() if save := self._capabilities.save_personal_weights:
-                if has_weights := save(connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE):
-                    self._personal_layers = list_personal_layers(connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE)
-                return messages.PersonalWeightsWritten(has_weights)
+                return messages.PersonalWeightsWritten(save(connection.output_dir / SCRIPT_OUTPUT_TENSORS_FILE))
             case messages.LoadPersonalWeights():
                 return self._load_personal_weights()
             case messages.ResetTrainingState() if reset := self._capabilities.reset_training_state:
@@ -437,7 +433,6 @@ class ScriptSidePeerProxy:
         try:
             if load := self._capabilities.load_personal_weights:
                 load(self._context.connection.input_dir / PERSONAL_WEIGHTS_FILE)
-                self._personal_layers = list_personal_layers(self._context.connection.input_dir / PERSONAL_WEIGHTS_FILE)
         except (MalformedModel, SchemaMismatch) as error:
             return messages.PersonalWeightsLoaded(error.args[0])
         return messages.PersonalWeightsLoaded("")
@@ -483,18 +478,27 @@ class ScriptSidePeerProxy:
         """The CID of the best merged model, or `None` until the swarm has stopped."""
         return None if self.result is None else self.result.best
 
-    def export(self, path: str | Path, which: str = "best") -> Path:
-        """Write the `"best"` or the `"latest"` model as a safetensors file, and return its path."""
-        destination = self._export_shared(path, which)
-        hint = (
-            "In a swarm, the peer keeps them in personal/ in its home. A PyTorch callback includes them in a .pt file."
+    def load_final_model(self) -> None:
+        """Replace the latest model in the learner by the best one, if that is the default. The swarm must have stopped."""
+        if self._context.terms.default_model != "best" or self.best == self.head:
+            return
+        # Flower apps and NVIDIA FLARE jobs would take the model for another round's, and run their server's code on it.
+        if self._capabilities.manages_rounds or self._capabilities.has_stateful_evaluation:
+            return
+        connection = self._context.connection
+        connection.request(messages.ExportModel("best"), messages.Done)
+        model = connection.input_dir / EXPORTED_MODEL_FILE
+        self._learner.set_weights(
+            model if isinstance(self._weights_kind, Path) else read_weights(model, self._weights_kind)
         )
-        if warning := MissingLayers(self._personal_layers, hint).describe(path):
-            self._warn(warning)
-        return destination
+        if (load := self._capabilities.load_personal_weights) and (
+            personal := self._find_exported_personal_weights("best")
+        ):
+            load(personal)
 
-    def _export_shared(self, path: str | Path, which: str) -> Path:
-        kind = parse_model_kind(which)
+    def export(self, path: str | Path, which: str | None = None) -> Path:
+        """Write a merged model as `SwarmPeer.export` does, and return the file's path."""
+        kind = parse_model_kind(which, self._context.terms.default_model)
         connection, destination = self._context.connection, validate_model_output_path(lasting_output_path(path))
         connection.request(messages.ExportModel("best" if kind == "best" else "head"), messages.Done)
         with (connection.input_dir / EXPORTED_MODEL_FILE).open("rb") as source, open_atomic_write(destination) as copy:
@@ -542,7 +546,7 @@ def run_learner(
 ) -> Result:
     """Train with a learner in a project's training script until the swarm stops.
 
-    The learner then holds the last merged model. When run by hand, the script trains alone. Under `swarmp2p simulate`
+    The learner then holds the swarm's best model. When run by hand, the script trains alone. Under `swarmp2p simulate`
     it is one of the simulated members, and under `swarmp2p run` it is a real member.
 
     Args:
@@ -576,4 +580,6 @@ def run_learner(
             "Pass weight=… with the number of local training samples.",
         )
     with ScriptSidePeerProxy(learner, capabilities.read_weight if weight is None else weight, predict) as peer:
-        return peer.run(on_round)
+        result = peer.run(on_round)
+        peer.load_final_model()
+        return result

@@ -15,7 +15,7 @@ from swarmp2p.ml.detail_summary import describe_bad_calibration
 from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
 from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata
-from swarmp2p.ml.personal_layers import MissingLayers
+from swarmp2p.ml.personal_layers import with_personal_names
 from swarmp2p.peer.files.model_comparison import ModelComparison
 from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind
 from swarmp2p.simulation.data import Metrics
@@ -146,7 +146,7 @@ class History:
     standard_models: dict[str, Metrics] = field(default_factory=dict)
     """With `swarmp2p simulate --compare` on a table, the metrics of scikit-learn's standard models by name."""
     best: Mapping[str, Any] = field(default_factory=dict)
-    """The weights of the model that the members chose as the best, which a real swarm would export. If the members
+    """The weights of the model that the members chose as the best. If the members
     report no metric, this is the last merged model.
     """
     best_round: int = 0
@@ -161,12 +161,19 @@ class History:
     """Whether enough members validated to choose `best`. Otherwise, it is the last merged model."""
     model_comparisons: Mapping[str, ModelComparison] = field(default_factory=dict)
     """By member name, the scores of `best` and `final` where one is clearly worse. `model_warning` words them."""
+    default_model: ModelKind = "best"
+    """The model that `weights` and `save` give, as in a real swarm: "best", or "latest" in a swarm without an end."""
     _personal_layers: tuple[str, ...] = field(default=(), init=False)
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
         if isinstance(self.final, bool):
             self.parts, self.final, self.interrupted = {}, self.parts, self.final
+
+    @property
+    def weights(self) -> Mapping[str, Any]:
+        """The shared weights of the model that `load_weights` would return after a real swarm."""
+        return self.best if self.default_model == "best" else self.final
 
     @property
     def metric(self) -> float | None:
@@ -178,38 +185,34 @@ class History:
         """The primary (first) metric of the best model, or None if there is none. It may not be the metric `best_by`."""
         return self.rounds[self.best_round - 1].metric if self.rounds else None
 
-    def model_warning(self, which: ModelKind = "best") -> str:
+    def model_warning(self, which: ModelKind | None = None) -> str:
         """Say at which members the "best" or the "latest" model is clearly worse than the other. The text may be empty."""
-        names = [name for name, each in self.model_comparisons.items() if each.warns_of(parse_model_kind(which))]
+        kind = parse_model_kind(which, self.default_model)
+        names = [name for name, each in self.model_comparisons.items() if each.worse == kind]
         if not names:
             return ""
         others = f" (and likewise at {', '.join(names[1:])})" if names[1:] else ""
         return self.model_comparisons[names[0]].describe(f"the validation data of member {names[0]}{others}")
 
-    def save(self, path: str | Path, which: ModelKind = "latest") -> None:
-        """Write a model as a safetensors file, and log its `model_warning`, if it has one.
-
-        A simulation does not keep the members' personal layers, so a warning is logged if they have any.
+    def save(self, path: str | Path, which: ModelKind | None = None) -> None:
+        """Write a model as a safetensors file, as `SwarmPeer.export` does. It lists any personal layers as missing.
 
         Args:
             path: The file to write.
-            which: The "latest" model, which is `final`, or the "best" one.
+            which: The "latest" model, which is `final`, or the "best" one. By default, the one in `weights`.
 
         Raises:
             ConfigError: If `which` is invalid, `path` is not writable, or it holds a key or a manifest.
         """
-        self._write(path, which, subject=path)
-
-    def _write(self, path: str | Path, which: ModelKind, *, subject: str | Path) -> None:
-        weights = WeightsWithMetadata(self.best if parse_model_kind(which) == "best" else self.final)
+        weights = WeightsWithMetadata(
+            self.best if parse_model_kind(which, self.default_model) == "best" else self.final
+        )
         weights.metadata |= {
             key: text for key, text in self.model_metadata.items() if key in MODEL_DESCRIPTION_METADATA_KEYS
         }
+        weights.metadata = with_personal_names(weights.metadata, self._personal_layers)
         write_weights_with_framework_metadata(weights, path)
-        if warning := self.model_warning(which):
-            _log.warning("%s", warning)
-        hint = "A simulation does not keep them. A real swarm does, and so does run_memory_swarm(folder=…)."
-        if warning := MissingLayers(self._personal_layers, hint).describe(subject):
+        if which is None and (warning := self.model_warning()):
             _log.warning("%s", warning)
 
     def to_json(self, path: str | Path | None = None) -> str:

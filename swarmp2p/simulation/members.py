@@ -1,6 +1,9 @@
 """The members of a simulated swarm: their share of the data, their learners, and their steps in each round."""
 
 import inspect
+import shutil
+import tempfile
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -147,6 +150,9 @@ class SimulatedMember:
         """Whether the member trained in its last turn, and so has weights of its own."""
         self._has_stepped_ahead = False
         """Whether the learner's weights contain a share of the residual."""
+        self._scored_personal = folder / "scored.personal"
+        """The personal weights with which the member has evaluated the latest merged model."""
+        self._best_personal = folder / "best.personal"
         self._overlap_weights = folder / "later.safetensors"
         self._overlap_batches = 0
         """The number of batches trained since the last update, which produced `_overlap_weights`."""
@@ -223,6 +229,8 @@ class SimulatedMember:
         same `terms`, and so may start from a share of its residual (see `swarmp2p.ml.merge.step_ahead`).
         """
         evaluation = self.evaluate_model(learner, head, terms, evaluator) if validate else None
+        if evaluation and evaluation.personal_layers and (save := LearnerCapabilities(learner).save_personal_weights):
+            save(self._scored_personal)
         self._has_stepped_ahead = (
             may_step_ahead
             and uses_step_ahead(terms.rule, terms.apply)
@@ -262,6 +270,31 @@ class SimulatedMember:
             list_metric_names(local),
             self._find_personal_layers(learner),
         )
+
+    def keep_scored_personal_weights(self) -> None:
+        """Keep the personal weights of the latest evaluation, because its model has become the best one."""
+        if self._scored_personal.exists():
+            self._scored_personal.replace(self._best_personal)
+
+    def load_best(self, model: Path, terms: ModelMergeSettings) -> None:
+        """Load the best model with its personal weights, or let a training script do that when it ends."""
+        with self.learner() as learner:
+            capabilities = LearnerCapabilities(learner)
+            has_personal = self._best_personal.exists()
+            if capabilities.use_personal_weights_finder is not None:
+                if has_personal:
+                    capabilities.use_personal_weights_finder(self._copy_personal_weights(learner).get)
+            elif not capabilities.manages_rounds:
+                self.load(learner, model, terms)
+                if has_personal and capabilities.load_personal_weights is not None:
+                    capabilities.load_personal_weights(self._best_personal)
+
+    def _copy_personal_weights(self, learner: Learner) -> dict[str, Path]:
+        """Return the files for a script's `PersonalWeightsFinder`. Like the script, they outlive the simulation."""
+        folder = Path(tempfile.mkdtemp(prefix="swarmp2p-"))
+        weakref.finalize(learner, shutil.rmtree, folder, ignore_errors=True)
+        files = {"best": self._best_personal, "head": self._scored_personal}
+        return {which: Path(shutil.copy(path, folder)) for which, path in files.items() if path.exists()}
 
     def _find_personal_layers(self, learner: Learner) -> tuple[str, ...]:
         """Return the names of the learner's personal layers. Once it has written any weights, it is not asked again."""

@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 from types import EllipsisType
 from typing import Any
 
+from swarmp2p.common.files import link_or_copy
 from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMode
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import UNLIMITED_ROUNDS
@@ -64,7 +65,8 @@ def simulate(
     """Simulate a swarm's training in this process, without a chain or a network.
 
     The merged models have the same CIDs as they would among real peers, and the members choose the best one by the same
-    rule, from the results of their learners' own `evaluate` (docs/concepts/best-model.md). Ctrl-C ends the simulation
+    rule, from the results of their learners' own `evaluate` (docs/concepts/best-model.md). The learners end with the
+    model in `History.weights`. Ctrl-C ends the simulation
     early, and the completed rounds are returned if there are any. Exceptions from the learners propagate unchanged.
 
     The keywords of `SwarmPeer.create` have the same meaning here. Only the defaults of `members`, `rounds` and
@@ -143,7 +145,7 @@ def simulate(
         ```python
         history = simulate(MyLearner, (x, y), members=10, rounds=20, partition=by_label(alpha=0.1))
         print(history.table())
-        history.save("model.safetensors", "best")
+        history.save("model.safetensors")
         ```
     """
     require_known_keywords("simulate", options, CreateKeywords, also=inspect.signature(simulate).parameters)
@@ -202,7 +204,7 @@ def simulate(
         if keep_learners:
             _start_members(pool, on_start)
 
-        history = History(parts=factory.rows)
+        history = History(parts=factory.rows, default_model=manifest.default_model)
         training = _SwarmTraining(history, pool, inner, selector, settings, framework, folder)
         with _stop_on_interrupt(history, manifest.max_rounds):
             rounds = training.run(on_round, on_turn)
@@ -211,6 +213,8 @@ def simulate(
                 add_baselines_to_history(history, pool, plain_factory, rounds, manifest.sync_interval * inner_rounds)
             if leave_one_out:
                 add_held_out_results_to_history(history, swarm, factory, processes, rounds)
+        if keep_learners and (processes == 1 or swarm.out_of_process):  # The caller cannot reach any other learners.
+            training.leave_default_model_in_learners()
     history.details = summarize_evaluations(training.last_evaluations)
     _warn_of_bad_calibration(history)
     return history
@@ -272,6 +276,17 @@ class _SwarmTraining:
         self.history.stop_reason = "vote"
         self.history.ended_by = names
 
+    def leave_default_model_in_learners(self) -> None:
+        """Replace the last model by the best one, as real peers do at the end."""
+        history = self.history
+        if history.default_model == "best" and 0 < history.best_round < len(history.rounds) and not history.interrupted:
+            for member in self.pool.swarm.members:
+                member.load_best(self._best_file, self.pool.swarm.terms)
+
+    @property
+    def _best_file(self) -> Path:
+        return self.folder / "best.safetensors"
+
     def _keep_evaluations(self, evaluations: Sequence[MemberModelEvaluation]) -> None:
         self.last_evaluations = evaluations
 
@@ -286,6 +301,10 @@ class _SwarmTraining:
             history.best = history.final
             history.best_round = round_.number
             history.best_by = self.selector.metric_name
+            self._best_file.unlink(missing_ok=True)
+            link_or_copy(model, self._best_file)
+            for member in self.pool.swarm.members:
+                member.keep_scored_personal_weights()
         history._personal_layers = tuple({name for each in self.last_evaluations for name in each.personal_layers})
         history.model_comparisons = self.selector.compare_models(round_.number)
 

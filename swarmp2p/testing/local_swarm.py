@@ -35,6 +35,7 @@ from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.method_choice import save_founders_model
+from swarmp2p.peer.metric_choice import list_metric_names, preview_evaluation, with_metric_from
 from swarmp2p.testing.memory_arguments import MemoryArguments
 
 LOCAL_SETTINGS = PeerSettings(
@@ -139,7 +140,7 @@ def local_swarm(
         rounds: The number of merged rounds after which the swarm stops. Defaults to 3, unless `draft` is a file.
         sync_interval: The number of batches that each member trains between merges. Defaults to 1.
         metric: The metric that members report for each merged model. Lower is better if its name denotes a loss or an
-            error. By default, it is "accuracy", which `evaluate` must then return by name.
+            error. By default, it follows from the founder's learner, as in `SwarmPeer.create`.
         folder: The directory for all files. By default, a temporary directory that is removed at the end.
         rpc: The URL of a test chain to use. By default, an embedded chain is started.
         draft: A draft to try out, as a path or a dict. The other arguments take precedence over it. Its founders, chain,
@@ -174,8 +175,9 @@ def local_swarm(
         settings |= {name: value for name, value in given.items() if value is not None}
         if rounds is not ...:
             settings["rounds"] = rounds
+        learner = weights if isinstance(weights, Learner) else None
         with simplify_user_facing_errors():
-            terms = local_terms(founder.address, len(members), url, settings)
+            terms = local_terms(founder.address, len(members), url, settings, learner)
         swarm = trio.run(create_local_swarm, directory, terms, model, members, observers)
         stack.enter_context(_share_cpu_cores(len(members)))
         yield swarm
@@ -232,7 +234,9 @@ def local_draft(
     )
 
 
-def local_terms(founder: Address, members: int, url: str, given: Mapping[str, Any]) -> Manifest:
+def local_terms(
+    founder: Address, members: int, url: str, given: Mapping[str, Any], learner: Learner | None = None
+) -> Manifest:
     """Return the draft manifest that the keyword arguments of `local_swarm` describe."""
     arguments = MemoryArguments(given, "local_swarm")
     local = local_draft((founder,), members, DEFAULT_ROUNDS, (url,))
@@ -249,6 +253,8 @@ def local_terms(founder: Address, members: int, url: str, given: Mapping[str, An
     draft = draft.with_defaults(APP_DEFAULTS).with_stored(local, *_TRIAL_KEYS)
     if draft.file is None:  # A file describes a whole swarm, which runs as long as it would with `swarmp2p found`.
         draft = draft.with_stored(local, "rounds")
+    if learner is not None and draft.value("metric") is None and "metric" not in arguments.fields:
+        draft = with_metric_from(draft, list_metric_names(preview_evaluation(learner)))
     return replace(draft.build(), rpc=local.rpc, settings=given.get("settings") or local.settings, **arguments.fields)
 
 

@@ -126,7 +126,7 @@ def test_peers_with_different_learners_end_with_the_model_of_their_simulation(tm
     order = sorted(range(3), key=lambda member: key_of(tmp_path / f"site{member}").address)
     expected = train(lambda member: Softmax(order[member]), method="auto", **options).final
     for name, learner in learners.items():
-        np.testing.assert_equal(dict(load_weights(tmp_path / name)), expected)
+        np.testing.assert_equal(dict(load_weights(tmp_path / name, "latest")), expected)
         np.testing.assert_equal(learner.weights, expected)
 
 

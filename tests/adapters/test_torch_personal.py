@@ -1,6 +1,6 @@
 """A member's home keeps the tensors that it trains but does not share."""
 
-import re
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -8,7 +8,7 @@ import trio
 from click.testing import CliRunner
 from safetensors.torch import load_file
 
-from swarmp2p import LearnerFailed, SwarmCallback, TorchLearner, load_weights, simulate
+from swarmp2p import LearnerFailed, SchemaMismatch, SwarmCallback, TorchLearner, load_weights, simulate
 from swarmp2p.adapters.torch_trainer import BaseTrainerSwarmCallback
 from swarmp2p.cli.export import export_command
 from swarmp2p.peer.files.personal_weights import PersonalWeightsFile, ScoredPersonalWeights
@@ -73,9 +73,9 @@ async def test_restarts_give_the_personal_model_of_an_uninterrupted_training(aut
 
 def test_only_trained_tensors_are_saved_and_none_of_them_is_shared(tmp_path):
     run_memory_swarm({"north": make_learner(share=["1.*", "2.*"])}, folder=tmp_path, rounds=1)
-    (file,) = (tmp_path / "north/personal").iterdir()
+    (file,) = (tmp_path / "north/personal").glob("?" * 40 + ".safetensors")
     assert load_file(file).keys() == {"3.weight", "3.bias"}
-    assert not load_file(file).keys() & load_weights(tmp_path / "north").keys()
+    assert not load_file(file).keys() & load_weights(tmp_path / "north", shared_only=True).keys()
     assert not file.parent.stat().st_mode & 0o077
 
 
@@ -97,7 +97,7 @@ async def test_a_file_that_cannot_be_restored_is_named_and_kept(autojump_clock, 
     learner = make_learner(**KINDS["head"])
     async with open_memory_swarm(learner, ["north"], rounds=1, folder=tmp_path) as swarm:
         await finish(swarm, learner)
-        (file,) = (tmp_path / "north/personal").iterdir()
+        (file,) = (tmp_path / "north/personal").glob("?" * 40 + ".safetensors")
         if is_damaged:
             file.write_bytes(file.read_bytes()[:-1])
         content = file.read_bytes()
@@ -173,6 +173,9 @@ async def test_the_best_model_is_scored_with_its_own_layers_also_after_a_restart
     (best,) = tmp_path.glob("north/personal/*.best.safetensors")
     assert load_file(best)["3.weight"].tolist() == scored
     assert len([*tmp_path.glob("north/personal/scored/*")]) <= 3
+    assert restarted.model[3].weight.tolist() == scored
+    restarted.set_weights(load_weights(tmp_path / "north", "latest"))
+    restarted.load_personal_weights(best.with_name(best.name.replace(".best", "")))
     torch.testing.assert_close(own_state(restarted), own_state(uninterrupted))
 
 
@@ -202,19 +205,9 @@ def test_a_callback_restores_and_saves_each_model_with_the_layers_that_were_scor
     for which, body in (("best", 1), ("latest", 3)):
         saved = torch.load(callback.save(tmp_path / "model.pt", which))
         assert saved["3.weight"].tolist() == evaluate.heads[body][0]
-    assert not list_warnings(caplog)
-    for _ in range(2):
-        callback.save(tmp_path / "model.safetensors")
-    (warning,) = list_warnings(caplog)
-    assert load_named_file(warning)["3.weight"].tolist() == evaluate.heads[1][0]
-
-
-def list_warnings(caplog):
-    return [text for text in caplog.messages if "not a complete model" in text]
-
-
-def load_named_file(warning):
-    return load_file(re.search(r"Load (\S+) after it", warning)[1])
+    assert load_weights(tmp_path / "home")["3.weight"].tolist() == evaluate.heads[1][0]
+    with pytest.raises(SchemaMismatch, match="lacks the personal layers"):
+        load_weights(callback.save(tmp_path / "model.safetensors"))
 
 
 @pytest.mark.integration
@@ -224,7 +217,7 @@ def test_the_loop_of_a_trainer_saves_a_complete_state_dict(tmp_path):
     optimizer = torch.optim.SGD(model[3].parameters(), 0.05)
     create = {"invite": [], "rounds": 2, "sync_interval": 1, "metric": "loss", "listen": "127.0.0.1:0"}
     options = {"home": tmp_path / "home", "create": create, "weight": 8, "evaluate": evaluate}
-    callback = BaseTrainerSwarmCallback(None, None, ["!3.*"], options)
+    callback = BaseTrainerSwarmCallback(None, None, ["!3.*"], options, "fedavg")
     stopped = callback._join_swarm(model, [optimizer], None, None, lambda: None)
     while not stopped:
         model(BATCHES[0]).square().mean().backward()
@@ -233,7 +226,7 @@ def test_the_loop_of_a_trainer_saves_a_complete_state_dict(tmp_path):
     callback._finish_training()
     saved = torch.load(callback.loop.save(tmp_path / "model.pt"))
     assert saved.keys() == model.state_dict().keys()
-    assert saved["3.weight"].tolist() == evaluate.heads[1][0] != model[3].weight.tolist()
+    assert saved["3.weight"].tolist() == model[3].weight.tolist() == evaluate.heads[1][0] != evaluate.heads[2][0]
 
 
 SHARING = KINDS | {"all": {}, "frozen": {"share": "trainable"}}
@@ -241,43 +234,62 @@ INCOMPLETE = ("head", "fedbn")
 
 
 @pytest.mark.parametrize("kind", SHARING)
-async def test_every_way_to_a_model_gives_all_of_it_or_names_the_rest(autojump_clock, tmp_path, caplog, kind):
+async def test_every_way_to_a_model_gives_all_of_it_or_refuses(autojump_clock, tmp_path, kind):
     scored = []
 
     def evaluate():
         scored.append({name: tensor.clone() for name, tensor in learner.model.state_dict().items()})
         return len(scored)
 
+    def assert_restores(weights, expected):
+        new = make_learner(**SHARING[kind])
+        new.set_weights(weights)
+        torch.testing.assert_close(dict(new.model.state_dict()), expected)
+
     learner = make_learner(evaluate=evaluate, **SHARING[kind])
     home, out = tmp_path / "north", tmp_path / "out.safetensors"
-    results = []
-
-    def note(which, weights, warnings):
-        results.append((which, {name: tensor.clone() for name, tensor in weights.items()}, warnings))
-        caplog.clear()
-
     async with (
         open_memory_swarm(learner, ["north"], rounds=3, sync_interval=3, metric="loss", folder=tmp_path) as swarm,
         swarm.peer("north", learner) as peer,
     ):
         await peer.run()
-        for which in ("best", "latest"):
-            note(which, load_file(await peer.export(tmp_path / f"{which}.safetensors", which)), list_warnings(caplog))
-    for which, flags in (("best", []), ("latest", ["--latest"])):
-        load_weights(home, which)
-        note(which, load_weights(home, which), list_warnings(caplog))
-        output = CliRunner().invoke(export_command, ["--home", str(home), "--out", str(out), *flags]).output
-        assert "unknown round" not in output
-        note(which, load_file(out), [line for line in output.splitlines() if "not a complete model" in line])
-    for which, weights, warnings in results:
-        assert len(warnings) == (kind in INCOMPLETE)
-        if warnings:
-            expected = scored[0] if which == "best" else learner.model.state_dict()
-            torch.testing.assert_close(weights | load_named_file(warnings[0]), dict(expected))
+        exported = await peer.export(tmp_path / "peer.safetensors")
+        (streamed,) = [each.weights async for each in peer.models()]
+    best, latest = scored[0], scored[-1]
+    torch.testing.assert_close(dict(learner.model.state_dict()), best)
+    assert_restores(load_weights(home), best)
+    assert_restores(load_weights(home, "latest"), latest)
+    assert_restores(streamed, latest)
+    output = CliRunner().invoke(export_command, ["--home", str(home), "--out", str(out)]).output
+    assert ("lacks the personal layers" in output) == (kind in INCOMPLETE)
+    assert out.read_bytes() == exported.read_bytes()
+    torch.testing.assert_close(load_weights(out, shared_only=True), load_weights(home, shared_only=True))
+    if kind in INCOMPLETE:
+        with pytest.raises(SchemaMismatch, match=r"lacks the personal layers.*shared_only=True"):
+            load_weights(out)
+    else:
+        assert_restores(load_weights(out), best)
+
+
+def test_a_member_without_validation_data_has_the_layers_of_the_best_model(tmp_path):
+    def train(rounds):
+        learners = {name: Worsening().learner() for name in ("north", "south")}
+        learners["east"] = make_learner(share=["!3.*"])
+        run_memory_swarm(learners, folder=tmp_path / str(rounds), rounds=rounds, sync_interval=3, metric="loss")
+        return dict(learners["east"].model.state_dict())
+
+    torch.testing.assert_close(train(3), first := train(1))
+    assert load_weights(tmp_path / "3" / "east")["3.weight"].tolist() == first["3.weight"].tolist()
 
 
 @pytest.mark.parametrize("kind", SHARING)
-def test_a_simulation_says_that_its_saved_model_lacks_personal_layers(tmp_path, caplog, kind):
-    history = simulate(lambda: make_learner(**SHARING[kind]), members=2, rounds=1)
-    history.save(tmp_path / "best.safetensors", "best")
-    assert len(list_warnings(caplog)) == (kind in INCOMPLETE)
+def test_a_simulation_leaves_complete_learners_and_a_file_that_lists_what_it_lacks(tmp_path, kind):
+    def train(rounds):
+        losses = iter(range(rounds))
+        learner = make_learner(evaluate=lambda: next(losses), **SHARING[kind])
+        simulate(lambda: learner, members=1, rounds=rounds, metric="loss").save(tmp_path / "model.safetensors")
+        return dict(learner.model.state_dict())
+
+    torch.testing.assert_close(train(3), train(1))
+    with pytest.raises(SchemaMismatch, match="lacks the personal layers") if kind in INCOMPLETE else nullcontext():
+        load_weights(tmp_path / "model.safetensors")

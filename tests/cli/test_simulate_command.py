@@ -185,29 +185,31 @@ def test_a_script_saves_the_latest_model_as_an_app_does(tmp_path: Path) -> None:
 
 PERSONAL_SCRIPT = """
 import torch
-from swarmp2p import SwarmCallback
+from swarmp2p import SwarmCallback, load_weights
 
 model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
-scores = iter(range(100))
-with SwarmCallback(model=model, share=["!1.*"], weight=1, evaluate=lambda: {"loss": next(scores)}) as callback:
+heads = []
+
+def evaluate():
+    heads.append({name: each.clone() for name, each in model.state_dict().items()})
+    return {"loss": len(heads)}
+
+with SwarmCallback(model=model, share=["!1.*"], weight=1, evaluate=evaluate) as callback:
     while not callback.stopped:
         optimizer.zero_grad()
         model(torch.ones(1)).square().backward()
         optimizer.step()
         callback.on_batch_end()
-callback.save("best.pt")
-callback.save("last.pt", "latest")
-callback.save("last.safetensors", "latest")
+torch.testing.assert_close(torch.load(callback.save("best.pt")), heads[0])
+torch.testing.assert_close(torch.load(callback.save("last.pt", "latest")), heads[-1])
+torch.testing.assert_close(dict(model.state_dict()), heads[0])
+load_weights(callback.save("best.safetensors"), shared_only=True)
 """
 
 
 @pytest.mark.integration
-def test_a_simulated_script_is_told_which_models_lack_personal_layers(tmp_path, capfd, caplog):
+def test_a_simulated_script_ends_with_the_best_model_and_its_personal_layers(tmp_path):
     assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
     (tmp_path / "project/program/train.py").write_text(PERSONAL_SCRIPT)
     assert swarmp2p(tmp_path / "project", "simulate", "--members=1", "--rounds=2", "--no-sandbox") == 0
-    output = "".join(capfd.readouterr()) + caplog.text
-    assert "The best model, of round 1, is not a complete model" in output
-    assert "last.safetensors is not a complete model" in output
-    assert "last.pt is not" not in output

@@ -28,14 +28,14 @@ def save(tmp_path):
 
 def test_a_power_cut_falls_back_to_the_flushed_model(tmp_path, save, caplog):
     flushed, _, newest = map(save, (1, 2, 3))
-    assert load_weights(tmp_path)["w"] == 3
+    assert load_weights(tmp_path, "latest")["w"] == 3
     assert len([*tmp_path.glob("models/latest-*")]) == 2
     newest.write_bytes(newest.read_bytes()[:-4] + bytes(4))
-    assert load_weights(tmp_path)["w"] == 1
+    assert load_weights(tmp_path, "latest")["w"] == 1
     assert "damaged" in caplog.text
     flushed.write_bytes(b"")
     with pytest.raises(ContentCorrupt):
-        load_weights(tmp_path)
+        load_weights(tmp_path, "latest")
 
 
 def test_a_model_that_is_replaced_during_the_read_gives_its_successor(tmp_path, save, monkeypatch):
@@ -48,7 +48,7 @@ def test_a_model_that_is_replaced_during_the_read_gives_its_successor(tmp_path, 
     save(1)
     save(2)
     monkeypatch.setattr(saved_models, "hash_file", hash_and_replace)
-    assert load_weights(str(tmp_path))["w"] == 3
+    assert load_weights(str(tmp_path), "latest")["w"] == 3
 
 
 def test_an_export_is_recognized_as_the_best_model_by_its_tensors(tmp_path, save):
@@ -67,4 +67,4 @@ def test_no_other_model_stands_in_for_a_missing_one(tmp_path, save):
         load_weights(tmp_path, "last")
     SavedModels(tmp_path, b"b" * 20, RULE, keeps_fallback=True)
     with pytest.raises(ContentUnavailable):
-        load_weights(tmp_path)
+        load_weights(tmp_path, "latest")

@@ -135,14 +135,15 @@ def test_each_member_is_told_which_model_is_clearly_worse_on_its_own_data(tmp_pa
         ("north", "latest"): "latest model is clearly worse than the best one: its accuracy is 0.6, against 0.9",
         ("south", "best"): "best model is clearly worse than the latest one: its accuracy is 0.7, against 0.8",
     }
-    assert findings["north", "latest"] in result.model_warning
+    assert result.model_warning == ""  # The founder gets the model that suits it.
     for name, which in product(scores, ("best", "latest")):
         warning = export_model(tmp_path / name, None, which, tmp_path / "out.safetensors").warning
         assert findings[name, which] in warning if (name, which) in findings else warning == ""
+    for name in scores:
         caplog.clear()
-        for _ in range(2):
+        for which in (None, None, "best", "latest"):
             load_weights(tmp_path / name, which)
-        assert caplog.messages == ([warning] if warning else [])
+        assert [findings["south", "best"] in each for each in caplog.messages] == ([True] if name == "south" else [])
 
 
 def test_an_archived_comparison_is_read_only_for_its_own_models(tmp_path):

@@ -1,4 +1,4 @@
-"""Warnings about scores that collapse or only decline, and none about ordinary ones."""
+"""Warnings about scores that collapse, and none about ordinary ones."""
 
 import pytest
 
@@ -10,10 +10,10 @@ LOSS = Metric("loss", False, None, 0.0)
 R2 = Metric("r2", True, None, 0.0)
 
 
-def watch(metric, scores, best=None, suspects=(), best_round=1, is_project=False):
-    monitor = ScoreMonitor(metric, is_project=is_project)
+def watch(metric, scores, best=None, best_round=1):
+    monitor = ScoreMonitor(metric)
     for round_, score in enumerate(scores, 1):
-        monitor.add(round_, score, min(round_, best_round), best, suspects)
+        monitor.add(round_, score, min(round_, best_round), best)
 
 
 @pytest.mark.parametrize(
@@ -27,12 +27,11 @@ def watch(metric, scores, best=None, suspects=(), best_round=1, is_project=False
         (R2, [0.1, 0.3, 0.5, 0.7, 0.72, -40]),
     ],
 )
-def test_a_collapse_is_reported_once_with_its_round_and_cause(metric, scores, caplog):
-    watch(metric, scores, suspects=["lathe"])
+def test_a_collapse_is_reported_once_with_its_round(metric, scores, caplog):
+    watch(metric, scores)
     (warning,) = caplog.messages
     assert warning.startswith("Round 6:")
     assert "collapsed" in warning
-    assert "lathe" in warning
 
 
 @pytest.mark.parametrize(
@@ -83,35 +82,7 @@ def test_harder_data_is_no_collapse(caplog):
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize(
-    "losses", [[14.06, 7.9, 4.4, 2.5, 1.4, 0.8], [0.69, 0.68, 0.67, 0.66, 0.65], [2, 1.5, 1.6, 1, 0.9]]
-)
-def test_a_loss_without_a_name_is_reported_once(losses, caplog):
-    watch(ACCURACY, losses)
-    (warning,) = caplog.messages
-    assert "metric='loss'" in warning
-
-
-def test_a_loss_without_a_name_is_reported_although_it_rose_once(caplog):
-    watch(ACCURACY, [0.7, 0.72, 0.5, 0.4, 0.3, 0.25], best_round=2)
-    (warning,) = caplog.messages
-    assert "metric='loss'" in warning
-
-
-def test_one_members_decline_is_not_reported_while_the_swarm_improves(caplog):
-    watch(ACCURACY, [0.54, 0.52, 0.08, 0.07, 0.05, 0.04], best_round=3)
-    assert caplog.messages == []
-
-
 def test_a_maximized_loss_is_reported_at_once(caplog):
     ScoreMonitor(Metric("cross_entropy", True, None, 0.0))
     (warning,) = caplog.messages
     assert "maximize=False" in warning
-
-
-@pytest.mark.parametrize(
-    ("scores", "warnings"), [([0.6, 0.7, 0.8, 0.85, 0.9, 0.91], 1), ([1.6, 1.7, 1.8, 1.85, 1.9], 0)]
-)
-def test_an_accuracy_that_a_new_projects_draft_calls_a_loss_is_reported_once(scores, warnings, caplog):
-    watch(LOSS, scores, is_project=True)
-    assert caplog.text.count("metric='accuracy'") == warnings

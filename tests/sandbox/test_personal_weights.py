@@ -27,7 +27,7 @@ class Learner:
         if Path("data/crash").exists() and not Path("results/crashed").exists():
             Path("results/crashed").touch()
             os.kill(os.getpid(), 9)
-    def evaluate(self): return float(self.own[0])
+    def evaluate(self): return {"loss": float(self.own[0])}
     def get_weights(self): return self.weights
     def set_weights(self, weights): self.weights = weights
     def save_personal_weights(self, path):

@@ -39,14 +39,14 @@ def run(score, **options):
 def test_the_best_model_is_offered_beside_the_final_one(tmp_path, caplog):
     history = run(lambda n: {"loss": abs(n - 3), "auc": n / 10})
     assert (history.best_round, history.best_metric, history.metric, history.stop_reason) == (3, 0, 5, None)
-    history.save(tmp_path / "best", "best")
-    history.save(tmp_path / "final")
+    history.save(tmp_path / "best")
+    history.save(tmp_path / "final", "latest")
     assert [load_file(tmp_path / name)["count"][0] for name in ("best", "final")] == [3, 8]
     assert json.loads(history.to_json())["best_round"] == 3
     assert "round 3 as the best" in history.describe_best()
     assert history.model_warning("best") == ""
     assert "member 0 (and likewise at 1, 2)" in history.model_warning("latest")
-    assert caplog.messages == [history.model_warning("latest")]
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize(
@@ -61,11 +61,11 @@ def test_the_metric_and_its_direction_can_be_stated(options, best_round):
     ("options", "rounds", "reason"),
     [({"metric": "loss", "patience": 2}, 5, "patience"), ({"metric": Metric("loss", False, 0.5, 0.0)}, 3, "target")],
 )
-def test_an_early_stop_leaves_the_learners_with_the_final_model(options, rounds, reason):
+def test_an_early_stop_leaves_the_learners_with_the_best_model(options, rounds, reason):
     learners = [Counter(lambda n: abs(n - 3)) for _ in range(3)]
     history = simulate(lambda member: learners[member], members=3, rounds=8, **options)
     assert (len(history.rounds), history.best_round, history.stop_reason) == (rounds, 3, reason)
-    assert [history.final["count"][0], *(learner.count[0] for learner in learners)] == [rounds] * 4
+    assert [history.final["count"][0], *(learner.count[0] for learner in learners)] == [rounds, 3, 3, 3]
 
 
 def test_a_metric_that_is_not_finite_at_one_member_still_decides():

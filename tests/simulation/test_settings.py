@@ -88,15 +88,6 @@ def test_an_oversized_update_is_limited_as_among_real_peers(settings, caplog):
     assert history.rounds[-1].merged == str(result.head)
 
 
-def test_another_default_metric_is_mentioned_only_if_it_changes_the_model(caplog):
-    assert simulate(Climber, members=2, rounds=2).best_round == 2
-    assert caplog.messages == []
-    assert simulate(Climber, members=2, rounds=4).best_round == 2
-    (warning,) = caplog.messages
-    assert "'accuracy'" in warning
-    assert "round 4" in warning
-
-
 @pytest.mark.parametrize(
     ("settings", "named"),
     [

@@ -37,10 +37,10 @@ def test_swarm_matches_central_training_and_beats_local_training(
     assert history.alone["0.0"]["metric"] == pytest.approx(12 - 49.5, abs=0.01)
     assert history.at_home["0.0"]["error"] == pytest.approx(0, abs=0.01)
     assert [each["metric"] for each in history.central] == pytest.approx([0, 0, 0], abs=0.01)
-    history.save(tmp_path / "final.safetensors")
+    history.save(tmp_path / "final.safetensors", "latest")
     assert load_file(tmp_path / "final.safetensors")["mean"] == history.final["mean"] == pytest.approx(49.5, abs=0.01)
     assert not caplog.messages
-    history.save(tmp_path / "final.ckpt")
+    history.save(tmp_path / "final.ckpt", "latest")
     assert load_file(tmp_path / "final.ckpt") == load_file(tmp_path / "final.safetensors")
     assert caplog.messages[0].startswith(
         "final.ckpt is saved in safetensors format, despite its extension. Rename it to final.safetensors"

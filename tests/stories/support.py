@@ -157,7 +157,7 @@ def check_results(sites, results):
             influence[name] += ROWS[name] / sum(ROWS[other] for other in names)
     shares = {name: influence[name] / len(merges) for name in counts}
     for member, result in results.items():
-        model = (load_weights(sites.folder / member)["values"] - 1) / STEP
+        model = (load_weights(sites.folder / member, "latest")["values"] - 1) / STEP
         assert model.tolist() == pytest.approx([*influence.values()], abs=1e-3), member
         assert result.total_rounds == len(merges), member
         rows = {sites.homes[each.address]: each for each in result.contributions if each.merges}
@@ -183,7 +183,7 @@ async def wait_for_final_model(fleet, name):
     with trio.fail_after(PATIENCE):
         result = await fleet.peers[name].run()
     assert (result.reason, result.rounds) == ("vote", fleet.merges), name
-    assert load_weights(fleet.home(name))["value"][0] == pytest.approx(fleet.merges, abs=1e-3), name
+    assert load_weights(fleet.home(name), "latest")["value"][0] == pytest.approx(fleet.merges, abs=1e-3), name
     return result
 
 

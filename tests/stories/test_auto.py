@@ -66,7 +66,7 @@ def train_with_fedavg(weights, names, rounds):
 
 
 def read_model(sites, name="north"):
-    return load_weights(sites.folder / name, framework="numpy")
+    return load_weights(sites.folder / name, "latest", framework="numpy")
 
 
 def count_auto_merges(sites, name="north"):
@@ -102,7 +102,7 @@ async def test_a_fedavg_trial_continues_with_auto(open_swarm, caplog):
     async with open_swarm() as sites:
         await sites.found(3, make_torch_learners("fedavg"))
         await sites.wait_for_results()
-        trial = load_weights(sites.folder / "north", framework="torch")
+        trial = load_weights(sites.folder / "north", "latest", framework="torch")
         sites.learners |= make_torch_learners("auto")
         await restart_all(sites, **MOVE)
         results = await sites.wait_for_results()
@@ -134,7 +134,7 @@ async def test_an_auto_trial_continues_with_fedavg(open_swarm, caplog):
     async with open_swarm() as sites:
         await sites.found(3, make_torch_learners("auto"))
         await sites.wait_for_results()
-        trial = load_weights(sites.folder / "north", framework="torch")
+        trial = load_weights(sites.folder / "north", "latest", framework="torch")
         sites.learners |= make_torch_learners("fedavg")
         await restart_all(sites, **MOVE)
         results = await sites.wait_for_results()
@@ -237,7 +237,9 @@ def test_callbacks_with_auto_follow_a_running_move_and_get_more_rounds(tmp_path,
         for name, (result, weights) in zip(names, outcomes, strict=True):
             assert result == founders_outcome[0], name
             assert count_merges(result) == dict.fromkeys(names, result.total_rounds), name
-            np.testing.assert_array_equal(weights, load_weights(tmp_path / "founder", framework="numpy")["weight"])
+            np.testing.assert_array_equal(
+                weights, load_weights(tmp_path / "founder", "latest", framework="numpy")["weight"]
+            )
             _, stored = list_saved_models(tmp_path / name, "latest")[0]
             assert load_file(stored)[MERGES_TENSOR].item() == result.total_rounds, name
         return founders_outcome[0]

@@ -259,7 +259,7 @@ async def test_two_shifts_train_and_follow_orders_without_ever_meeting(tmp_path,
         await wait_for_final_model(fleet, "night-1")
         await fleet.start("night-2")
         await fleet.until(lambda: "night-2" in fleet.errors)
-        assert load_weights(fleet.home("night-2"))["value"][0] < fleet.merges - 0.5
+        assert load_weights(fleet.home("night-2"), "latest")["value"][0] < fleet.merges - 0.5
         assert {member.name: member.state for member in fleet.founder.members()}["night-2"] == "revoked"
 
 

@@ -100,7 +100,7 @@ def test_the_options_of_a_peer_apply_to_the_founder(tmp_path):
     steps = []
     options = {"weight": 3, "content": EmbeddedStore, "on_step": lambda step, *_: steps.append(step)}
     run_memory_swarm(learners, folder=tmp_path, rounds=1, metric="accuracy", **options)
-    assert load_weights(tmp_path / "b")["mean"] == pytest.approx(4.0, abs=1e-3)
+    assert load_weights(tmp_path / "b", "latest")["mean"] == pytest.approx(4.0, abs=1e-3)
     assert steps.count("submit") == 1
     assert [(tmp_path / name / "content").exists() for name in learners] == [True, False]
 
@@ -116,7 +116,7 @@ def test_no_round_waits_for_a_founder_without_a_learner(tmp_path):
         initial_model=tmp_path / "first.safetensors",
         metric="accuracy",
     )
-    assert load_weights(tmp_path / "founder")["mean"].tolist() == [6.0] * 3
+    assert load_weights(tmp_path / "founder", "latest")["mean"].tolist() == [6.0] * 3
 
 
 @pytest.mark.integration
@@ -126,7 +126,7 @@ def test_a_folder_can_be_used_again(tmp_path, numbers, rounds):
         run_memory_swarm(
             {"a": Weighted(number), "b": Weighted(number)}, folder=tmp_path, rounds=rounds, metric="accuracy"
         )
-        assert load_weights(tmp_path / "b")["mean"] == pytest.approx(number, abs=1e-3)
+        assert load_weights(tmp_path / "b", "latest")["mean"] == pytest.approx(number, abs=1e-3)
 
 
 def test_learners_need_names():

@@ -165,7 +165,7 @@ def finish_despite_kills(folder, founder_step, joiner_step, validators):
         assert len({re.search(r"result 2 (\S+)", app.command.said)[1] for app in apps}) == 1
         swarms = [swarm for app in apps for swarm in (app.swarm_at_kill, app.swarm()) if swarm]
         assert len({(swarm.chain_id, swarm.contract, swarm.digest) for swarm in swarms}) == 1
-        assert load_weights(folder / "south/state")["rounds"] == 2
+        assert load_weights(folder / "south/state", "latest")["rounds"] == 2
         return [app.first.said for app in apps]
 
 

@@ -32,7 +32,7 @@ def test_eight_nodes_join_with_one_command_at_the_founder_and_one_each(tmp_path)
     assert len(outputs) == 8
     assert any(re.search(r"round number 1 merged \S+ included 8 ", output) for output in outputs)
     assert not any(secret in output for secret in secrets for output in outputs)
-    assert len({(folder / "best.safetensors").read_bytes() for folder in folders}) == 1
+    assert len({(folder / "model.safetensors").read_bytes() for folder in folders}) == 1
 
 
 @pytest.mark.parametrize("options", [(), ("--validators", "--seat", "new")], ids=["embedded", "validators"])

@@ -44,8 +44,8 @@ def test_the_readme_example_continues_and_then_trains_a_wider_model(tmp_path):
             assert min(float(accuracy) for _, accuracy in results) > 0.85
             assert all(f"round {rounds}\n" in output for output in outputs[:-1])
     for name, site in sites.items():
-        assert set(load_weights(site.folder / f"state-{name}", experiment="default")) == {"weight", "bias"}
-        assert load_weights(site.folder / f"state-{name}")["0.weight"].shape == (32, 64)
+        assert set(load_weights(site.folder / f"state-{name}", "latest", experiment="default")) == {"weight", "bias"}
+        assert load_weights(site.folder / f"state-{name}", "latest")["0.weight"].shape == (32, 64)
 
 
 class FleetWithSeats:
@@ -126,4 +126,4 @@ def test_seats_are_restored_from_backups_and_move_to_the_next_experiment(tmp_pat
             device.ends()
         node.until("Saved the (best|latest) model")
     assert load_file(press.folder / "best.safetensors")["rounds"] == 2
-    assert load_weights(press.folder / ".swarmp2p", experiment="default")["rounds"] > 4
+    assert load_weights(press.folder / ".swarmp2p", "latest", experiment="default")["rounds"] > 4

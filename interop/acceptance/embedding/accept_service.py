@@ -97,7 +97,7 @@ def test_the_service_answers_with_its_stored_model_while_the_swarm_is_unreachabl
             while not predict(http, READINGS[0])["round"]:
                 time.sleep(0.05)
             service.kill()
-        (expected,) = predict_probabilities(load_weights(settings["SWARMP2P_HOME"]), READINGS[:1, :-1])
+        (expected,) = predict_probabilities(load_weights(settings["SWARMP2P_HOME"], "latest"), READINGS[:1, :-1])
         del settings["TICKET"]
         _, http = start_service(stack, settings)
         answer = [*predict(http, READINGS[0])["probabilities"].values()]

@@ -69,7 +69,7 @@ def test_members_of_0_4_0_train_with_a_slow_site(tmp_path, earlier_sites, delay,
     # After a masked round, the verdict needs every member's vote, for which 0.4.0 waits only a minute.
     export_options = ["--latest"] if "masked" in rule else []
     train(tmp_path, SLOW_SITE, [0, 0, 0, delay], earlier_sites, export_options, rounds=2, rule=rule)
-    assert load_weights(tmp_path / "site0")["model"] == pytest.approx([0.5] * 4, abs=1e-4)
+    assert load_weights(tmp_path / "site0", "latest")["model"] == pytest.approx([0.5] * 4, abs=1e-4)
 
 
 async def test_a_swarm_on_an_outside_chain_waits(tmp_path, nursery):

@@ -22,11 +22,12 @@ from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY as SECONDS_PE
 from swarmp2p.control.terms.manifest_schema import colluders_by_default as colluders_by_default
 from swarmp2p.control.terms.manifest_schema import default_min_updates_to_merge as default_min_updates_to_merge
 from swarmp2p.core.aliases import accepts_old_names
-from swarmp2p.core.config import LATEST_CONTRACT_VERSION, Config, PeerSettings
+from swarmp2p.core.config import LATEST_CONTRACT_VERSION, UNLIMITED_ROUNDS, Config, PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.swarm_size import is_large_size
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
+ModelKind: TypeAlias = Literal["latest", "best"]
 ModelValidationDisclosureMode: TypeAlias = Literal["metric", "votes"]
 WORK_WAIT_LIMIT = SECONDS_PER_DAY
 """The seconds for which a swarm without a deadline waits for a member that is working."""
@@ -350,6 +351,17 @@ class Manifest:
     def masked(self) -> bool:
         """Whether the swarm uses secure aggregation, in which members mask their updates pairwise."""
         return uses_secure_aggregation(self.rule)
+
+    @property
+    def default_model(self) -> ModelKind:
+        """The model that every call and command gives unless the caller names one.
+
+        That is the best one, for which the latest stands in until the members have judged any. A swarm that never stops
+        by itself gives the latest, because validation rows that its data has drifted away from would keep an outdated
+        model as the best forever.
+        """
+        is_endless = self.max_rounds == UNLIMITED_ROUNDS and not self.patience and self.metric.target is None
+        return "latest" if is_endless else "best"
 
     @property
     def only_votes(self) -> bool:

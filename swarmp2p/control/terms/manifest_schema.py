@@ -526,7 +526,7 @@ What members record on the blockchain: the value of the "metric", or only "votes
 The default is "votes" if the swarm has a privacy budget.""",
             signed=True, omit_default=True, example='"votes"'),
         "named_only": TomlKeySpec(BOOL_FORMAT, "metric.named_only", None,
-            "Whether evaluate() must return the metric by name. That is so if the draft has no name and no direction.",
+            "Whether evaluate() must return the metric by name. It must if the draft has no name and no direction.",
             signed=True, omit_default=True, example="true"),
     },
     "merge": {

@@ -53,6 +53,8 @@ MODEL_DESCRIPTION_METADATA_KEYS = (
 )
 OPTIONAL_TENSORS_METADATA_KEY = "swarmp2p.optional"
 """The metadata key that lists tensors which a learner shares only if the swarm's model has them."""
+PERSONAL_LAYERS_METADATA_KEY = "swarmp2p.personal"
+"""The metadata key of a JSON list with the names of a member's personal layers (see `personal_layers`)."""
 TABLE_METADATA_KEY = "swarmp2p.inputs"
 """The metadata key of a JSON object with a table's numeric columns, the others' categories, and the classes."""
 
@@ -158,7 +160,8 @@ def with_saved_description(weights: dict[str, Any], metadata: Mapping[str, str])
     Like a PyTorch state dict, the result is an `OrderedDict` with an attribute. With a class of ours, `torch.load` would
     refuse its pickle, and JAX would take it for a single array.
     """
-    kept = {key: metadata[key] for key in (*MODEL_DESCRIPTION_METADATA_KEYS, TABLE_METADATA_KEY) if key in metadata}
+    keys = (*MODEL_DESCRIPTION_METADATA_KEYS, TABLE_METADATA_KEY, PERSONAL_LAYERS_METADATA_KEY)
+    kept = {key: metadata[key] for key in keys if key in metadata}
     if not kept:
         return weights
     described = OrderedDict(weights)

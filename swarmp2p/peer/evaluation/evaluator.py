@@ -368,7 +368,7 @@ class _FinalEvaluation:
                 return {}, None, None
             with ScratchFiles(ctx.content.scratch) as scratch:
                 require_matching_learner(ctx.site.learner, schema)
-                previous_weights = ctx.content.path(self._view.head)
+                previous_weights = ctx.content.path(ctx.site.learner.state.final_model or self._view.head)
                 if mixes_local_weights_into_merged(parse_model_adoption_rule(ctx.manifest.apply)):
                     save_learner_weights(learner, previous_weights := scratch.new_path(), schema)
                 ctx.site.learner.state.on_residual_share_gone()

@@ -26,10 +26,6 @@ class ModelComparison:
     latest_score: float
     best_score: float
 
-    def warns_of(self, kind: str) -> bool:
-        """Return whether a user of the "best" or of the "latest" model should hear of this comparison."""
-        return kind == self.worse
-
     def describe(self, subject: str = "this member's validation data") -> str:
         if self.worse == "best":
             finding = (
@@ -61,7 +57,7 @@ def explain_worse_model(home: Path, latest: Digest, best: Digest, used: Digest |
         comparison = ModelComparison(*(stored.get(field.name) for field in fields(ModelComparison)))
         is_current = (comparison.latest, comparison.best) == (latest.hex(), best.hex())
         is_concerned = used is None or any(
-            used == model and comparison.warns_of(kind) for kind, model in (("latest", latest), ("best", best))
+            used == model and comparison.worse == kind for kind, model in (("latest", latest), ("best", best))
         )
         return comparison.describe() if is_current and is_concerned else ""
     except (SwarmError, OSError, TypeError, ValueError):  # There is no such file, or a power cut has damaged it.

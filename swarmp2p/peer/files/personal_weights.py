@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from swarmp2p.common.files import fsync_directory, link_or_copy
 from swarmp2p.common.home import PERSONAL_WEIGHTS_FOLDER
@@ -20,11 +21,15 @@ from swarmp2p.control.terms.roster import Roster
 from swarmp2p.core.errors import LearnerFailed, MalformedModel, SchemaMismatch
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.ml.merge.tensors import read_schema
-from swarmp2p.ml.personal_layers import NO_MISSING_LAYERS, MissingLayers, list_personal_layers
+from swarmp2p.ml.personal_layers import list_personal_layers
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 _log = logging.getLogger(__name__)
 
+UNSCORED_MODEL_WARNING = (
+    "This member has not scored the best model, so it has no personal layers that go with it. Its latest ones may fit that "
+    "model poorly. Evaluate the result, or use the latest model."
+)
 _BEST_SUFFIX = ".best.safetensors"
 
 
@@ -37,6 +42,10 @@ class PersonalWeightsFile:
         """The files of this swarm and of its predecessors, newest first."""
         self._staged = home / f"{PERSONAL_WEIGHTS_FOLDER}.tmp"
         self._is_staged = False
+
+    def exists(self) -> bool:
+        """Return whether the member has saved any personal weights."""
+        return any(path.exists() for path in self._paths)
 
     def restore(self, learner: LearnerCapabilities) -> None:
         """Load the tensors of the best model into a learner, or else the latest ones, as `restore_latest` does."""
@@ -112,10 +121,7 @@ class ScoredPersonalWeights:
         has_layers = any((self._folder / f"{contract}.safetensors").exists() for contract in self._contracts)
         if path is None and model != latest and has_layers and not self._has_warned:
             self._has_warned = True
-            _log.warning(
-                "This member has not scored the best model, so it has no personal layers that go with it. Its latest "
-                "ones may fit that model poorly. Evaluate the result, or use the latest model."
-            )
+            _log.warning(UNSCORED_MODEL_WARNING)
         return path
 
     @contextmanager
@@ -171,30 +177,31 @@ class ScoredPersonalWeights:
         return self._scored / f"{contract}-{model.hex()}.safetensors"
 
 
-def find_missing_layers(
+class PersonalLayers(NamedTuple):
+    """A member's personal layers for a merged model. `fit` is false if they were trained with another one."""
+
+    path: Path
+    names: tuple[str, ...]
+    fit: bool
+
+
+def find_personal_layers(
     home: Path, contract: Address, model: Digest, *, is_latest: bool, roster: Roster | None = None
-) -> MissingLayers:
-    """Return the personal layers that a merged model lacks at this member, with the file that has them.
+) -> PersonalLayers | None:
+    """Return the personal layers that complete a merged model at this member, if it has any.
 
     A model that `is_latest` goes with the layers from which training continues. Any other goes with those that scored it.
     """
     folder = home / PERSONAL_WEIGHTS_FOLDER
     latest = [folder / f"{each}.safetensors" for each in _list_contracts(contract, roster)]
-    best = latest[0].with_suffix(_BEST_SUFFIX)
     scored = sorted(folder.glob(f"scored/*-{model.hex()}.safetensors"))
-    with suppress(OSError):
-        if any(map(best.samefile, scored)):  # The link keeps its name when the best model changes.
-            scored.insert(0, best)
     matching = [*latest, *scored] if is_latest else scored
-    for path in (*matching, best, *latest):
-        with suppress(OSError, MalformedModel):  # The file may not exist, or a running peer has just replaced it.
-            hint = (
-                f"Load {path} after it."
-                if path in matching
-                else f"This member has no layers that were scored with this model. Those in {path} may fit it poorly."
-            )
-            return MissingLayers(list_personal_layers(path), hint)
-    return NO_MISSING_LAYERS
+    for path in (*matching, latest[0].with_suffix(_BEST_SUFFIX), *latest):
+        with suppress(FileNotFoundError):  # A running peer may have just replaced it.
+            if path.exists():
+                names = list_personal_layers(path)
+                return PersonalLayers(path, names, path in matching) if names else None
+    return None
 
 
 def _list_contracts(contract: Address, roster: Roster | None) -> list[str]:

@@ -2,7 +2,8 @@
 
 Each model is a hard link into the content store, named `KIND-SEQUENCE-DIGEST`, so saving one writes no data. Flushing
 every round to disk would slow down short rounds. An earlier, flushed model stays for the case of a power cut instead.
-The empty file `merge-CONTRACT-ROUND-MERGES-DIGEST` says which merge the latest model is.
+The empty file `merge-CONTRACT-ROUND-MERGES-DIGEST` says which merge the latest model is, and `default-KIND` which of
+the two is the swarm's `Manifest.default_model`.
 """
 
 import logging
@@ -10,19 +11,20 @@ import math
 import os
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from swarmp2p.common.experiment_names import experiment_folder, find_experiment_files, list_earlier_model_sources
 from swarmp2p.common.files import expand_user, fsync_directory, fsync_file, link_or_copy
 from swarmp2p.common.home import SAVED_MODELS_FOLDER
-from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
+from swarmp2p.common.project_dir import MANIFEST_FILE, read_saved_command_state, save_command_state
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
+from swarmp2p.control.terms.manifest import ModelKind as ModelKind
 from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable, SwarmError
-from swarmp2p.core.tensor_schema import ModelFileSchema
+from swarmp2p.core.tensor_schema import ModelFileSchema, schema_with_given_tensor_order
 from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import hash_file
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
@@ -30,25 +32,25 @@ from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID, rule_from_id
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import FRAMEWORK_METADATA_KEY, ArrayFramework, read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import with_saved_description
+from swarmp2p.ml.personal_layers import require_complete_model, with_personal_names
 from swarmp2p.ml.tied_tensors import copy_with_aliases, omitted_aliases, with_aliases
 from swarmp2p.peer.files.model_comparison import explain_worse_model
-from swarmp2p.peer.files.personal_weights import find_missing_layers
+from swarmp2p.peer.files.personal_weights import UNSCORED_MODEL_WARNING, PersonalLayers, find_personal_layers
 
 _log = logging.getLogger(__name__)
 
-ModelKind: TypeAlias = Literal["latest", "best"]
 MODEL_KINDS: tuple[ModelKind, ...] = ("latest", "best")
 FLUSH_INTERVAL = 30.0
 """The shortest time in seconds between two flushes of a kind of model."""
 _SWARM_FILE = "swarm.json"
-_warned: set[tuple[Path, ModelKind]] = set()
-"""The models of which `load_weights` has warned. An app may load one again after every round."""
-_warned_incomplete: set[tuple[Path, ModelKind]] = set()
-"""The models of which `load_weights` has warned that they lack personal layers."""
+_warned: set[tuple[Path, str]] = set()
+"""The homes and subjects of the warnings of `load_weights`. An app may load a model again after every round."""
 
 
-def parse_model_kind(which: str) -> ModelKind:
-    """Validate the argument `which`, for which "head" means "latest"."""
+def parse_model_kind(which: str | None, default: ModelKind = "best") -> ModelKind:
+    """Validate the argument `which`, for which "head" means "latest", and None means the swarm's `default`."""
+    if which is None:
+        return default
     if which not in (*MODEL_KINDS, "head"):
         raise ConfigError(
             f'Invalid value for `which`: "{which}".', 'Pass "best" for the best model or "latest" for the latest one.'
@@ -67,24 +69,39 @@ def exported_schema(model: ModelFileSchema, rule: Rule) -> ModelFileSchema:
     return without_method_tensors(rule.weights_schema(model))
 
 
-def read_model(path: Path, rule: Rule, framework: ArrayFramework | None) -> dict[str, Any]:
-    """Read a swarm's model into memory, without the merge rule's state, and with tied tensors under all their names."""
+def read_model(
+    path: Path, rule: Rule, framework: ArrayFramework | None, personal: PersonalLayers | None = None
+) -> dict[str, Any]:
+    """Read a swarm's model and any `personal` layers into memory, without the merge rule's state.
+
+    Tied tensors appear under all their names.
+    """
     schema = read_schema(path)
     if framework is None:
         framework = "torch" if schema.metadata.get(FRAMEWORK_METADATA_KEY) == "pt" and find_spec("torch") else "numpy"
     mapped: dict[str, Any] = read_weights(path, framework, exported_schema(schema, rule).by_name())
+    own = [] if personal is None else [name for name in personal.names if name not in mapped]
+    if personal is not None:
+        mapped |= read_weights(personal.path, framework, own)
     # A mapped array would hold on to its file and a descriptor for as long as the caller keeps it.
     copies = {name: array.clone() if framework == "torch" else array.copy() for name, array in mapped.items()}
-    return with_saved_description(with_aliases(copies, schema), schema.metadata)
+    return with_saved_description(with_aliases(copies, schema), with_personal_names(schema.metadata, own))
 
 
-def write_exported_model(source: Path, destination: Path, rule: Rule, write_unchanged: Callable[[], None]) -> None:
+def write_exported_model(
+    source: Path, destination: Path, rule: Rule, write_unchanged: Callable[[], None], personal: Sequence[str] = ()
+) -> None:
     """Write a swarm's model atomically, without the merge rule's state, and with tied tensors under all their names.
 
-    If that changes nothing, `write_unchanged` is called to put the file at `destination`, so that it keeps its CID.
+    The header lists the names of the `personal` layers, which the file lacks. If all that changes nothing,
+    `write_unchanged` is called to put the file at `destination`, so that it keeps its CID.
     """
     schema = read_schema(source)
     weights = exported_schema(schema, rule)
+    metadata = with_personal_names(weights.metadata, [name for name in personal if name not in weights.by_name()])
+    if metadata != weights.metadata:
+        tensors = [(each.name, each.dtype, each.shape) for each in weights.tensors]
+        weights = schema_with_given_tensor_order(tensors, metadata)
     if weights.head == schema.head and not omitted_aliases(schema):
         write_unchanged()
     else:
@@ -179,48 +196,65 @@ def differs_from_best(exported: Path, home: Path) -> bool:
     return any(name not in best or tensor.tobytes() != best[name].tobytes() for name, tensor in weights.items())
 
 
+def read_default_model(home: Path, experiment: str | None = None) -> ModelKind:
+    """Return the `Manifest.default_model` of the swarm whose models a home serves."""
+    found = find_served_models(home, "latest", experiment)
+    if found is None:
+        return "best"
+    for kind in MODEL_KINDS:
+        if (found.folder / SAVED_MODELS_FOLDER / f"default-{kind}").exists():
+            return kind
+    from swarmp2p.control.terms.manifest_file import (
+        load_manifest,  # Only homes of earlier releases need this slow import.
+    )
+
+    with suppress(SwarmError, OSError):
+        return load_manifest(found.folder / MANIFEST_FILE).default_model
+    return "best"
+
+
 def explain_worse_saved_model(home: Path, used: Digest) -> str:
     """Return a warning if `used` is the home's best or latest model, and clearly worse here than the other, or else ""."""
     latest, best = (list_saved_models(home, kind) for kind in MODEL_KINDS)
     return explain_worse_model(home, latest[0][0], best[0][0], used) if latest and best else ""
 
 
-def _warn_once_if_worse(home: Path, kind: ModelKind, used: Digest) -> None:
-    if (home, kind) not in _warned and (warning := explain_worse_saved_model(home, used)):
-        _warned.add((home, kind))
+def _warn_once(home: Path, subject: str, warning: str) -> None:
+    if warning and (home, subject) not in _warned:
+        _warned.add((home, subject))
         _log.warning("%s", warning)
 
 
-def _warn_once_if_incomplete(home: Path, served: ServedModels, kind: ModelKind, used: Digest) -> None:
-    if (served.folder, kind) in _warned_incomplete:
-        return
-    is_latest = kind == "latest" or used == read_latest_merge(served.folder, served.swarm.contract).digest
-    missing = find_missing_layers(home, served.swarm.contract, used, is_latest=is_latest)
-    if warning := missing.describe("The result of load_weights()"):
-        _warned_incomplete.add((served.folder, kind))
-        _log.warning("%s", warning)
+def _find_own_layers(home: Path, served: ServedModels, kind: ModelKind, model: Digest) -> PersonalLayers | None:
+    is_latest = kind == "latest" or model == read_latest_merge(served.folder, served.swarm.contract).digest
+    personal = find_personal_layers(home, served.swarm.contract, model, is_latest=is_latest)
+    if personal is not None and not personal.fit:
+        _warn_once(served.folder, "personal layers", UNSCORED_MODEL_WARNING)
+    return personal
 
 
 @simplify_user_facing_errors()
 def load_weights(
     home: str | Path,
-    which: Literal["latest", "best"] = "latest",
+    which: ModelKind | None = None,
     *,
     framework: ArrayFramework | None = None,
     experiment: str | None = None,
+    shared_only: bool = False,
 ) -> dict[str, Any]:
     """Read a merged model from a member's home directory, without a network. A peer may be running there.
 
-    A warning is logged if the model is clearly worse on the member's validation data than the other of the two, or if
-    it lacks the member's personal layers.
+    The model includes the member's personal layers, if it has any. It does not include a frozen base.
 
     Args:
         home: The member's home directory, or the `.safetensors` file of an exported model.
-        which: The "latest" model that the member has received, or the "best" one by the members' reports.
+        which: The "latest" model that the member has received, or the "best" one by the members' reports. By default,
+            it is the best one, or the latest in a swarm without an end (docs/concepts/best-model.md).
         framework: "numpy" or "torch". By default, a PyTorch model gives CPU tensors if PyTorch is installed, and any
             other model gives NumPy arrays.
         experiment: The name of an earlier experiment in place of the home's current one. A first one without a name
             is "default".
+        shared_only: Whether to read only the tensors that the members share, without any personal layers.
 
     Returns:
         The weights by name, which the caller may keep and change. They carry the model's description, so a learner's
@@ -229,36 +263,51 @@ def load_weights(
     Raises:
         ContentUnavailable: If the member has not received a merged model yet.
         ContentCorrupt: If the stored model is damaged, and no earlier one is left.
+        SchemaMismatch: If an exported file lacks personal layers, and `shared_only` is false.
         ConfigError: If an argument is invalid.
 
     Example:
         ```python
-        model.load_state_dict(swarmp2p.load_weights("state", "best"))
+        model.load_state_dict(swarmp2p.load_weights("state"))
         ```
     """
     kind = parse_model_kind(which)
     require_array_framework(framework)
-    if Path(home).suffix == ".safetensors" and expand_user(home).is_file():
-        return read_model(expand_user(home), rule_from_id(DEFAULT_RULE_ID), framework)
+    home = expand_user(home)
+    if home.suffix == ".safetensors" and home.is_file():
+        if not shared_only:
+            require_complete_model(
+                home, "Pass this site's home directory, which has them, or shared_only=True for the shared part."
+            )
+        return read_model(home, rule_from_id(DEFAULT_RULE_ID), framework)
+    if which is None:
+        kind = read_default_model(home, experiment)
     tried = None
-    while tried != (found := find_served_models(expand_user(home), kind, experiment)) and found is not None:
+    while tried != (found := find_served_models(home, kind, experiment)) and found is not None:
         tried = found
         for path in found.paths:
+            personal = None
             try:
                 if path.name.endswith((digest := hash_file(path).digest).hex()):
-                    _warn_once_if_worse(found.folder, kind, digest)
-                    _warn_once_if_incomplete(expand_user(home), found, kind, digest)
-                    return read_model(path, rule_from_id(found.swarm.rule), framework)
+                    if which is None:
+                        _warn_once(found.folder, "worse model", explain_worse_saved_model(found.folder, digest))
+                    personal = None if shared_only else _find_own_layers(home, found, kind, digest)
+                    return read_model(path, rule_from_id(found.swarm.rule), framework, personal)
             except (OSError, RuntimeError, SwarmError):  # PyTorch reports a missing file as a RuntimeError.
-                if path.exists():
+                if path.exists() and (personal is None or personal.path.exists()):
                     raise
                 break  # A running peer has replaced it.
             _log.warning("Skipping the damaged model %s", path)
     if found is not None:
         folder = found.folder / SAVED_MODELS_FOLDER
         raise ContentCorrupt(f"The {kind} model in {folder} is damaged.", "Start the peer, which fetches it again.")
+    if kind == "best" and find_served_models(home, "latest", experiment) is not None:
+        raise ContentUnavailable(
+            f"The swarm's best model is not among the merged models in {find_experiment_files(home, experiment)}.",
+            'Run the peer while another member is running, or pass "latest" for the latest model.',
+        )
     raise ContentUnavailable(
-        f"There is no merged model in {find_experiment_files(expand_user(home), experiment)}.",
+        f"There is no merged model in {find_experiment_files(home, experiment)}.",
         "Check the path, or run a peer with this home directory until it has received one.",
     )
 
@@ -301,6 +350,12 @@ class SavedModels:
         for earlier in [*self._folder.glob("merge-*")]:
             earlier.replace(path)
         path.touch()
+
+    def note_default(self, default: ModelKind) -> None:
+        """Say which model is the swarm's `Manifest.default_model`."""
+        (self._folder / f"default-{default}").touch()
+        for kind in {*MODEL_KINDS} - {default}:
+            (self._folder / f"default-{kind}").unlink(missing_ok=True)
 
     def remove(self, kind: ModelKind) -> None:
         """Delete all models of this kind."""

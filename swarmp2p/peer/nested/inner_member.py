@@ -485,6 +485,13 @@ class NestedSwarmCoordinator:
                 on_applied(model, metrics)
         self.notify_change()
 
+    async def load_final_model(self, model: Digest) -> None:
+        """Replace the last outer model in the learner by the best one. After a reopening, training reloads its own."""
+        async with self._load_lock:
+            if self.final_state is not None:
+                self._untrained_model = None
+                await self._load(model, validate=False)
+
     async def fetch(self, model: Digest) -> None:
         """Fetch a model of the outer swarm from the members of the inner swarm.
 

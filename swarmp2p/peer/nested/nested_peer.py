@@ -32,6 +32,7 @@ from swarmp2p.peer.nested.outer_representative import OuterSwarmRepresentative, 
 from swarmp2p.peer.nested.outer_swarm import Outer, reject_speculative_training_options, require_nestable_swarms
 from swarmp2p.peer.nested.speaker_state import OuterSwarmModelInfo
 from swarmp2p.peer.options import LearnerAndOpenKeywords, PeerOptions
+from swarmp2p.peer.record.final_model import fetch_final_model
 from swarmp2p.peer.record.merged_models import MergedModels, ModelVersion
 from swarmp2p.peer.runtime.asyncio_bridge import bridge_for_running_loop, runs_in_peer_thread
 from swarmp2p.peer.runtime.round_stream import CompletedRoundIterator, CompletedRoundStream
@@ -178,6 +179,8 @@ class NestedPeer(SwarmPeer):
         inner_member = self._inner_member
         while True:
             await inner_member.wait_until(lambda: inner_member.finished)
+            if (best := await fetch_final_model(self._ctx, self._models)) is not None:
+                await inner_member.load_final_model(best.digest)
             self._outer_rounds.end()
             self._rounds.end()
             await inner_member.wait_until(lambda: not inner_member.finished)

@@ -20,12 +20,13 @@ from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import BestModel, MergedModel
 from swarmp2p.peer.files.model_comparison import explain_worse_model
-from swarmp2p.peer.files.personal_weights import find_missing_layers
+from swarmp2p.peer.files.personal_weights import PersonalLayers, find_personal_layers
 from swarmp2p.peer.files.saved_models import (
     MODEL_KINDS,
     Merge,
     ModelKind,
     SavedModels,
+    parse_model_kind,
     read_model,
     write_exported_model,
 )
@@ -50,8 +51,6 @@ class MergedModels:
 
     def __init__(self, context: Context, is_over: Callable[[], bool]) -> None:
         self.is_over = is_over
-        self._incomplete: set[str | Path] = set()
-        """The subjects of the warnings about missing personal layers so far."""
         self.use(context)
 
     def use(self, context: Context) -> None:
@@ -72,6 +71,10 @@ class MergedModels:
         if kind == "best":
             return ModelVersion(best_model(view, contracts), round_of_best_model(view, contracts))
         return ModelVersion(view.head, view.head_round)
+
+    def select(self, which: str | None) -> ModelVersion:
+        """Return the model that a caller's argument `which` names, where None stands for the swarm's default."""
+        return self.current(parse_model_kind(which, self._manifest.default_model))
 
     def is_trained(self, model: ModelVersion) -> bool:
         """Return whether a model was merged, in this swarm or in the one from which it started."""
@@ -111,47 +114,42 @@ class MergedModels:
         if not await trio.to_thread.run_sync(self._ctx.content.has, model.digest):
             await self._ctx.fetcher.fetch_file(model.digest, self._manifest.size)
 
-    def explain_worse_model(self, used: Digest | None = None) -> str:
-        """Say which model is clearly worse for this member than the other, or return "". With `used`, it must be that one."""
-        return explain_worse_model(
-            self._ctx.site.home.path, self.current("latest").digest, self.current("best").digest, used
-        )
+    def explain_worse_model(self) -> str:
+        """Say that the default model is clearly worse for this member than the other one, or return ""."""
+        latest, best = (self.current(kind).digest for kind in MODEL_KINDS)
+        return explain_worse_model(self._ctx.site.home.path, latest, best, self.select(None).digest)
 
-    def export(self, destination: Path, model: ModelVersion, is_for_user: bool = True) -> BestModel:
-        """Write a stored model atomically, without the merge rule's state, and with tied tensors under all their names.
-
-        This call blocks, and also works after the peer is closed. Unless the file `is_for_user`, the caller adds the
-        personal layers or warns of their absence.
-        """
+    def export(self, destination: Path, model: ModelVersion) -> BestModel:
+        """Write a stored model as `write_exported_model` does. This call blocks, and also works after the peer is closed."""
         content = self._ctx.content
         copy_unchanged = partial(content.export, model.digest, destination)
-        write_exported_model(content.path(model.digest), destination, self._rule, copy_unchanged)
-        if (warning := self.explain_worse_model(model.digest)) and warning != self._last_warning:
-            self._last_warning = warning
-            _log.warning("%s", warning)
-        if is_for_user:
-            self.warn_once_if_incomplete(destination, model)
+        personal = self._find_personal_layers(model)
+        missing = () if personal is None else personal.names
+        write_exported_model(content.path(model.digest), destination, self._rule, copy_unchanged, missing)
+        if model == self.select(None):
+            self.warn_if_default_is_worse()
         return BestModel(self.cid(model), self._number(model), destination, self._training_round(model))
 
-    def warn_once_if_incomplete(self, subject: str | Path, model: ModelVersion) -> None:
-        """Warn if `subject`, which holds a merged model, lacks this member's personal layers. This call blocks."""
-        if subject in self._incomplete:
-            return
-        site = self._ctx.site
-        is_latest = model.digest == self.current("latest").digest
-        missing = find_missing_layers(
-            site.home.path, self._manifest.contract, model.digest, is_latest=is_latest, roster=site.roster.current
-        )
-        if warning := missing.describe(subject):
-            self._incomplete.add(subject)
+    def warn_if_default_is_worse(self) -> None:
+        """Log the result of `explain_worse_model`, unless it has been logged. This call blocks."""
+        if (warning := self.explain_worse_model()) and warning != self._last_warning:
+            self._last_warning = warning
             _log.warning("%s", warning)
 
+    def _find_personal_layers(self, model: ModelVersion) -> PersonalLayers | None:
+        site = self._ctx.site
+        is_latest = model.digest == self.current("latest").digest
+        return find_personal_layers(
+            site.home.path, self._ctx.manifest.contract, model.digest, is_latest=is_latest, roster=site.roster.current
+        )
+
     def read(self, framework: ArrayFramework | None, model: ModelVersion) -> MergedModel:
-        """Read a stored model into memory. This call blocks."""
+        """Read a stored model into memory, with this member's personal layers. This call blocks."""
         if framework is None and isinstance(form := self._ctx.site.learner.weights_form, str):
             framework = form
-        weights = read_model(self._ctx.content.path(model.digest), self._rule, framework)
-        self.warn_once_if_incomplete("The result of models()", model)
+        weights = read_model(
+            self._ctx.content.path(model.digest), self._rule, framework, self._find_personal_layers(model)
+        )
         return MergedModel(self.cid(model), self._number(model), weights, self._training_round(model))
 
     # For `load_weights`
@@ -215,12 +213,11 @@ class MergedModels:
 
     def _write(self, models: dict[ModelKind, ModelVersion], merges: int) -> None:
         content = self._ctx.content
-        self._files = self._files or SavedModels(
-            self._ctx.site.home.path,
-            self._manifest.contract,
-            self._rule,
-            keeps_fallback=self._manifest.size < LARGE_MODEL_BYTES,
-        )
+        if self._files is None:
+            is_small = self._manifest.size < LARGE_MODEL_BYTES
+            files = SavedModels(self._ctx.site.home.path, self._manifest.contract, self._rule, keeps_fallback=is_small)
+            files.note_default(self._manifest.default_model)
+            self._files = files
         for kind, model in models.items():
             if not self.is_trained(model):  # The members may have rolled back to the initial model.
                 self._files.remove(kind)

@@ -398,7 +398,7 @@ class ModelLoader:
                 require_named_result(preview_evaluation(learner) if is_first else returned, self._ctx.manifest.metric)
             state.metrics = parse_metrics(returned, reported, state.warn)
             state.cases = extract_test_predictions(returned)
-            if reported in state.metrics and not self._ctx.is_nested:
+            if validate and not self._ctx.is_nested:  # The others may choose it, even if this member has no metric.
                 view = self._ctx.view
                 personal.record(model, state.capabilities, (digest, view.head, view.best))
             return state.metrics.get(reported)

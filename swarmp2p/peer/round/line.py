@@ -79,8 +79,8 @@ class ModelLine:
         self.state = LineState(ctx)
         self.personal_weights = PersonalWeightsFile(ctx.site.home.path, ctx.manifest.contract, ctx.site.roster.current)
         """The personal layers. When a line ends, they return to those of the new head, if this member still has them."""
-        # A learner that has already trained has them in memory.
-        self._is_restored = not ctx.site.trains or ctx.site.learner.has_earlier_training
+        self.has_own_personal_weights = not ctx.site.trains
+        """Whether the learner holds the layers from which training continues, and not a new model's or the best one's."""
         if (use_finder := ctx.site.learner.capabilities.use_personal_weights_finder) and not ctx.is_nested:
             use_finder(self._find_personal_weights)
 
@@ -90,11 +90,11 @@ class ModelLine:
         return self._ctx.scored_personal_weights.find_or_warn(model, view.head)
 
     async def restore_personal_weights(self) -> None:
-        """Give a restarted learner its personal layers. Call this before loading a model."""
+        """Give the learner the personal layers from which training continues. Call this before loading a model."""
         learner = self._ctx.site.learner
-        if not self._is_restored and learner.capabilities.load_personal_weights is not None:
+        if not self.has_own_personal_weights and learner.capabilities.load_personal_weights is not None:
             await learner.call(lambda _: self.personal_weights.restore_latest(learner.capabilities))
-        self._is_restored = True
+        self.has_own_personal_weights = True
 
     async def follow(self) -> None:
         """Advance to the head, and end the line unless the head continues it. Call this before loading a model."""

@@ -13,6 +13,8 @@ class TrainingState:
     def __init__(self) -> None:
         self.loaded_model: tuple[Digest, int] | None = None
         """The digest of the model that was last loaded into the learner, and the number of merges that produced it."""
+        self.final_model: Digest | None = None
+        """The best model, while it stands in for `loaded_model` because the swarm has stopped."""
         self.has_trained_weights = False
         """Whether the learner has trained an update since a model was last loaded into it."""
         self.update_base: Digest | None = None
@@ -31,6 +33,7 @@ class TrainingState:
 
     def on_model_chosen(self, digest: Digest, merges: int) -> None:
         self.loaded_model = digest, merges
+        self.final_model = None
 
     def on_load_started(self) -> None:
         """Give up the trained weights now, because a load that is cancelled still completes in its thread."""

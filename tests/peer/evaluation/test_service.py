@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import trio
+from safetensors.numpy import load_file
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import roc_auc_score
 
@@ -108,7 +109,7 @@ async def test_members_share_results_according_to_their_tell_and_lend_options(tm
             "alice": {*rounds, "alice", "carol"}, "bob": {*rounds, "alice", "bob", "carol"},
             "carol": {*rounds, "alice", "carol"},
         }  # fmt: skip
-        last = float(learners["dave"].mean[0])
+        last, best = (float(load_file(swarm.stores["dave"].path(each))["mean"][0]) for each in (state.head, state.best))
         for name in ("alice", "bob"):
             assert results[name]["alice"].scores == learners[name].cases(0.25).scores
             assert results[name][6].scores == learners[name].cases(last).scores
@@ -118,7 +119,7 @@ async def test_members_share_results_according_to_their_tell_and_lend_options(tm
         assert not any(each.details for each in results["alice"].values()), "her script does not ask for calibration"
         assert (results["bob"]["alice"].alone, results["bob"]["carol"].alone) == (True, False)
         assert results["bob"]["carol"].scores != results["bob"][6].scores
-        assert {float(each.mean[0]) for each in learners.values()} == {last}, "learners have the last model again"
+        assert {float(each.mean[0]) for each in learners.values()} == {best}, "learners end with the best model"
 
         assert found["bob"].loan is None
         held = {name: swarm.stores[name].has(parse_cid(found["alice"].loan.model)) for name in NAMES}

@@ -51,10 +51,10 @@ class Homes(ExitStack):
         self.callback(peer.close)
         return peer.start()
 
-    def count(self, name, *which, **options):
+    def count(self, name, which="latest", **options):
         """Return the rounds that a `CountingLearner`'s saved model has counted, or None if there is none."""
         with suppress(SwarmError):
-            return round(load_weights(self.folder / name, *which, **options)["rounds"][0])
+            return round(load_weights(self.folder / name, which, **options)["rounds"][0])
 
     def wait_for(self, rounds, *names):
         wait_until(lambda: all(self.count(name) == rounds for name in names))

@@ -64,7 +64,7 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
     ) as founder:
         tickets = founder.ticket("south"), founder.ticket("screen")
         with pytest.raises(ContentUnavailable, match="no merged model"):
-            load_weights(tmp_path / "a")
+            load_weights(tmp_path / "a", "latest")
         with pytest.raises(ConfigError, match="blockchain would stop"):
             founder.leave()
         slow = founder.models()
@@ -76,7 +76,7 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
             kept = pickle.loads(pickle.dumps([*observer.models()]))
             assert south.run().head == founder.run().head == kept[-1].cid
             assert [merged.round for merged in slow] == [3]
-            assert load_weights(tmp_path / "b")["mean"][0] == 5.25
+            assert load_weights(tmp_path / "b", "latest")["mean"][0] == 5.25
             with pytest.raises(ConfigError, match="founder"):
                 south.ticket("east")
     assert all(merged.weights["mean"][0] == 6 - 6 / 2**merged.round for merged in kept)
@@ -86,7 +86,7 @@ def test_blocking_members_and_an_observer_get_the_same_models(tmp_path, caplog):
         BlockingSwarmPeer.join(**member(tmp_path / "b"), timeout=2).start()
     trio.run(join_until_warned, member(tmp_path / "b"), lambda: "already finished" in caplog.text)
     kept[-1].weights["mean"][:] = 0
-    assert load_weights(tmp_path / "c")["mean"][0] == 5.25
+    assert load_weights(tmp_path / "c", "latest")["mean"][0] == 5.25
     best = load_file(founder.export(tmp_path / "best.safetensors"))
     np.testing.assert_equal(load_weights(tmp_path / "a", "best"), best)
     with pytest.raises(ConfigError, match="learner=None"):
@@ -111,7 +111,7 @@ def test_async_members_train_and_read_models_without_the_rules_state(tmp_path, c
 
     last, result = run(main)
     assert (last.round, last.cid, [*last.weights]) == (2, result.head, ["mean"])
-    np.testing.assert_equal(load_weights(tmp_path / "a"), last.weights)
+    np.testing.assert_equal(load_weights(tmp_path / "a", "latest"), last.weights)
 
 
 def test_a_cell_can_be_run_again_but_not_with_other_settings(tmp_path, chain_url):
@@ -144,7 +144,7 @@ def test_a_cell_can_be_run_again_but_not_with_other_settings(tmp_path, chain_url
     with pytest.raises(ConfigError, match="founder's home"):
         BlockingSwarmPeer.join(ticket, **member(tmp_path / "a")).start()
     assert stored_files(tmp_path / "a") == before
-    with BlockingSwarmPeer.create(home=tmp_path / "a", learner=settings["learner"], metric="accuracy") as resumed:
+    with BlockingSwarmPeer.create(home=tmp_path / "a", learner=settings["learner"]) as resumed:
         assert (resumed.ticket("south"), resumed.status().max_rounds) == (ticket, 5)
 
 

@@ -43,11 +43,11 @@ def test_the_same_homes_continue_and_then_train_a_wider_model(tmp_path):
             assert south.run().rounds == founder.run().rounds == 2
     with create(rounds=3) as founder, join(ticket) as south:
         assert south.run().rounds == founder.run().rounds == 3
-    first = load_weights(tmp_path / "b")["mean"]
+    first = load_weights(tmp_path / "b", "latest")["mean"]
 
     with pytest.raises(ConfigError, match="`members`"):
         create(5, experiment="wider").start()
-    assert load_weights(tmp_path / "a")["mean"].tolist() == first.tolist()
+    assert load_weights(tmp_path / "a", "latest")["mean"].tolist() == first.tolist()
     with ExitStack() as stack:
         founder = stack.enter_context(create(5, experiment="wider", members=2, rounds=1, metric="loss"))
         assert founder.status().unused_tickets == ("south",)
@@ -64,17 +64,17 @@ def test_the_same_homes_continue_and_then_train_a_wider_model(tmp_path):
         assert south.run().head == founder.run().head
     assert seen == [2, 3, 1]
     for home in "ab":
-        assert load_weights(tmp_path / home)["mean"].shape == (5,)
-        assert load_weights(tmp_path / home, experiment="default")["mean"].tolist() == first.tolist()
+        assert load_weights(tmp_path / home, "latest")["mean"].shape == (5,)
+        assert load_weights(tmp_path / home, "latest", experiment="default")["mean"].tolist() == first.tolist()
     with pytest.raises(ConfigError, match=r"default, .*wider"):
-        load_weights(tmp_path / "a", experiment="narrow")
+        load_weights(tmp_path / "a", "latest", experiment="narrow")
 
     with pytest.raises(SchemaMismatch):
         create(5, experiment="default").start()
     assert current_experiment(tmp_path / "a") == "wider"
     with create(experiment="default", rounds=4) as founder, join(ticket, experiment="default") as south:
         assert south.run().rounds == founder.run().rounds == 4
-    assert load_weights(tmp_path / "b", experiment="wider")["mean"].shape == (5,)
+    assert load_weights(tmp_path / "b", "latest", experiment="wider")["mean"].shape == (5,)
 
 
 @pytest.mark.integration

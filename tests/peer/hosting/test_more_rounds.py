@@ -96,7 +96,7 @@ def test_six_rounds_plus_six_give_the_weights_of_twelve(tmp_path, kind, improves
                 south = homes.join("south", make_learner(1, improves), founder.ticket("south"))
                 assert south.run().rounds == founder.run().rounds == rounds
     assert (tmp_path / "parts/south/experiments/default.1").exists() != improves
-    whole, parts = (load_weights(tmp_path / name / "south", framework="numpy") for name in ("whole", "parts"))
+    whole, parts = (load_weights(tmp_path / name / "south", "latest", framework="numpy") for name in ("whole", "parts"))
     for name, values in whole.items():
         # The members add the server's momentum to their first updates, which changes the order of the roundings.
         np.testing.assert_allclose(parts[name], values, rtol=1e-5 if (kind, improves) == ("fedavgm", False) else 0)

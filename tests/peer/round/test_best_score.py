@@ -74,7 +74,7 @@ async def test_fixed_data_is_rarely_evaluated_twice(tmp_path, optimum, extra):
     async with swarm_of(tmp_path, 9) as swarm:
         assert await best_after_training(swarm, learner) == optimum
     assert len(learner.evaluated) == 9 + extra
-    assert learner.evaluated[-1] == learner.mean[0] == 9
+    assert (learner.evaluated[-1], learner.mean[0]) == (9, optimum)
 
 
 async def test_a_stateful_evaluation_never_sees_an_earlier_model(tmp_path):
