@@ -24,10 +24,17 @@ def has_finished_training(view: View, store: LocalState, config: Config) -> bool
 def members_that_end_training(view: View, store: LocalState) -> list[Address]:
     """Return the members at whose request no further training is merged, or nobody if there are too few of them.
 
-    A request lasts until the next vote passes. It therefore ends if its author is expelled or the swarm is reopened.
+    A request lasts until the next vote passes. It therefore ends if the swarm is reopened.
     """
     ballot = view.ballot - (view.phase is Phase.STOPPED and view.stop_reason is StopReason.VOTE)
-    members = [member for member, requested_at in store.end_requests.items() if requested_at == ballot]
+    members = [
+        address
+        for address, requested_at in store.end_requests.items()
+        if requested_at == ballot
+        and (member := view.member(address))
+        and member.status.enrolled
+        and address not in store.revoked
+    ]
     needed = store.end_requests_needed
     return members if needed is not None and len(members) >= needed else []
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarmp2p.core.finishing import enough_trainers_submitted, members_still_training
+from swarmp2p.core.finishing import enough_trainers_submitted, members_still_training, members_that_end_training
 from tests.core.builders import CONFIG, T0, a_store, address, collecting, member
 
 ALL = 0b1111
@@ -51,3 +51,21 @@ def test_finished_members_wait_for_enough_trainers_to_submit(training: int, subm
 
 def test_one_trainer_is_awaited_even_with_a_zero_fraction() -> None:
     assert not enough_trainers_submitted(collecting(4), replace(CONFIG, frac_bps=0), 0b1000)
+
+
+@pytest.mark.parametrize(
+    ("requests", "changes", "expected"),
+    [
+        pytest.param({1: 2}, {}, [1], id="one request"),
+        pytest.param({1: 1}, {}, [], id="a vote has passed since"),
+        pytest.param({9: 2}, {}, [], id="its author is no member"),
+        pytest.param({1: 2}, {"revoked": frozenset([address(1)])}, [], id="its author is revoked"),
+        pytest.param({1: 2}, {"end_requests_needed": 2}, [], id="too few"),
+        pytest.param({1: 2, 3: 2}, {"end_requests_needed": 2}, [1, 3], id="enough"),
+        pytest.param({1: 2}, {"end_requests_needed": None}, [], id="a swarm without an end"),
+    ],
+)
+def test_only_enough_current_requests_of_members_end_the_training(requests, changes, expected) -> None:
+    requests = {address(index): ballot for index, ballot in requests.items()}
+    store = a_store(**{"end_requests": requests, "end_requests_needed": 1} | changes)
+    assert members_that_end_training(collecting(4, ballot=2), store) == [*map(address, expected)]

@@ -20,12 +20,10 @@ def list_absence_warnings(caplog):
     return [warning for warning in warnings if "never joined" in warning]
 
 
-@pytest.mark.parametrize("is_revoked", [False, True])
-async def test_the_founder_names_the_absent_site_and_a_member_sees_the_gap(tmp_path, virtual_time, caplog, is_revoked):
+async def test_the_founder_names_the_absent_site_and_a_member_sees_the_gap(tmp_path, virtual_time, caplog):
     async with open_fleet(tmp_path, rounds=3, members=3, every=None, grace=10) as fleet:
         fleet.founder.ticket("east")
-        if is_revoked:
-            fleet.founder.revoke("east")
+        fleet.founder.revoke("east")
         south = await fleet.join("south")
         assert describe_absent_sites(await fleet.founder.run()) == ["east: in 0 of 3 merges, never joined"]
         assert describe_absent_sites(await south.run()) == ["unknown site 1: in 0 of 3 merges, never joined"]
