@@ -14,7 +14,6 @@ from typing import Any
 import trio
 from multiformats import CID
 
-from swarmp2p.common import program_kinds
 from swarmp2p.common.default_outputs import ForeignFileAction, install_output, staging_path
 from swarmp2p.common.home import CONTENT_STORE_FOLDER, INVITATIONS_AND_BALLOTS_FOLDER, Home
 from swarmp2p.common.member_names import names_file, read_names
@@ -30,6 +29,7 @@ from swarmp2p.common.project_dir import (
     format_status_message_with_hints,
     read_saved_command_state,
 )
+from swarmp2p.common.statistics_program import final_model_path
 from swarmp2p.common.study_run import StudyRunSettings
 from swarmp2p.control.terms.document_store import BallotAndInvitationStore, ballot_or_invitation_id
 from swarmp2p.control.terms.invitation import Invitation
@@ -301,7 +301,7 @@ class MemberNodeServices:
     async def _save_model(self, peer: SwarmPeer) -> str:
         """Export the best model unless it is an untrained fit, and return the message for the user."""
         kind = kind_in(self._folder.path)
-        path = program_kinds.kind_in(self._folder.path).final_model_path(self._folder.path, self._home)
+        path = final_model_path(self._folder.path, self._home)
         exported = self._home / SCRATCH_DIR / BEST_MODEL_FILE
         # A study needs the file of every run, and lists its failures itself.
         if self.study_run is None and peer.context.site.learner.capabilities.manages_rounds:

@@ -10,9 +10,8 @@ from functools import partial
 import trio
 
 from swarmp2p.common.ports import free_ports
-from swarmp2p.common.program_kinds import kind_in
 from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.common.statistics_program import find_final_model
+from swarmp2p.common.statistics_program import final_model_path, find_final_model
 from swarmp2p.control.audit.record import load_record, record_path
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.dataplane.relay.loopback import LOOPBACK
@@ -49,7 +48,7 @@ async def run_while_chain_lasts(ctx: ServiceContext, train: Callable[[], Awaitab
     ctx.report(
         f"The first swarm, {site.first_swarm.name}, has ended here, because this site no longer runs its blockchain."
     )
-    model = kind_in(site.path).final_model_path(site.path, site.home)
+    model = final_model_path(site.path, site.home)
     if not find_final_model(site.path, site.home).exists() and await trio.to_thread.run_sync(
         export_best_stored_model, site.home, site.first_swarm, model
     ):
