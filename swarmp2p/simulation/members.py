@@ -172,8 +172,11 @@ class SimulatedMember:
         """The record that the members of one swarm have in common."""
 
     @contextmanager
-    def learner(self) -> Iterator[Learner]:
-        """Yield the member's learner with the member's random state active, unless the learner runs in its own process."""
+    def learner(self, *, is_needed_again: bool = False) -> Iterator[Learner]:
+        """Yield the member's learner with the member's random state active, unless the learner runs in its own process.
+
+        With `is_needed_again`, even a learner that is not kept lasts until the next use, which follows at once.
+        """
         with nullcontext() if is_subprocess_learner(self._learner) else self._rng.activate():
             if self._learner is None:
                 self._learner = self._make()
@@ -184,7 +187,7 @@ class SimulatedMember:
             try:
                 yield self._learner
             finally:
-                if not self._keep:
+                if not (self._keep or is_needed_again):
                     self._learner = self._weights_kind = None
 
     def change_plan(self, plan: TrainingPlan) -> None:

@@ -153,7 +153,7 @@ class _RemoteMember(SimulatedMember):
         weakref.finalize(self, worker.unused_members.append, key)
 
     @contextmanager
-    def learner(self) -> Iterator[Learner]:
+    def learner(self, *, is_needed_again: bool = False) -> Iterator[Learner]:
         worker = self._worker
         with worker.turn:
             if self._description is not None:
@@ -162,8 +162,9 @@ class _RemoteMember(SimulatedMember):
                 self._description = None
             if self._learner is None:
                 self._learner = self._make()
+                self._pass_on_later_plan()
             yield self._learner
-            if not self._keep:
+            if not (self._keep or is_needed_again):
                 self._learner = self._weights_kind = None
                 worker.request("close_learner", self._key)
 

@@ -182,7 +182,7 @@ def simulate(
         is_nested = swarm_size is not None
         simulated = factory.members()
         if not (is_nested or leave_one_out):  # Those have swarms of other sizes.
-            with simulated[0].learner() as learner:
+            with simulated[0].learner(is_needed_again=True) as learner:
                 manifest = settings.adopt_learner_defaults(manifest, learner)
         if manifest != factory.manifest:
             factory = replace(factory, manifest=manifest)
