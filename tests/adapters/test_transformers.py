@@ -45,7 +45,9 @@ def test_only_lora_adapters_are_shared_and_frozen_weights_stay_unchanged(tmp_pat
     ) as swarm:
         members = [(swarm, name, number, (100, 6, 3)[number]) for number, name in enumerate(names)]
         done = in_processes(PROGRAMS, "adapt", *members)
-    assert [member["steps"] for member in done] == [6, 6, 3]
+    # Carol cannot validate, so she ends the training in round 2. The others may hear of that before they train for it.
+    assert {member["steps"] for member in done[:2]} <= {2, 4}
+    assert done[2]["steps"] == 3
     for member in done:
         assert member["head"].keys() == first.keys()
         assert all("lora" in name or "classifier" in name for name in first)
