@@ -129,7 +129,7 @@ def describe_update_visibility(manifest: Manifest, contributions: Iterable[Contr
         return text + " They do see each site's trees and shared test results." * hides_only_sums(manifest.rule)
     return (
         "Members can read each other's model updates, which can reveal information about the training data. So can a "
-        "founder that does not train."
+        "founder that does not train. With the method auto, an update includes the typical size of the gradients."
     )
 
 
