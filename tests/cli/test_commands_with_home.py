@@ -275,7 +275,7 @@ def test_the_unfinished_homes_of_earlier_releases_answer(tmp_path, run, archive,
 
 
 def test_open_contracts_tells_the_founder_to_start_its_program(tmp_path):
-    with BlockingSwarmPeer.create(home=tmp_path, learner=Overshooting(), members=2, rounds=1, **LOCAL):
+    with BlockingSwarmPeer.create(home=tmp_path, learner=Overshooting(), members=2, rounds=1, metric="loss", **LOCAL):
         pass
     with pytest.raises(ChainUnreachable, match="Start your program"):
         open_contracts(tmp_path, timeout=0.5)

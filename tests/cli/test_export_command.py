@@ -63,6 +63,7 @@ def test_the_model_has_its_round_and_cid_and_is_not_final_before_the_end(
         "final": False,
         "missing": None,
         "is_best_judged": True,
+        "missing_layers": [],
         "contributions": ANY,
         "warnings": [],
     }

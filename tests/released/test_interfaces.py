@@ -25,6 +25,7 @@ RECORDS = {
 }
 """The record of each release, as written by `tools/record_interfaces.py`."""
 INTERNAL = {
+    "objects: best best_score doubts_direction latest latest_score metric worse": "The stored comparison ignores the key.",
     "objects: alpha": "This was an argument of the parser of rule IDs.",
     "objects: acceptLimits codes description title type unit": "These were the defaults of keys in data.toml.",
     "objects: description title type unit": "These were the defaults of keys in data.toml.",

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import trio
 from safetensors.numpy import load_file
@@ -60,6 +61,8 @@ class Run:
                 self.rounds[name] = [each async for each in self.peers[name].rounds()]
                 self.results[name] = self.peers[name].result
                 await self.peers[name].export(self.swarms.outer.folder / f"{name}.safetensors", "head")
+                default = await self.peers[name].export(self.swarms.outer.folder / f"{name}.default.safetensors")
+                np.testing.assert_equal(dict(learner.weights), load_file(default))
 
     async def all(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -67,11 +70,10 @@ class Run:
                 nursery.start_soon(self.member, name)
 
     def one_model(self) -> dict[str, Any]:
-        """Assert that all finished members have the same result, weights and exported model, and return that model."""
+        """Assert that all finished members have the same result and latest model, and return that model."""
         assert len({each.head for each in self.results.values()}) == 1
         files = [load_file(self.swarms.outer.folder / f"{name}.safetensors") for name in self.results]
-        models = [*files, *(self.learners[name].weights for name in self.results)]
-        assert len({(each["mean"].tobytes(), int(each["batches"])) for each in models}) == 1
+        assert len({(each["mean"].tobytes(), int(each["batches"])) for each in files}) == 1
         return files[0]
 
 
