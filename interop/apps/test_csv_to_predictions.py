@@ -142,3 +142,20 @@ def test_a_script_of_0_5_0_makes_a_partner_with_few_events_decide_before_it_sign
     assert ("not trained on the data of south" in results[0]) != consents
     assert "its AUC is 0." in output or "its AUC is 1" in output
     assert read_training_sites(load_file(founder.folder / "best_model.safetensors")["sums.sites"])[0] == 1 + consents
+
+
+def test_the_totals_of_analyses_stay_in_the_home(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        founder, partner = Site(stack, tmp_path / "a"), Site(stack, tmp_path / "b")
+        ours, theirs = (
+            save(patients("binary", seed=seed)[["age", "outcome"]], tmp_path / f"{seed}.csv") for seed in (1, 2)
+        )
+        run_in_process(founder.folder, "new", "heart", "--for", "statistics", "--data", ours)
+        (founder.cd("heart") / "program/analysis.toml").write_text('[cohort]\ncolumns = ["outcome"]')
+        opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
+        partner("accept", *tickets_of(opened, "south"), "--data", theirs, given="y\n")
+        partner.cd("heart")
+        assert "The analyses have ended" in partner("run")
+        assert "Wrote the report" in partner("report")
+    assert not (partner.folder / "best_model.safetensors").exists()
+    assert (partner.folder / "me/totals.safetensors").exists()
