@@ -102,7 +102,7 @@ def test_an_unfinished_project_adds_to_its_trees_and_predicts(commit: str, tmp_p
     require_tools()
     unpack(UNFINISHED_ARCHIVES / f"{commit}.tar.xz", tmp_path)
     then = json.loads((tmp_path / "mail/status.json").read_text())
-    archived_trees = kept_trees(load_weights(tmp_path / "partner/heart/me"))
+    archived_trees = kept_trees(load_weights(tmp_path / "partner/heart/me", "latest"))
     with Namespace() as host, ExitStack() as stack:
         founder, partner = (Site(stack, tmp_path / name, within=host.within) for name in ("founder", "partner"))
         for site in (founder, partner):
