@@ -32,7 +32,7 @@ def compare(tmp_path: Path) -> Callable[..., str]:
     """Return a function that returns the refusal of a member in a swarm that another model has founded."""
 
     def refusal_of(founder: nn.Module, member: nn.Module, share: Any = "trainable") -> str:
-        save_initial_model(founder, tmp_path / "initial", share)
+        save_initial_model(founder, tmp_path / "initial", share, method="fedavg")
         write_weights(TorchModel(member, share).get_weights(), tmp_path / "from_script")
         try:
             require_weights_match_schema(read_schema(tmp_path / "initial"), tmp_path / "from_script")

@@ -33,7 +33,7 @@ def test_different_frozen_base_model_is_refused(tmp_path: Path) -> None:
     """A base passes if only the precision differs, or if the values cannot be compared."""
     net, kept = network(), torch.nn.Parameter(torch.linspace(-2, 1, 6).reshape(3, 2) / 3, requires_grad=False)
     net[0].weight = kept
-    save_initial_model(net, tmp_path / "first.safetensors", share="trainable")
+    save_initial_model(net, tmp_path / "first.safetensors", share="trainable", method="fedavg")
     schema = read_schema(tmp_path / "first.safetensors")
     for weight in (kept.half(), kept.bfloat16(), kept.to(torch.float8_e5m2), kept.char(), kept.to("meta")):
         net[0].weight = torch.nn.Parameter(weight, requires_grad=False)
