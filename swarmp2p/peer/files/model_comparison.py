@@ -3,7 +3,7 @@
 The member stores it with its saved models, because they are often loaded or exported after the peer has closed.
 """
 
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -54,7 +54,8 @@ def explain_worse_model(home: Path, latest: Digest, best: Digest, used: Digest |
     """Return the notice about these two models, or "" if there is none. With `used`, that one must be the worse."""
     try:
         stored = read_saved_command_state(home / SAVED_MODELS_FOLDER / COMPARISON_FILE)
-        comparison = ModelComparison(*(stored.get(field.name) for field in fields(ModelComparison)))
+        stored.pop("doubts_direction", None)  # Release 0.6.0 stored this key.
+        comparison = ModelComparison(**stored)
         is_current = (comparison.latest, comparison.best) == (latest.hex(), best.hex())
         is_concerned = used is None or any(
             used == model and comparison.worse == kind for kind, model in (("latest", latest), ("best", best))
