@@ -8,12 +8,15 @@ are, and its update is *oversized* only if it is also far larger than most of th
 For example, three first updates with the norms 80, 90 and 5,000 are all unusual. The first two are merged in full, and the
 third is scaled down.
 
+Sites whose data really differ can look like a small fault. An update that exceeds its limit at most tenfold therefore passes
+if it has improved the member's own validation score, which one extreme training value does not do.
+
 The rule protects a swarm from faults such as a failed sensor read, and not from a dishonest member.
 """
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_high, median_low
 from typing import NamedTuple
@@ -36,6 +39,7 @@ SCALED_SHARE_OF_LIMIT = 0.01
 """The norm to which an oversized update is scaled, relative to the limit. Its direction is probably harmful too."""
 MAX_MULTIPLE_OF_ORDINARY_OTHERS = 4.0
 """The multiple of the others' updates that is allowed while those are ordinary, and so confirm the member's own limit."""
+MAX_MULTIPLE_OF_LIMIT_IF_VALIDATED = 10.0
 STEPS_PER_DOUBLING = 4
 MAX_STEPS = 255
 
@@ -92,7 +96,12 @@ class UpdateGuard:
         return self._find_excess(update, ()) is not None
 
     def judge(
-        self, update: MeasuredUpdate, others: Sequence[UpdateMagnitude] = (), *, is_alone: bool = False
+        self,
+        update: MeasuredUpdate,
+        others: Sequence[UpdateMagnitude] = (),
+        *,
+        is_alone: bool = False,
+        has_improved: Callable[[], bool] = lambda: False,
     ) -> OversizedUpdate | None:
         """Return how an update is oversized, or None if it is ordinary. Call this once for each update.
 
@@ -100,11 +109,14 @@ class UpdateGuard:
             update: The update's norms.
             others: The magnitudes of the other members' updates, as far as they are known.
             is_alone: Whether no other member trains. Only an unusual update that follows an ordinary one is then oversized.
+            has_improved: A function that validates the update. It is called only if that decides the matter.
         """
         follows_ordinary_update = bool(self._verdicts) and not self._verdicts[-1]
         excess = self._find_excess(update, others)
         if excess is not None and is_alone and not follows_ordinary_update:  # This is the scale of the member's data.
             self._history.clear()
+            excess = None
+        if excess is not None and excess.norm <= MAX_MULTIPLE_OF_LIMIT_IF_VALIDATED * excess.limit and has_improved():
             excess = None
         self._verdicts.append(excess is not None)
         if excess is None:

@@ -22,7 +22,7 @@ from swarmp2p.peer.files.model_comparison import ModelComparison
 from swarmp2p.peer.metric_choice import with_metric_from
 from swarmp2p.peer.round.best_score import BestScore
 from swarmp2p.peer.status.score_warnings import ScoreMonitor, describe_outlier
-from swarmp2p.simulation.data import UNNAMED_METRIC, weighted_mean_metrics
+from swarmp2p.simulation.data import weighted_mean_metrics
 from swarmp2p.simulation.members import MemberModelEvaluation
 
 _log = logging.getLogger(__name__)
@@ -62,6 +62,7 @@ class BestModelSelector:
         self._voters: list[_Voter] = []
         self._reported_names: dict[str, None] = {}
         self._most_scores = 0
+        self.metric = self.terms.metric
         if name := self.draft.value("metric"):
             self._set_metric(name)
 
@@ -78,10 +79,10 @@ class BestModelSelector:
         maximize = self.draft.value("maximize")
         if maximize is None:
             maximize = require_known_direction(name)
-        self._metric = replace(self.terms.metric, name=name, maximize=maximize)
+        self.metric = replace(self.terms.metric, name=name, maximize=maximize)
         self.metric_name = name
-        self._voters = [_Voter(BestScore(self._metric)) for _ in range(self.members)]
-        self._monitor = ScoreMonitor(self._metric, "the members' validation data")
+        self._voters = [_Voter(BestScore(self.metric)) for _ in range(self.members)]
+        self._monitor = ScoreMonitor(self.metric, "the members' validation data")
 
     def judge(self, round_: int, evaluations: Sequence[MemberModelEvaluation]) -> None:
         """Let the members vote on a round's merged model, and update `best_round` and `stop_reason`."""
@@ -98,7 +99,7 @@ class BestModelSelector:
         verdict = count_votes(
             len(votes),
             sum(votes),
-            sum(map(self._metric.has_reached_target, scores.values())),
+            sum(map(self.metric.has_reached_target, scores.values())),
             colluders=self._f,
             contracts=LATEST_CONTRACT_VERSION,
         )
@@ -119,7 +120,7 @@ class BestModelSelector:
             self.choose_metric(evaluation.metric_names)
         if self.metric_name is None:
             return {}
-        scores = (each.metrics.get(self._metric.name, each.metrics.get(UNNAMED_METRIC)) for each in evaluations)
+        scores = (each.find_score(self.metric) for each in evaluations)
         return {index: score for index, score in enumerate(scores) if score is not None}
 
     def _collect_votes(
@@ -163,7 +164,7 @@ class BestModelSelector:
     def _warn_of_outlier(self, index: int | None) -> None:
         if self.names and index is not None and index not in self._outliers:
             self._outliers.add(index)
-            _log.warning("%s", describe_outlier(f"the validation data of member {self.names[index]}", self._metric))
+            _log.warning("%s", describe_outlier(f"the validation data of member {self.names[index]}", self.metric))
 
     def compare_models(self, last_round: int) -> dict[str, ModelComparison]:
         """Return by name the members for which the best or the latest model is clearly worse than the other."""

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any, ClassVar, TypeAlias
 
 from swarmp2p.common.files import replace_nonatomic
-from swarmp2p.control.terms.manifest import Manifest
+from swarmp2p.control.terms.manifest import Manifest, Metric
+from swarmp2p.core.best_model import score_gain
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
@@ -55,6 +56,7 @@ from swarmp2p.peer.training.model_ownership import SHARED_MODEL_WARNING, LocalSt
 from swarmp2p.peer.training.shared_weights import checksum_tensors
 from swarmp2p.peer.training.update_exposure import find_exposure
 from swarmp2p.simulation.data import (
+    UNNAMED_METRIC,
     Metrics,
     ModelMergeSettings,
     SimulatedModelUpdate,
@@ -87,6 +89,10 @@ class MemberModelEvaluation:
     """The names that the member's `evaluate` returned, as in `list_metric_names`, even if `metrics` lacks their values."""
     personal_layers: tuple[str, ...] = ()
     """The names of the tensors that the member trains but does not share."""
+
+    def find_score(self, metric: Metric) -> float | None:
+        """Return the member's value of the swarm's metric, which a bare number stands for."""
+        return self.metrics.get(metric.name, self.metrics.get(UNNAMED_METRIC))
 
 
 def summarize_evaluations(evaluations: Sequence[MemberModelEvaluation]) -> Mapping[str, Any]:
@@ -386,13 +392,14 @@ class SimulatedMember:
         return update
 
     def release(
-        self, update: SimulatedModelUpdate, others: Sequence[UpdateMagnitude], *, is_alone: bool
+        self, update: SimulatedModelUpdate, others: Sequence[UpdateMagnitude], metric: Metric
     ) -> SimulatedModelUpdate:
         """Return a held update, which is scaled down if a peer would find it oversized beside the `others`."""
         assert self._held is not None
         measured, head, terms = self._held
         update = replace(update, is_held=False)
-        if oversized := self._guard.judge(measured, others, is_alone=is_alone):
+        has_improved = partial(self._has_improved, head, terms, metric)
+        if oversized := self._guard.judge(measured, others, is_alone=not others, has_improved=has_improved):
             self._oversized_updates.record(self._update_count, oversized)
             with self._weights.open("r+b") as file:
                 scale_update(file, terms.weights_schema, memory_map_model_file(head), oversized.scale)
@@ -403,6 +410,15 @@ class SimulatedMember:
                 self._call_with_owners(learner, _reset_training_state)
             update = replace(update, weight=update.weight if terms.rule.wire.masked else 1, is_limited=True)
         return self._encode(update, head, terms)
+
+    def _has_improved(self, head: Path, terms: ModelMergeSettings, metric: Metric) -> bool:
+        """Return whether the saved weights validate better than the model `head`, from which they were trained."""
+        with self.learner() as learner:
+            if LearnerCapabilities(learner).has_stateful_evaluation:
+                return False
+            trained = self.evaluate_model(learner, self._weights, terms, None).find_score(metric)
+            base = None if trained is None else self.evaluate_model(learner, head, terms, None).find_score(metric)
+        return trained is not None and base is not None and score_gain(trained, base, maximize=metric.maximize) > 0
 
     def _encode(self, update: SimulatedModelUpdate, head: Path, terms: ModelMergeSettings) -> SimulatedModelUpdate:
         """Return the update of the saved weights in the swarm's codec."""

@@ -122,7 +122,7 @@ def _release_update(
     magnitudes = [each.magnitude for each in others if each and each.magnitude]
     member = swarm.members[index]
     with _discarding_invalid_update(member):
-        return member.release(own, magnitudes, is_alone=not magnitudes)
+        return member.release(own, magnitudes, swarm.manifest.metric)
     return None
 
 

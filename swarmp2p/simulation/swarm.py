@@ -195,6 +195,7 @@ def simulate(
         if selector.metric_name is None:
             with swarm.members[0].learner() as learner:
                 selector.choose_metric(list_metric_names(preview_evaluation(learner)))
+        swarm = replace(swarm, manifest=replace(swarm.manifest, metric=selector.metric))
         swarm, inner = split_into_nested_swarms(swarm, folder, swarm_size, inner_rounds, inner_rule)
         if not is_nested:
             settings.warn_if_founding_would_fail()

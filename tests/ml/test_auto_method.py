@@ -174,7 +174,7 @@ def test_a_newer_recipe_is_named():
         require_same_method(*(infer_weights_schema({name: np.ones(1)}) for name in ("w", "swarmp2p.auto/3.momentum")))
 
 
-def test_a_learner_that_cannot_reach_its_optimizer_is_told_why_it_cannot_join():
+def test_a_learner_that_cannot_take_the_method_is_told_why_it_cannot_join():
     own = {"w": np.ones(1), MOMENTUM_TENSOR: np.ones(1)}
-    with pytest.raises(SchemaMismatch, match="optimizer"):
+    with pytest.raises(SchemaMismatch, match="same kind of learner"):
         require_same_method(infer_weights_schema(own), infer_weights_schema(own | {MERGES_TENSOR: np.ones(1)}))

@@ -215,6 +215,13 @@ def test_a_member_that_trains_alone_drops_one_unusual_update_and_follows_a_lasti
     assert [position for position, limited in enumerate(is_limited) if limited] == [4, 6]
 
 
+@pytest.mark.parametrize(
+    ("norm", "has_improved", "passes"), [(100, True, True), (100, False, False), (101, True, False)]
+)
+def test_validation_decides_up_to_ten_times_the_limit(norm, has_improved, passes):
+    assert (review(UpdateGuard(), [norm], [0], has_improved=lambda: has_improved) is None) == passes
+
+
 def test_a_member_counts_as_limited_while_most_of_its_updates_are():
     guard = UpdateGuard()
     states = []

@@ -66,6 +66,7 @@ def test_to_dict_gives_cids_and_paths_as_strings(records):
         "best": head,
         "rounds": 1,
         "without_final_model": [],
+        "ended_by": [],
     }
     assert best.to_dict() == {"cid": head, "round": 1, "path": str(best.path), "training_round": 1}
 

@@ -23,4 +23,4 @@ def test_simulated_overlap_counts_every_batch_once(rule: str) -> None:
 
 def test_elastic_averaging_cannot_be_combined_with_overlap() -> None:
     with pytest.raises(ConfigError, match="The setting `overlap` cannot be enabled"):
-        simulate(Steady, members=2, apply="elastic", overlap=True, metric="accuracy")
+        simulate(lambda: Steady(1), members=2, apply="elastic", overlap=True, metric="accuracy")

@@ -47,7 +47,7 @@ def test_every_argument_of_create_has_a_meaning_in_memory():
 
 async def test_the_learners_weights_count():
     learners = {"a": Weighted(2, weight=3), "b": Weighted(10, weight=1)}
-    async with open_memory_swarm(START, [*learners], rounds=1, metric="accuracy") as swarm:
+    async with open_memory_swarm(START, [*learners], rounds=1, metric="loss") as swarm:
         await run_all(swarm, learners)
     assert learners["a"].mean == pytest.approx(4.0, abs=1e-3)
 
@@ -99,7 +99,7 @@ def test_the_options_of_a_peer_apply_to_the_founder(tmp_path):
     learners = {"a": Weighted(2), "b": Weighted(10)}
     steps = []
     options = {"weight": 3, "content": EmbeddedStore, "on_step": lambda step, *_: steps.append(step)}
-    run_memory_swarm(learners, folder=tmp_path, rounds=1, metric="accuracy", **options)
+    run_memory_swarm(learners, folder=tmp_path, rounds=1, metric="loss", **options)
     assert load_weights(tmp_path / "b", "latest")["mean"] == pytest.approx(4.0, abs=1e-3)
     assert steps.count("submit") == 1
     assert [(tmp_path / name / "content").exists() for name in learners] == [True, False]

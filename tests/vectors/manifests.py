@@ -105,6 +105,7 @@ def agreed_settings(file: dict[str, Any]) -> dict[str, Any]:
         **{key: file[section].get(key) for section, keys in _SAME_NAME.items() for key in keys},
         "program": file.get("program", {}).get("files"),
         "report": "votes" if only_votes else None,
+        "named_only": metric.get("named_only"),
         "epsilon": None if epsilon is None else repr(float(epsilon)),
     }
     return {
@@ -208,6 +209,7 @@ def vectors() -> dict[str, Any]:
             ),
             _case("a privacy budget, which implies votes", privacy={"epsilon": 8}),
             _case("a privacy budget with metrics", privacy={"epsilon": 0.5}, metric={"report": "metric"}),
+            _case("a metric that members must return by name", metric={"named_only": True}),
             _case("rewards", rewards=rewards),
             _case(
                 "three founders, a document as the purpose, and a script",

@@ -230,10 +230,11 @@ class LocalUpdateTrainer:
 
     async def _release(self, held: HeldUpdate, writer: UpdateWriter, scratch: ScratchFiles) -> WrittenUpdate:
         """Compare an unusually large update with the other members', and write it, scaled down if necessary."""
-        await writer.size_check.compare_with_others()
+        others = await self._sizes.ask()
 
-        def finish(_: Learner) -> WrittenUpdate:
+        def finish(learner: Learner) -> WrittenUpdate:
             try:
+                writer.size_check.judge(others, learner, writer.schema, scratch)
                 return held.finish()
             finally:
                 scratch.remove_if_closed()

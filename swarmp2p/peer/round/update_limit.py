@@ -5,6 +5,7 @@ updates").
 import logging
 from typing import IO
 
+from swarmp2p.core.best_model import score_gain
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import Digest
@@ -13,7 +14,9 @@ from swarmp2p.ml.merge.tensors import memory_map_model_file
 from swarmp2p.ml.update_guard import MeasuredUpdate, OversizedUpdate, UpdateGuard, UpdateMagnitude
 from swarmp2p.ml.update_size import measure_update, scale_update
 from swarmp2p.peer.context import Context
-from swarmp2p.peer.notices.size_exchange import SizeExchange
+from swarmp2p.peer.learner import Learner, parse_metrics
+from swarmp2p.peer.notices.size_exchange import OtherUpdates, SizeExchange
+from swarmp2p.peer.state.model_files import ScratchFiles, load_into_learner, save_learner_weights
 
 _log = logging.getLogger(__name__)
 
@@ -21,7 +24,7 @@ _log = logging.getLogger(__name__)
 class UpdateSizeCheck:
     """The check of one update, which is trained from the model `base` for the round `round_`.
 
-    Call `measure` first. If the update `is_unusual`, await `compare_with_others`, and then call `limit`.
+    Call `measure` first. If the update `is_unusual`, ask the other members, and call `judge` and then `limit`.
     """
 
     def __init__(self, context: Context, guard: UpdateGuard, sizes: SizeExchange, base: Digest, round_: int) -> None:
@@ -57,12 +60,34 @@ class UpdateSizeCheck:
             if not self.is_unusual:
                 self._guard.judge(self._update)
 
-    async def compare_with_others(self) -> None:
-        """Decide whether an unusual update is oversized."""
-        others = await self._sizes.ask()
-        self._oversized = self._guard.judge(self._update, others.magnitudes, is_alone=others.is_alone)
+    def judge(self, others: OtherUpdates, learner: Learner, schema: ModelFileSchema, scratch: ScratchFiles) -> None:
+        """Decide whether an unusual update is oversized. Call this in the learner's thread."""
+        self._oversized = self._guard.judge(
+            self._update,
+            others.magnitudes,
+            is_alone=others.is_alone,
+            has_improved=lambda: self._has_improved(learner, schema, scratch),
+        )
         if self._oversized is not None:
             self._ctx.oversized_updates.record(self._round, self._oversized)
+
+    def _has_improved(self, learner: Learner, schema: ModelFileSchema, scratch: ScratchFiles) -> bool:
+        """Return whether the learner's trained weights validate better than their base. It keeps those weights."""
+        thread = self._ctx.site.learner
+        metric = self._ctx.manifest.metric
+
+        def score() -> float | None:
+            return parse_metrics(learner.evaluate(), metric.name, thread.warn).get(metric.name)
+
+        if thread.capabilities.has_stateful_evaluation or (trained_score := score()) is None:
+            return False
+        save_learner_weights(learner, trained := scratch.new_path(), schema)
+        try:
+            load_into_learner(thread, learner, self._ctx.content.path(self._base), schema, scratch)
+            base_score = score()
+        finally:
+            load_into_learner(thread, learner, trained, schema, scratch)
+        return base_score is not None and score_gain(trained_score, base_score, maximize=metric.maximize) > 0
 
     def limit(self, file: IO[bytes], schema: ModelFileSchema) -> None:
         """Scale down the weights in the open, flushed `file` if they are oversized. Call this in the learner's thread."""

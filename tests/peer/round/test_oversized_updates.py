@@ -294,6 +294,19 @@ def test_one_bad_value_ruins_no_simulated_model(options):
     assert np.linalg.norm(history.final["slopes"] - SLOPES) < 0.1
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(("fault", "is_limited"), [({"scale": 20}, False), ({"bad_value": 9999}, True)])
+def test_own_validation_tells_a_different_site_from_a_bad_value(tmp_path, caplog, fault, is_limited):
+    def make(member):
+        return regression_site(member, **fault if member else {})
+
+    run_memory_swarm({"north": make(0), "south": make(1)}, folder=tmp_path, rounds=1)
+    assert bool(warnings_in(caplog)) == is_limited
+    history = simulate(make, members=2, rounds=1)
+    np.testing.assert_array_equal(history.final["slopes"], load_weights(tmp_path / "north")["slopes"])
+    assert (np.linalg.norm(history.final["slopes"]) < 4) == is_limited
+
+
 @pytest.mark.parametrize("magnitude", [None, UpdateMagnitude(0, 0), UpdateMagnitude(255, 7)])
 def test_a_size_notice_survives_its_encoding(magnitude):
     notice = SizeNotice(bytes(range(29)), magnitude, is_question=magnitude is not None)
