@@ -13,7 +13,7 @@ from sklearn.neural_network import MLPClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from swarmp2p import AutoLearner, ConfigError, SchemaMismatch, load_weights, simulate
+from swarmp2p import AutoLearner, ConfigError, load_weights, simulate
 from swarmp2p.adapters.numpy import NumpyLearner, SwarmCallback
 from swarmp2p.adapters.sklearn import SklearnLearner
 from swarmp2p.common.home import key_of
@@ -141,10 +141,8 @@ def test_a_callback_ends_with_the_model_of_a_learner(tmp_path):
     np.testing.assert_equal(weights, train(make_numpy_learner, members=1).final)
 
 
-def test_a_scikit_learn_network_on_biased_sites_gets_one_hint_and_gains_from_it(caplog):
+def test_a_scikit_learn_network_on_biased_sites_gains_from_it(caplog):
     plain = train(partial(make_mlp_learner, method="fedavg"), rounds=20).metric
-    assert caplog.text.count('method="auto"') == 1
-    caplog.clear()
     assert train(make_mlp_learner, rounds=20).metric >= max(0.88, plain + 0.06)
     assert not caplog.records
 
@@ -175,14 +173,15 @@ def test_running_statistics_get_no_momentum_by_their_names_or_as_the_learner_lis
     assert AutoLearner(learner).untrained() == {"bias", MOMENTUM_TENSOR, BUDGET_TENSOR}
 
 
-def test_a_member_without_the_founders_method_is_told_how_to_get_it():
-    with pytest.raises(SchemaMismatch, match="AutoLearner"):
-        run_memory_swarm({"north": AutoLearner(Softmax(0)), "south": Softmax(1)}, rounds=1)
+def test_only_the_founder_needs_the_wrapper():
+    def run(partner):
+        return run_memory_swarm({"north": AutoLearner(Softmax(0)), "south": partner}, rounds=3).head
+
+    assert run(Softmax(1)) == run(AutoLearner(Softmax(1)))
 
 
-def test_a_member_of_a_plain_swarm_is_told_once_and_follows_the_founder(caplog):
+def test_a_member_of_a_plain_swarm_follows_the_founder():
     mixed = train(lambda member: AutoLearner(Softmax(member)) if member == 1 else Softmax(member))
-    assert caplog.text.count("The founder chooses the method") == 1
     np.testing.assert_equal(mixed.final, train(Softmax).final)
 
 

@@ -8,7 +8,7 @@ import pytest
 from numpy.linalg import norm
 from safetensors.numpy import load_file
 
-from swarmp2p import load_weights
+from swarmp2p import SchemaMismatch, load_weights
 from tests.combinations import task
 from tests.combinations.learners import budget_of
 from tests.combinations.reference import epsilon_after
@@ -50,6 +50,10 @@ async def check_models(swarm, reference):
         for name in swarm.peers:
             stored = load_weights(swarm.devices[name] / "home", kind, framework="numpy")
             assert np.array_equal(stored["shared.weight"], exported["shared.weight"]), f"{name} stores another model"
+            assert ("local.running_mean" in stored) == (swarm.case.method == "fedbn"), f"{name} lacks its own layers"
+        if swarm.case.method == "fedbn":
+            with pytest.raises(SchemaMismatch, match="lacks"):
+                load_weights(files[0], framework="numpy")
     weights = exported["shared.weight"][:, 0]
     expected = reference.head.weights
     error = norm(weights - expected) / norm(expected - task.INITIAL_WEIGHTS)
@@ -78,7 +82,6 @@ def list_due_warnings(case):
         "budget of frugal|this member has finished training": case.privacy == "short_budget",
         f"^Round {bad_round}: .* was scaled down|^Clipped the updates": case.event == "rollback",
         "continues from its best model": case.event == "more_rounds",
-        "lacks the personal layers": case.method == "fedbn",
     }
     return [pattern for pattern, is_due in is_due_by_pattern.items() if is_due]
 
@@ -88,7 +91,5 @@ def check_warnings(case, warnings):
         others = [text for text in warnings if "may train poorly" not in text]
         assert others != warnings, "Nothing has warned that the rule does not suit sparse updates"
         warnings = others
-    if case.method == "fedbn":
-        assert any("lacks the personal layers" in text for text in warnings), "An incomplete export passed as a model"
     false = {text for text in warnings if not any(re.search(pattern, text) for pattern in list_due_warnings(case))}
     assert not false, f"A healthy swarm has logged warnings: {sorted(false)}"

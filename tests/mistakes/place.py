@@ -51,7 +51,7 @@ SETUP_COMMANDS = (
 SENTENCE_ENDS = re.compile(r"[.?!)](?= +[A-Z(`'\"]|$)")
 BOOKKEEPING_FILES = re.compile(
     r"\.sqlite(-wal|-shm)?$|/(running\.)?lock$|/(status|manifest|addresses|line)\.json$|/content(/[a-z]+)?$|/record(/\w+\.jsonl)?$|__pycache__"
-    r"|/models(/swarm\.json|/merge-\w+-0-0-\w+)?$"
+    r"|/models(/swarm\.json|/default-\w+|/merge-\w+-0-0-\w+)?$"
 )
 """Files that opening a home may change, even if the command then fails."""
 
