@@ -10,6 +10,7 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from swarmp2p.adapters.swarm_access import SwarmAccess
+from swarmp2p.peer.files.saved_models import list_saved_models
 
 os.environ.setdefault("KERAS_BACKEND", "torch")
 
@@ -32,7 +33,7 @@ class Recipe:
 
 class LearnerRecipe(Recipe):
     def train(self, export, ticket, create, **options):
-        access = SwarmAccess(None, {"ticket": ticket, "create": create | {"metric": "loss"}, **options})
+        access = SwarmAccess(None, {"ticket": ticket, "create": create, **options})
         with access.make_peer(learner=self.learner, **options) as peer:
             access.issue_tickets(peer)
             rounds = list(peer.rounds())
@@ -276,8 +277,8 @@ class Transformers(Recipe):
         trainer = Trainer(self.model, arguments, train_dataset=rows, eval_dataset=rows)
         trainer.add_callback(swarm := SwarmTrainerCallback(trainer=trainer, metric="loss", **options))
         trainer.train()
-        export(swarm.loop.save, "best")
-        return [round_ for round_ in swarm.loop.history if round_.merged == swarm.loop.result.best]
+        export(swarm.loop.save)
+        return swarm.loop.history
 
     def load(self, path):
         from safetensors.torch import load_file
@@ -338,15 +339,17 @@ def train_and_compare(recipe, site, folder, rpc, pipe):
     member = recipe(site)
     fresh = recipe(2)
     create = {"invite": ["partner"], "on_ticket": lambda _, ticket: pipe.send(ticket), "rpc": rpc}
-    create |= {"rounds": 3, "sync_interval": 4, "grace": 300}
+    create |= {"rounds": 3, "sync_interval": 4, "grace": 300, "metric": "loss"}
     assert site == 0 or pipe.poll(120)
     ticket = pipe.recv() if site else None
     options = {"home": folder / str(site), "listen": "127.0.0.1:0", "timeout": 120, "create": create, "ticket": ticket}
     path = f"{options['home']}.safetensors"
-    last_round = member.train(lambda save, which="head": save(path, which), **options)[-1]
+    rounds = member.train(lambda save: save(path), **options)
+    _, best = list_saved_models(options["home"], "best")[0]
+    (best_round,) = (round_ for round_ in rounds if best.name.endswith(round_.merged.raw_digest.hex()))
     fresh.load(path)
     predictions = np.asarray(fresh.predict(member.x))
     assert predictions.std() > 0.01
     np.testing.assert_allclose(member.predict(member.x), predictions, atol=1e-5)
-    np.testing.assert_allclose(last_round.metric, member.loss(predictions), rtol=1e-5)
-    return str(last_round.merged)
+    np.testing.assert_allclose(best_round.metric, member.loss(predictions), rtol=1e-5)
+    return str(best_round.merged)

@@ -244,9 +244,7 @@ def reorder(x):
 def test_a_saved_model_predicts_by_name_without_training_rows(trained, tmp_path):
     write_weights(trained.get_weights(), file := tmp_path / "model.safetensors")
     digest = hash_file(file).digest
-    SavedModels(tmp_path, bytes(20), rule_from_draft("weighted_mean"), keeps_fallback=False).save(
-        "latest", digest, file
-    )
+    SavedModels(tmp_path, bytes(20), rule_from_draft("weighted_mean"), keeps_fallback=False).save("best", digest, file)
     x, y = patients(seed=1)
     assert trained.n_trees_
     for model in (BoostedModel.load(file), BoostingLearner.load(tmp_path)):

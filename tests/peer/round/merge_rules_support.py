@@ -33,7 +33,8 @@ class Drift:
         self.weights["seen"] += 1
 
     def evaluate(self) -> float:
-        return -float(np.abs(self.number - self.weights["mean"]).max())
+        """Prefer later models, so that the learner ends with the latest one."""
+        return float(self.weights["seen"][0])
 
     def get_weights(self) -> Mapping[str, Any]:
         return self.weights

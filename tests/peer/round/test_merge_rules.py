@@ -264,7 +264,9 @@ async def test_earlier_heads_returns_the_two_models_before_a_round(tmp_path: Pat
 
 
 class Liar(Drift):
-    """Sends 1e20 in every element of whatever it has trained."""
+    """Sends 1e20 in every element of whatever it has trained, and skips the check of its own update."""
+
+    shares_statistics = True
 
     def get_weights(self) -> Mapping[str, Any]:
         return {**self.weights, "mean": np.full(SIZE, 1e20, np.float32)}
