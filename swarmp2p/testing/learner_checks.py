@@ -18,6 +18,7 @@ from swarmp2p.ml.privacy.ledger import scratch_ledger_folder
 from swarmp2p.peer.hosting.keywords import CreateKeywords, DraftWithDefaults
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.learner import Learner, LearnerThread
+from swarmp2p.peer.method_choice import with_swarm_method
 from swarmp2p.peer.options import require_known_keywords
 from swarmp2p.peer.state.model_files import save_learner_weights
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
@@ -90,6 +91,7 @@ async def _check_final_model(swarm: MemorySwarm, founder: str, trained: Learner,
         path = swarm.folder / f"{name}.safetensors"
 
         def call(own: Learner) -> None:
+            own = with_swarm_method(own, schema)
             scratch = path.with_suffix(".copy")
             own.set_weights(load_model_as_arrays_or_file(own.get_weights(), final, schema, lambda: scratch))
             save_learner_weights(own, path, schema)

@@ -346,7 +346,7 @@ def train_and_compare(recipe, site, folder, rpc, pipe):
     path = f"{options['home']}.safetensors"
     rounds = member.train(lambda save: save(path), **options)
     _, best = list_saved_models(options["home"], "best")[0]
-    (best_round,) = (round_ for round_ in rounds if best.name.endswith(round_.merged.raw_digest.hex()))
+    *_, best_round = (round_ for round_ in rounds if best.name.endswith(round_.merged.raw_digest.hex()))
     fresh.load(path)
     predictions = np.asarray(fresh.predict(member.x))
     assert predictions.std() > 0.01

@@ -62,7 +62,12 @@ def test_the_exported_model_finds_the_cases_that_only_a_referral_center_has(tmp_
             lambda: accuracy(model(x[validation]), y[validation]),
         )
 
-    run_memory_swarm({f"site{member}": make_site(member) for member in range(1 + clinics)}, folder=tmp_path, rounds=12)
+    run_memory_swarm(
+        {f"site{member}": make_site(member) for member in range(1 + clinics)},
+        folder=tmp_path,
+        rounds=12,
+        metric="accuracy",
+    )
     best, latest = (
         predict(network(8, 32, 2), load_weights(tmp_path / "site0", which), x[4000:]) for which in ("best", "latest")
     )

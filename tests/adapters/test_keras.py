@@ -264,7 +264,7 @@ def test_tensor_names_are_positional_and_non_trainable_tensors_are_marked(tmp_pa
     """Keras's own layer names depend on a per-process counter, and seed generator states must be left out."""
     names = []
     for file in ("first", "second"):
-        save_initial_model(model(), tmp_path / file)
+        save_initial_model(model(), tmp_path / file, method="fedavg")
         schema = read_schema(tmp_path / file)
         names.append(list(schema.by_name()))
         assert non_trainable_tensor_names(schema) == {

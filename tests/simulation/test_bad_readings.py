@@ -43,7 +43,7 @@ def train(model, rows):
 
 def exported_accuracy(tables, metric, report):
     settings = SimulationSettings({"metric": metric, "report": report})
-    selector = BestModelSelector(settings.resolve(len(tables)), settings.draft, warns=False)
+    selector = BestModelSelector(settings.resolve(len(tables)), settings.draft)
     models = [np.zeros((7, 3))]
     for round_ in range(1, ROUNDS + 1):
         models.append(np.mean([train(models[-1], rows[VALIDATION_ROWS:]) for rows in tables], axis=0))

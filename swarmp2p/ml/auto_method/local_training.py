@@ -72,6 +72,10 @@ class AutoTraining(CarriedTensors):
             layer.reset()
         super().reset()
         self._is_training = False
+        self._had_outlier: set[str] = set()
+        """The parameters whose own moments have been far larger than the swarm's."""
+        self._unshared: set[str] = set()
+        """Those of them that keep their own moments in this round, and pass on the swarm's."""
         self._round = 0
         """The number of the merge for which this member trained last."""
         self._starts: dict[BatchNormTensors[str], tuple[BatchNormValues, BatchNormValues]] = {}
@@ -95,6 +99,7 @@ class AutoTraining(CarriedTensors):
             for name, values in zip(names, layer.to_site(merged), strict=True):
                 self._network.write(self._network.tensor(name), values.__getitem__)
             self._starts[names] = merged, self._read_layer(names)
+        self._unshared = set()
         for name, part in self._summary.slices.items():
             self._adopt_second_moments(name, received[SECOND_MOMENTS_TENSOR][part])
         self._trained = {}
@@ -106,9 +111,16 @@ class AutoTraining(CarriedTensors):
         if (state := network.adam_state(name)) is None:
             return
         roots = self._summary.rebuild(name, partial(network.read, state.second), state.bias_correction, received)
-        if roots is not None:
-            network.write(state.second, lambda block: np.square(roots.read(block)) * state.bias_correction)
-            network.write(state.first, partial(self._limit_first_moments, state, roots))
+        if roots is None:
+            return
+        if roots.is_outlier:
+            # Small moments help to forget one extreme batch. If it recurs, they would give it a full step in each round.
+            if name in self._had_outlier:
+                self._unshared.add(name)
+                return
+            self._had_outlier.add(name)
+        network.write(state.second, lambda block: np.square(roots.read(block)) * state.bias_correction)
+        network.write(state.first, partial(self._limit_first_moments, state, roots))
 
     def _limit_first_moments(self, state: AdamState, roots: SharedRoots, block: Block) -> TensorElementArray:
         limit = roots.read(block) * MAX_STEP
@@ -124,7 +136,7 @@ class AutoTraining(CarriedTensors):
         tensors[MERGES_TENSOR] += 1
         summary = tensors[SECOND_MOMENTS_TENSOR]
         for name, part in self._summary.slices.items():
-            if state := self._network.adam_state(name):
+            if name not in self._unshared and (state := self._network.adam_state(name)):
                 moments = partial(self._network.read, state.second)
                 summary[part] = self._summary.summarize(name, moments, state.bias_correction, summary[part])
         for names, layer in self._layers.items():

@@ -25,6 +25,8 @@ MAX_GROWTH_PER_MERGE = 4.0
 """The limit on the scale that a member sends, relative to the swarm's, so that one extreme batch is soon forgotten."""
 MAX_SLOWDOWN = 3.0
 """The multiple of its own scale up to which a member adopts the swarm's. Beyond that, another site's data has other units."""
+OUTLIER_MULTIPLE = 10.0
+"""The multiple of the swarm's scale from which a member's own moments come from an extreme value in its data."""
 MAX_STEP = 3.0
 """The largest step that a first moment may cause after the second moments were replaced, in learning rates."""
 BLOCK_ELEMENTS = 1 << 20
@@ -49,6 +51,8 @@ class SharedRoots(NamedTuple):
 
     scale: np.float32
     profiles: Mapping[int, TensorElementArray]
+    is_outlier: bool = False
+    """Whether the member's own moments are far larger."""
 
     def read(self, block: Block) -> TensorElementArray:
         roots: TensorElementArray = np.full([part.stop - part.start for part in block], self.scale, np.float32)
@@ -109,7 +113,8 @@ class MomentSummary:
                 profiles[axis] = (profile / np.sqrt(np.square(profile).mean())).astype(np.float32)
                 position += shape[axis]
             largest = math.prod((profile.max() for profile in profiles.values()), start=scale)
-            return SharedRoots(scale, profiles) if received[0] > 0 and np.isfinite(np.square(largest)) else None
+            roots = SharedRoots(scale, profiles, is_outlier=OUTLIER_MULTIPLE * shared < own < math.inf)
+            return roots if received[0] > 0 and np.isfinite(np.square(largest)) else None
 
 
 def _compute_means(

@@ -83,9 +83,10 @@ def would_falsify(codes: Collection[float], values: FloatArray) -> bool:
     span = rest[-1] - rest[0]
     for code in codes:
         gap = max(code - rest[-1], rest[0] - code)
-        if not has_customary_code([code]) or gap < 3 * np.median(np.diff(rest)):
-            continue
         count = int((values == code).sum())
+        is_unmistakable = has_customary_code([code]) or (count >= 5 and gap > 3 * span)  # Such as 77 on a scale to 10
+        if not is_unmistakable or gap < 3 * np.median(np.diff(rest)):
+            continue
         is_heap = count > max(2 * counts[-1 if code > rest[-1] else 0], counts.sum() / 100)
         if _is_far(code, count, rest) or (count >= 5 and (is_heap or gap > span / 4)):
             return True

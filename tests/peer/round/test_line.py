@@ -72,7 +72,7 @@ async def test_nothing_of_a_bad_update_returns_after_a_rollback(tmp_path, virtua
         assert 0 < np.abs(healthy.value).max() < 1
         assert (healthy.resets, faulty.resets) == (1, 1)
 
-    terms = terms | {"settings": PeerSettings(keep_rounds=5)}
+    terms = terms | {"settings": PeerSettings(keep_rounds=5, limit_updates=False)}
     opening = open_quick_swarm(
         healthy.get_weights(), ["healthy", "faulty"], rounds=9, every=1, folder=tmp_path, **terms
     )

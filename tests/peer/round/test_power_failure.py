@@ -1,5 +1,6 @@
 """Which files are flushed to disk, and recovery when a power failure corrupts the others."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -39,8 +40,9 @@ def damage(path: Path, kind: str) -> None:
 async def test_corrupted_update_is_retrained_and_merged(tmp_path: Path, kind: str) -> None:
     folder = tmp_path / VICTIM / CONTENT_STORE_FOLDER
     learner = Counted(1.0, FOUR_CHUNKS)
+    settings = replace(PATIENT, limit_updates=False)  # Otherwise, a large first update waits for the other members'.
     async with open_quick_swarm(
-        start(FOUR_CHUNKS), THREE, rounds=2, folder=tmp_path, seed=SEED, grace=60, settings=PATIENT
+        start(FOUR_CHUNKS), THREE, rounds=2, folder=tmp_path, seed=SEED, grace=60, settings=settings
     ) as swarm:
         genesis = swarm.chain.model.config.genesis
         first = EmbeddedStore(folder)

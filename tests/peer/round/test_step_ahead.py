@@ -67,7 +67,7 @@ class FileDescent(Descent):
 def simulated(rate: float = 0.3, **options: Any) -> list[Descent]:
     learners = [Descent(member, rate) for member in range(len(NAMES))]
     defaults: dict[str, Any] = {"members": len(NAMES), "rule": RULE, "rounds": ROUNDS, "sync_interval": 2}
-    simulate(lambda member: learners[member], metric="accuracy", **defaults | options)
+    simulate(lambda member: learners[member], metric="loss", **defaults | options)
     return learners
 
 
@@ -77,7 +77,12 @@ async def test_peers_train_as_simulated_and_evaluate_the_merged_model(
     tmp_path: Path, speculative: bool, as_files: bool
 ) -> None:
     learners = [FileDescent(member, tmp_path) if as_files else Descent(member) for member in range(len(NAMES))]
-    options: dict[str, Any] = {"rule": RULE, "min_updates": 2, "settings": PeerSettings(speculative=speculative)}
+    options: dict[str, Any] = {
+        "rule": RULE,
+        "metric": "loss",
+        "min_updates": 2,
+        "settings": PeerSettings(speculative=speculative),
+    }
     async with open_quick_swarm(INITIAL, NAMES, rounds=ROUNDS, folder=tmp_path, **options) as swarm:
 
         async def run_member(name: str, learner: Descent) -> None:
@@ -110,6 +115,8 @@ class Recording(Descent):
         self.target = Descent(swarmp2p.swarm_info().member).target
         super().train(interval)
         np.save("results/starts.npy", self.starts)
+    def evaluate(self):
+        return dict(loss=super().evaluate())
 swarmp2p.run_learner(Recording(0))
 """
     assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
@@ -123,7 +130,10 @@ swarmp2p.run_learner(Recording(0))
 @pytest.mark.parametrize("is_corrupted", [False, True])
 async def test_a_restarted_member_steps_ahead_if_its_residual_is_intact(tmp_path: Path, is_corrupted: bool) -> None:
     residual, restarted = tmp_path / "alice" / COMPRESSION_RESIDUAL_FILE, Descent(0)
-    async with open_quick_swarm(INITIAL, NAMES, rounds=2, folder=tmp_path, rule=RULE, min_updates=2) as swarm:
+    settings = PeerSettings(limit_updates=False)  # Otherwise, a large first update waits for the other member's.
+    async with open_quick_swarm(
+        INITIAL, NAMES, rounds=2, folder=tmp_path, rule=RULE, min_updates=2, settings=settings
+    ) as swarm:
         with trio.fail_after(120):
             async with swarm.peer("alice", Descent(0), sync_interval=1) as alice:
                 while alice._ctx.store.update is None:
