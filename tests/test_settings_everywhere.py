@@ -29,6 +29,7 @@ from swarmp2p.studies.proposals.study_file import proposed_terms_text, warn_of_u
 from swarmp2p.testing.local_swarm import local_terms
 from swarmp2p.testing.memory_arguments import MemoryArguments
 from tests.control.terms.test_manifest import EVERY_KEY
+from tests.peer.guest_support import Average
 
 pytestmark = pytest.mark.integration
 
@@ -41,6 +42,7 @@ SPECS = {
     str(SettingKey(section, name)): spec for section, keys in MANIFEST_SCHEMA.items() for name, spec in keys.items()
 }
 RESULTS_OF_FOUNDING = {"chain.contract", "agreement.signatures", *(path for path in SPECS if SPECS[path].founded)}
+RESULTS_OF_FOUNDING.add("metric.named_only")  # It records that the draft named no metric.
 SETTINGS = [path for path in SPECS if path not in RESULTS_OF_FOUNDING]
 KEYWORD_BY_PATH = {str(key): keyword for keyword, key in KEY_BY_KEYWORD.items()}
 
@@ -122,8 +124,8 @@ def through_local_swarm(values, **arguments):
 
 def through_simulate(values, **arguments):
     with patch("swarmp2p.simulation.swarm.create_swarm", side_effect=EOFError) as start, suppress(EOFError):
-        simulate(object, **as_draft(values) | arguments)
-    _, manifest, model, *_ = start.call_args.args
+        simulate(lambda: Average(1.0), **as_draft(values) | arguments)
+    _, _, manifest, model, *_ = start.call_args.args
     return replace(manifest, genesis_file=str(model))
 
 

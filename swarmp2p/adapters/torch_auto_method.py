@@ -1,6 +1,7 @@
 """The access to a PyTorch module and its optimizers that the training method `auto` needs."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -18,7 +19,7 @@ from swarmp2p.ml.auto_method.second_moments import Block, BlockReader, iter_bloc
 from swarmp2p.ml.merge.floats import TensorElementArray
 from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.training_methods import TrainingMethod
-from swarmp2p.ml.torch_step_hook import list_used_optimizers, watch_all_optimizers
+from swarmp2p.ml.torch_step_hook import list_used_optimizers, watch_all_optimizers, watch_next_steps
 
 _BATCH_NORM_ATTRIBUTES = ("weight", "bias", "running_mean", "running_var")
 
@@ -40,6 +41,9 @@ class TorchAutoMethod(FedAvg):
         self._is_private = is_private
         self._attached: Sequence[Optimizer] = ()
         self._optimizers: Sequence[Optimizer] = ()
+        self._latest_step: Callable[[], Any] = lambda: None
+        self._own_optimizer: Callable[[], Optimizer | None] = lambda: None
+        """The optimizer of this member's latest step. Simulated members may share a module, but not its optimizer."""
         watch_all_optimizers()
         self._attributes: dict[str, tuple[torch.nn.Module, str]] = {}
         batch_norms = {}
@@ -61,9 +65,9 @@ class TorchAutoMethod(FedAvg):
 
     @contextmanager
     def _reaching_optimizers(self) -> Iterator[None]:
-        """List the optimizers of the shared parameters, the newest first, and keep none of them alive afterward."""
+        """List the optimizers of the shared parameters, this member's and then the newest, and keep none alive afterward."""
         shared = {*self._shared.values()}
-        used = () if self._is_private else list_used_optimizers()
+        used = () if self._is_private else filter(None, [self._own_optimizer(), *list_used_optimizers()])
         self._optimizers = [
             optimizer
             for optimizer in (*used, *self._attached)
@@ -85,11 +89,15 @@ class TorchAutoMethod(FedAvg):
     def before_training(self) -> None:
         with self._reaching_optimizers():
             self._training.before_training()
+        self._latest_step = watch_next_steps()
 
     def adjusted_tensors(self) -> list[Tensor]:
         return [*map(self.tensor, self._attributes)]
 
     def get_extra_tensors(self) -> dict[str, Tensor]:
+        if (optimizer := self._latest_step()) is not None:
+            self._own_optimizer = weakref.ref(optimizer)
+        self._latest_step = lambda: None
         with self._reaching_optimizers():
             tensors = self._training.update_tensors()
         return {

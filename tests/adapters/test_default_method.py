@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 from sklearn.datasets import load_digits
 from sklearn.neural_network import MLPClassifier
 from torch import nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, mse_loss
 from torch.testing import assert_close
 
 import swarmp2p
@@ -229,3 +229,29 @@ def test_a_fedavg_swarm_keeps_its_method_when_its_founder_passes_none(tmp_path):
     assert run_founder(2) == finished
     assert run_founder(3).head != finished.head
     assert AUTO_TENSORS.isdisjoint(read_stored_model(tmp_path / "home"))
+
+
+@pytest.mark.parametrize("place", ["feature", "target"])
+def test_an_extreme_value_that_adam_meets_in_every_round_does_not_spoil_the_model(place):
+    torch.manual_seed(0)
+    features = torch.randn(1700, 4)
+    targets = features @ torch.tensor([[1.0], [2.0], [-1.0], [0.5]]) + 0.5 * torch.randn(1700, 1)
+
+    def make_learner(member):
+        x, y = (each.split(400)[member].clone() for each in (features, targets))
+        if member == 1:
+            (x if place == "feature" else y)[7, 0] = 65535
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.Adam(model.parameters(), 0.01)
+
+        def step(rows, values):
+            optimizer.zero_grad()
+            mse_loss(model(rows), values).backward()
+            optimizer.step()
+
+        loader = torch.utils.data.DataLoader([*zip(x[:300], y[:300], strict=True)], 32, shuffle=True)
+        return TorchLearner(model, loader, step, evaluate=lambda: {"loss": mse_loss(model(x[300:]), y[300:])})
+
+    best = simulate(make_learner, members=3, rounds=20).best
+    error = mse_loss(features[1200:] @ best["weight"].T + best["bias"], targets[1200:])
+    assert 1 - error / targets[1200:].var() > 0.9

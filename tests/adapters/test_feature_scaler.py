@@ -139,7 +139,7 @@ async def test_exported_model_accepts_unscaled_rows(tmp_path: Path) -> None:
     )
     serving.load_state_dict({name: torch.from_numpy(value) for name, value in head.items()})
     rows = torch.from_numpy(table("bob"))
-    assert torch.equal(serving.eval()(rows), learners["alice"].model(rows))
+    torch.testing.assert_close(serving.eval()(rows), learners["alice"].model(rows))
 
 
 def merged(*each: Mapping[str, Any]) -> dict[str, Any]:

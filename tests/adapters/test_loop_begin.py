@@ -25,7 +25,7 @@ def test_new_loop_closes_only_the_interrupted_loop_with_the_same_home(monkeypatc
     monkeypatch.setattr(TrainingLoop, "_close", lambda self, error: closed.append(self))
     one, other, again = (TrainingLoop("swarm.toml", Mock(), weight=1, home=home) for home in ("one", "other", "other"))
     for each in (one, other, again):
-        each._peer, each._learner = MagicMock(), Mock(ended=False)
+        each._peer, each._learner, each._access.terms = MagicMock(), Mock(ended=False), Mock()
     one.on_train_begin()
     other.on_train_begin()
     assert not closed
@@ -37,7 +37,7 @@ def test_new_loop_closes_only_the_interrupted_loop_with_the_same_home(monkeypatc
 def test_join_is_logged_once_unless_on_round_is_set(on_round: Any, caplog: pytest.LogCaptureFixture) -> None:
     begun = TrainingLoop("swarm.toml", Mock(), weight=1, on_round=on_round)
     begun._peer = MagicMock(status=Mock(return_value=Mock(merged_rounds=0, max_rounds=5)))
-    begun._learner = Mock(ended=False)
+    begun._learner, begun._access.terms = Mock(ended=False), Mock()
     with begun:
         pass
     said = [

@@ -134,9 +134,9 @@ def test_export_rejects_unsupported_models_wrong_weights_and_missing_packages(
     [
         ({}, None, None),
         ({"share": "trainable"}, "seen", None),
-        ({"share": ["!told.*"]}, None, "(told.bias, told.weight)"),
-        ({"share": ["!told.*"]}, "", "(told.bias, told.weight)"),
-        ({"method": "fedbn"}, None, "(seen.1.bias, seen.1.running_mean, seen.1.running_var and 1 more)"),
+        ({"share": ["!told.*"]}, None, "('told.bias', 'told.weight')"),
+        ({"share": ["!told.*"]}, "", "('told.bias', 'told.weight')"),
+        ({"method": "fedbn"}, None, "('seen.1.bias', 'seen.1.running_mean', 'seen.1.running_var' and 1 more)"),
     ],
 )
 def test_only_trained_tensors_that_come_from_the_module_cause_a_warning(tmp_path, caplog, options, frozen, missing):

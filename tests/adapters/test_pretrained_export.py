@@ -50,7 +50,7 @@ def export(tmp_path):
         for name, tensor in model.eval().state_dict(keep_vars=True).items():
             if tensor.requires_grad or name.endswith("running_mean"):
                 torch.nn.init.normal_(tensor)
-        save_initial_model(model, stored := tmp_path / "stored", share, **names)
+        save_initial_model(model, stored := tmp_path / "stored", share, method="fedavg", **names)
         copy_with_aliases(stored, tmp_path / "exported", read_schema(stored))
         write_pretrained_directory(tmp_path / "exported", tmp_path / "directory")
         return tmp_path / "directory"

@@ -151,7 +151,7 @@ def test_unknown_categories_and_locally_fitted_steps_are_rejected() -> None:
 def test_member_with_different_categories_is_rejected() -> None:
     """An equal number of categories is not enough."""
     swarm = infer_weights_schema(learner(KINDS["a dictionary's table"][1]()).get_weights())
-    for words, message in ((WARDS[:2], r"missing \S*ward_intensive care"), ([*WARDS[:2], "other"], "vocabulary")):
+    for words, message in ((WARDS[:2], r"missing \S*ward_intensive care"), ([*WARDS[:2], "other"], "other names")):
         table = TABLE.assign(ward=pandas.Categorical(TABLE.ward.astype(str), words))
         with pytest.raises(SchemaMismatch, match=message):
             require_weights_match_schema(swarm, learner(KINDS["a dictionary's table"][1](), table).get_weights())

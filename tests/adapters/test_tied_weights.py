@@ -70,7 +70,7 @@ async def test_members_train_together_and_the_export_has_all_names(tmp_path, fir
     if first_share == "earlier release":
         save_file({name: tensor.clone() for name, tensor in make_model().state_dict().items()}, first)
     else:
-        save_initial_model(make_model(), first, first_share)
+        save_initial_model(make_model(), first, first_share, method="fedavg")
 
     async def run_learner(swarm, name):
         async with swarm.peer(name, learners[name]) as peer:
@@ -102,7 +102,7 @@ def test_a_simulation_from_an_initial_model_ends_with_all_names(tmp_path):
 
 
 def test_a_member_whose_weights_are_not_tied_is_refused(tmp_path):
-    save_initial_model(make_model(), tmp_path / "first")
+    save_initial_model(make_model(), tmp_path / "first", method="fedavg")
     with pytest.raises(SchemaMismatch, match=r"head\.weight"):
         require_weights_match_schema(read_schema(tmp_path / "first"), TorchModel(make_model(tied=False)).get_weights())
 
@@ -113,7 +113,7 @@ def test_a_complete_state_dict_has_the_merged_values_under_each_name():
 
 
 def test_a_local_model_with_all_names_can_be_evaluated(tmp_path):
-    save_initial_model(model := make_model(), tmp_path / "first")
+    save_initial_model(model := make_model(), tmp_path / "first", method="fedavg")
     save_file({name: tensor.clone() for name, tensor in model.state_dict().items()}, tmp_path / "own")
     copy_without_aliases(tmp_path / "own", tmp_path / "copy", read_schema(tmp_path / "first"))
     assert (tmp_path / "copy").read_bytes() == (tmp_path / "first").read_bytes()

@@ -90,7 +90,7 @@ def test_save_to_a_missing_directory_names_the_directory(tmp_path: Path, chain_u
 def test_initial_model_marks_persistent_buffers_as_non_trainable(tmp_path: Path) -> None:
     net = model()
     net.register_buffer("mask", torch.zeros(2), persistent=False)
-    save_initial_model(net, str(tmp_path / "first"))
+    save_initial_model(net, str(tmp_path / "first"), method="fedavg")
     schema = read_schema(tmp_path / "first")
     assert non_trainable_tensor_names(schema) == {"0.running_mean", "0.running_var", "0.num_batches_tracked"}
     assert set(schema.by_name()) == set(net.state_dict())

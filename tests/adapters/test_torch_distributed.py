@@ -47,7 +47,9 @@ def test_differential_privacy_is_refused() -> None:
 
 def test_one_rank_can_save_the_first_model_until_it_is_sharded(tmp_path: Path) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
-    save_initial_model(torch.nn.parallel.DistributedDataParallel(model, init_sync=False), tmp_path / "first")
+    save_initial_model(
+        torch.nn.parallel.DistributedDataParallel(model, init_sync=False), tmp_path / "first", method="fedavg"
+    )
     assert len(read_schema(tmp_path / "first").tensors) == 4
     fully_shard(model[1], mesh=init_device_mesh("cpu", (2,)))
     with pytest.raises(ConfigError, match=r"must call save_initial_model\(\) for a sharded model, but rank 1 did not"):

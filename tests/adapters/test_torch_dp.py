@@ -425,7 +425,9 @@ def test_a_learner_has_finished_when_its_budget_is_spent() -> None:
     told = one.privacy_spent()
     assert told is not None
     assert 2.9 < told["epsilon"] <= 3.0
-    history = simulate(learner(privacy=PrivacyBudget(None, 3.0, steps=4)), (x,), members=2, rounds=3, sync_interval=2)
+    history = simulate(
+        learner(privacy=PrivacyBudget(None, 3.0, steps=4)), (x,), members=2, rounds=3, sync_interval=2, method="fedavg"
+    )
     assert len({str(each.merged) for each in history.rounds}) == 2, "nobody trained in the last round"
     with pytest.raises(ConfigError, match="does not specify how many training steps it must cover"):
         learner(privacy=PrivacyBudget(None, 3.0))(x).train(1)

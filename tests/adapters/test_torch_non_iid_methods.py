@@ -147,10 +147,11 @@ def test_ditto_matches_the_paper(momentum: float) -> None:
                 w[i], v[i] = w[i] - RATE * of_w[i], v[i] - RATE * of_v[i]
         merged = weighted(w)
     history, learners = simulated("ditto;lambda=2", partial(learner_of, momentum=momentum))
+    assert_close(dict(history.final), {"weight": merged})
     for i, learner in enumerate(learners):
         with learner.personal():
             assert_close(learner.model.state_dict(), {"weight": v[i]})
-        assert_close(learner.model.state_dict(), {"weight": merged})
+        assert_close(learner.model.state_dict(), dict(history.best))
         x, y = data_of(i)
         losses = {"loss": float(mse_loss(x @ merged.T, y)), "personal loss": float(mse_loss(x @ v[i].T, y))}
         assert history.rounds[-1].members[str(i)] == pytest.approx(losses)
@@ -353,7 +354,7 @@ def test_grad_scaler_does_not_change_the_result(method: str, fused: bool) -> Non
 
         return TorchLearner(model, batches_of(member), step, weight=1, optimizer=optimizer, evaluate=float)
 
-    scaled, plain = (simulated(method, partial(make, scaled=each))[0].final for each in (True, False))
+    scaled, plain = (simulated(method, partial(make, scaled=each), metric="loss")[0].final for each in (True, False))
     assert_close(dict(scaled), dict(plain))
 
 
@@ -374,7 +375,7 @@ def test_local_baselines_train_without_the_method(method: str) -> None:
 def test_ditto_warns_if_personal_models_have_no_metrics(caplog: pytest.LogCaptureFixture) -> None:
     simulated("ditto", rounds=1)
     assert not caplog.text
-    simulated("ditto", partial(learner_of, evaluate=float), rounds=1)
+    simulated("ditto", partial(learner_of, evaluate=float), rounds=1, metric="loss")
     assert "No metrics were reported for the personalized (Ditto) models" in caplog.text
 
 

@@ -56,7 +56,7 @@ def test_different_frozen_base_model_is_refused(tmp_path: Path) -> None:
 def test_only_tensors_selected_by_share_are_read_and_written(share: Any, travel: set[str], tmp_path: Path) -> None:
     net = network()
     before = copy.deepcopy(net.state_dict())
-    save_initial_model(net, tmp_path / "first", share)
+    save_initial_model(net, tmp_path / "first", share, method="fedavg")
     model = TorchModel(net, share)
     assert set(read_weights(tmp_path / "first")) == set(model.get_weights()) == travel
     model.set_weights({name: value + 1 for name, value in model.get_weights().items()})

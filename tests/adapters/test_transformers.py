@@ -130,7 +130,7 @@ def test_invalid_trainer_setups_raise_specific_errors(tmp_path: Path, chain_url:
         "length": "Cannot determine the number of training samples, because the batches have no dataset",
         "spread": "Sharded training (such as FSDP or DeepSpeed) is not supported",
         "share": "The local model does not match the swarm's model",
-        "metric": "The evaluation results do not include the metric eval_accuracy. Set `metric` to one of: eval_loss.",
+        "metric": "`metric` is 'eval_accuracy', but the swarm selects the model with the lowest eval_loss.",
     }.items():
         assert said[what].startswith(words)
 

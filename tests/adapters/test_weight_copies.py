@@ -26,7 +26,9 @@ def numpy_learner(kind=NumpyLearner):
 def torch_learner(change):
     model = torch.nn.Linear(2, 2, bias=False)
     torch.nn.init.zeros_(model.weight)
-    return TorchLearner(model, [change], lambda value: model.weight.data.add_(value), weight=1, classes=["no", "yes"])
+    return TorchLearner(
+        model, [change], lambda value: model.weight.data.add_(value), weight=1, classes=["no", "yes"], method="fedavg"
+    )
 
 
 @pytest.mark.parametrize("options", [{}, {"codec": "int8"}], ids=str)
@@ -89,7 +91,7 @@ def test_a_callbacks_model_is_read_in_place_while_its_training_thread_cannot_tra
     proxy = TrainingThreadProxyLearner(TorchModel(model), None, {})
     read_weights = LearnerCapabilities(proxy).read_weights
     with ThreadPoolExecutor(1) as peer:
-        with proxy.serving_starting_weights():
+        with proxy.serving_starting_weights(evaluates=False):
             assert peer.submit(read_weights, locate).result()[0] == model.weight.data_ptr()
         reading = peer.submit(read_weights, locate)
         proxy.serve_one_request(None, None)

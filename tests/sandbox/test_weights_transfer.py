@@ -47,7 +47,7 @@ class Learner:
     def train(self, interval):
         self.weights = {{name: values + 1 for name, values in self.weights.items()}}
         exec(Path("data/train.py").read_text(), globals(), {{"self": self}})
-    def evaluate(self): return dict(loss=float(self.weights["w"][-1]))
+    def evaluate(self): return dict(accuracy=float(self.weights["w"][-1]))
     def get_weights(self): return self.weights
     def set_weights(self, weights): self.weights = weights
 

@@ -48,7 +48,7 @@ def test_members_take_the_gpus_in_turn_and_may_exchange_files(tmp_path, monkeypa
         def set_weights(self, weights):
             self.weights = load_file(weights)
 
-    history = simulate(InFiles, NUMBERS, members=3, rounds=2, gpus=[1, 0])
+    history = simulate(InFiles, NUMBERS, members=3, rounds=2, gpus=[1, 0], maximize=True)
     members = history.rounds[-1].members.values()
     assert [metrics["gpu"] for metrics in members] == [7, 4, 7]
     assert np.array_equal(history.final["mean"], simulate(Average, NUMBERS, members=3, rounds=2).final["mean"])

@@ -22,6 +22,7 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.buffers import parse_json_string_list
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.tensors import read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.scaling import FloatArray, column_means, compute_standardization_divisors
@@ -119,7 +120,9 @@ def _read_model_file(path: Path) -> tuple[str, dict[str, FloatArray], tuple[str,
     """Return a model file's CID, tensors, column names and class names."""
     try:
         hashed, metadata = hash_file(path), read_schema(path).metadata
-        tensors = {name: np.array(value, np.float64) for name, value in read_weights(path).items()}
+        tensors = {
+            name: np.array(value, np.float64) for name, value in read_weights(path).items() if name not in AUTO_TENSORS
+        }
         if hash_file(path).digest != hashed.digest:
             raise ConfigError(
                 f"The model file {path} changed while it was being read.",

@@ -46,7 +46,7 @@ def test_the_same_homes_continue_and_then_train_a_wider_model(tmp_path):
     first = load_weights(tmp_path / "b", "latest")["mean"]
 
     with pytest.raises(ConfigError, match="`members`"):
-        create(5, experiment="wider").start()
+        create(5, experiment="wider", metric="loss").start()
     assert load_weights(tmp_path / "a", "latest")["mean"].tolist() == first.tolist()
     with ExitStack() as stack:
         founder = stack.enter_context(create(5, experiment="wider", members=2, rounds=1, metric="loss"))

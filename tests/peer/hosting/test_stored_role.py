@@ -23,7 +23,7 @@ def make_learner():
 
 def test_a_restored_member_obeys_an_order_that_the_command_gives_for_an_app(tmp_path, chain_url, capsys):
     north, lost, south = (tmp_path / name for name in ("north", "lost", "south"))
-    create = partial(BlockingSwarmPeer.create, members=2, rounds=None, every=1, rpc=chain_url)
+    create = partial(BlockingSwarmPeer.create, members=2, rounds=None, every=1, metric="loss", rpc=chain_url)
     fleet = partial(swarmp2p, tmp_path, "fleet", "--home")
     with create(**member(north)) as founder:
         with BlockingSwarmPeer.join(founder.ticket("south"), **member(lost)) as peer:

@@ -30,7 +30,7 @@ class FileLearner:
         save_file({"steps": model["steps"] + 1, "mean": model["mean"] + self.number}, self.path)
 
     def evaluate(self) -> float:
-        return -float(np.abs(self.number - load_file(self.path)["mean"]).max())
+        return float(load_file(self.path)["steps"][0])
 
     def get_weights(self) -> Path:
         return self.path

@@ -44,7 +44,7 @@ class RandomWalk:
         self.weights = {"w": self.weights["w"] + 0.01 * self._rng.standard_normal(INITIAL["w"].shape, np.float32)}
 
     def evaluate(self) -> float:
-        return float(self.weights["w"].mean())
+        return float(np.mean(self.weights["w"] != INITIAL["w"]))  # The last model is the best one.
 
     def get_weights(self) -> dict[str, Any]:
         return self.weights
