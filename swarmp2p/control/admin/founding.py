@@ -283,8 +283,8 @@ def _rebuild_manifest_founders_signed(draft: Manifest, model: Path, agreements: 
     """Fill in a swarm's draft configuration (the manifest) so that it matches the version that the other founders
     signed.
 
-    That manifest uses an earlier version of the aggregation rule, its update codec, the timeouts or the contracts if they
-    signed before the newer one existed.
+    That manifest uses an earlier version of the aggregation rule, its update codec, the timeouts, the default metric or
+    the contracts if they signed before the newer one existed.
     """
     newest = complete_draft_manifest(draft, model)
     document = draft.purpose_file
@@ -301,8 +301,9 @@ def _rebuild_manifest_founders_signed(draft: Manifest, model: Path, agreements: 
         rewards = None if manifest.rewards is None else replace(manifest.rewards, notice=0)
         version_1 = replace(earlier, contracts=1, rewards=rewards)
         for candidate in (manifest, earlier, replace(earlier, contracts=2), version_1):
-            if str(candidate.cid) in other_signed_cids:
-                return candidate
+            for signed in (candidate, replace(candidate, metric=replace(candidate.metric, named_only=None))):
+                if str(signed.cid) in other_signed_cids:
+                    return signed
     return newest
 
 
