@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from safetensors.numpy import load_file, save_file
 
 from interop.apps.predict_support import BY_HOSPITAL, made, patients
-from interop.support.cli_runner import Site, edit
+from interop.support.cli_runner import Site, edit, maximize_accuracy
 from swarmp2p import ConfigError, SchemaMismatch, SwarmError, load_model
 from swarmp2p.cli.local import REQUIRED_MODULE_BY_FRAMEWORK, TABULAR_DATA_FRAMEWORKS
 from swarmp2p.cli.predict import predict_command
@@ -97,6 +97,7 @@ def test_standard_models_get_the_rows_of_the_swarm(stack: ExitStack, tmp_path: P
 def test_the_released_sklearn_template_predicts(stack: ExitStack, tmp_path: Path) -> None:
     site = Site(stack, made(tmp_path / "heart", "sklearn"))
     (site.folder / "program/train.py").write_text(RELEASED_TEMPLATE.read_text())
+    maximize_accuracy(site.folder)
     site("simulate", "--members", "1", "--rounds", "2", "--export", "best_model.safetensors")
     (site.folder / "data/own.toml").write_text('pressure = { column = "kPa", factor = 7.5 }')
     (tmp_path / "new.csv").write_text("ward,kPa,age,smokes,id\nsurgery,20,71,yes,3\n,,,,1\ngeneral,,4,no,2\n")

@@ -80,6 +80,7 @@ def test_a_site_can_overrule_a_shared_code_that_is_ordinary_there(tmp_path, capl
         ([0, 1] * 20 + [9], "refused"),
         ([*range(1, 7)] * 20 + [9] * 5, "refused"),
         ([*range(18, 92)] * 3 + [99] * 30, "refused"),
+        ([*range(11)] * 20 + [77] * 10, "refused"),
         *(([*range(1, 7)] * 20 + [9] * count, "warned") for count in (1, 4)),
         ([70, 80, 999], "warned"),
         ([*range(50, 2000, 21), *[999] * 9], "warned"),
