@@ -145,7 +145,7 @@ def test_report_hides_sensitive_values_escapes_markup_and_matches_its_csv_files(
     names = tmp_path / "names.toml"
     names.write_text(swarm.manifest.with_suffix(".names.toml").read_text().replace("Hungary", MARKUP))
     (tmp_path / "report").mkdir()
-    (tmp_path / "report/report.html").write_text('<a href="table-outdated.csv">')
+    (tmp_path / "report/report.html").write_text('<a href="table-outdated.csv"> Made by swarmp2p.')
     (tmp_path / "report/table-outdated.csv").touch()
     call(swarm, "statistician", "report", "--out", tmp_path / "report", "--names", names)
     files = {path.name: path.read_text() for path in (tmp_path / "report").iterdir()}

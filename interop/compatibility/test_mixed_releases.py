@@ -39,13 +39,15 @@ THREE_RELEASES = ("bb232a8", "232e26ef", CURRENT)
 ROUNDS = 4
 LOWEST_TARGET = 10
 """The members' targets are close together, so every round improves the metric and `--export` writes the last model."""
+FIRST_VALUE = 4
+"""An update from zeros would be scaled down, because members of earlier releases do not confirm its size."""
 FOUNDING_SCRIPT = """
 import signal
 from dataclasses import replace
 from mean_learner import genesis
 from swarmp2p.testing.local_swarm import LOCAL_KNOBS, local_swarm
 knobs = replace(LOCAL_KNOBS, linger=60.0)  # Earlier releases wait only one second for the last validation reports.
-with local_swarm(genesis(), {names!r}, folder=".", knobs=knobs, **{settings!r}):
+with local_swarm(dict(mean=genesis()["mean"] + {first}), {names!r}, folder=".", knobs=knobs, **{settings!r}):
     print("founded", flush=True)
     signal.pause()
 """
@@ -95,7 +97,8 @@ class MixedSwarm:
     def found(self, release, members, **settings):
         """Start the chain and deploy the contracts with `release`, and return the manifest."""
         settings = {"rounds": ROUNDS, "min_updates": members, "collect_timeout": int(LIMIT)} | settings
-        script = FOUNDING_SCRIPT.format(names=[f"member{index}" for index in range(members)], settings=settings)
+        names = [f"member{index}" for index in range(members)]
+        script = FOUNDING_SCRIPT.format(first=FIRST_VALUE, names=names, settings=settings)
         self.site(release).start("python", "-c", script).until("founded")
         return load_manifest(self.folder / "swarm.toml")
 
@@ -113,7 +116,7 @@ class MixedSwarm:
             node.ends()
         files = [self.folder / f"member{index}.safetensors" for index in range(len(nodes))]
         assert len({file.read_bytes() for file in files}) == 1
-        expected = (LOWEST_TARGET + (len(nodes) - 1) / 2) * (1 - 0.5**ROUNDS)
+        expected = (LOWEST_TARGET + (len(nodes) - 1) / 2) * (1 - 0.5**ROUNDS) + FIRST_VALUE * 0.5**ROUNDS
         np.testing.assert_allclose(load_file(files[0])["mean"], expected, rtol=tolerance)
         rounds = json.loads(run_in_process(self.folder, "audit", "swarm.toml", "--json"))["rounds"]
         assert [sum(update["included"] for update in round_["inputs"]) for round_ in rounds] == [len(nodes)] * ROUNDS

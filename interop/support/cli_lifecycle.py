@@ -24,6 +24,8 @@ initial = 2
 [rounds]
 sync_interval = 1
 max_rounds = 2
+[metric]
+name = "accuracy"
 [timing]
 interval = 1
 [rewards]

@@ -15,7 +15,6 @@ from typing import Any
 import torch
 
 from swarmp2p.adapters.torch_names import tensors_by_shared_name
-from swarmp2p.adapters.torch_non_iid_methods import CONTROL_VARIATE_SUFFIX
 from swarmp2p.adapters.torch_pretrained import describe_pretrained_model
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.adapters.torch_wrappers import unwrap_module
@@ -23,7 +22,7 @@ from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.constant_digests import CONSTANT_DIGESTS_METADATA_KEY
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
+from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, CONTROL_VARIATE_SUFFIX
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import compare_model_metadata
 from swarmp2p.ml.personal_layers import describe_missing_layers, require_complete_model

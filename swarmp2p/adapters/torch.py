@@ -180,7 +180,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         optimizer = unwrap_optimizer(optimizer)
         self._torch_model.by_method.detach()
         if self._private_training is None or self._private_training.was_bypassed():
-            self._load_merged_model("head")  # Discard anything that was trained without privacy.
+            self._load_merged_model("latest")  # Discard anything that was trained without privacy.
             self._torch_model.before_training()
         if self._private_training is not None:
             self._private_training.close()
