@@ -97,6 +97,8 @@ class MixedSwarm:
     def found(self, release, members, **settings):
         """Start the chain and deploy the contracts with `release`, and return the manifest."""
         settings = {"rounds": ROUNDS, "min_updates": members, "collect_timeout": int(LIMIT)} | settings
+        if release == CURRENT:  # Without a metric, the manifest has a key that earlier releases do not know.
+            settings = {"metric": "accuracy"} | settings
         names = [f"member{index}" for index in range(members)]
         script = FOUNDING_SCRIPT.format(first=FIRST_VALUE, names=names, settings=settings)
         self.site(release).start("python", "-c", script).until("founded")

@@ -146,7 +146,7 @@ def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path, pa
         node = start_fleet(founder)
         for run in [start_device(press), start_device(lathe)]:
             run.ends()
-        node.until("Saved the best model")
+        node.until("Saved the (best|latest) model")
         now = json.loads(founder("status", "--json"))
         assert json.loads(founder("audit", "--json"))["finding"] is None
     members = {member["address"]: member for member in now["members"]}
@@ -257,7 +257,7 @@ def finish_fleet(tmp_path, *options, relayed=False):
         (tmp_path / "continue").touch()
         for run in runs:
             run.ends()
-        node.until("Saved the best model")
+        node.until("Saved the (best|latest) model")
         models = [founder.folder / "best_model.safetensors", *(each.folder / "best.safetensors" for each in devices)]
         assert len({model.read_bytes() for model in models}) == 1
         assert len(audit_finished_swarm(founder, tmp_path)[-1]["inputs"]) == 3

@@ -35,7 +35,7 @@ folder, rpc, listen = sys.argv[1:]
 os.chdir(folder)
 
 def settings(home):
-    return member(home, members=1, rounds=None, rpc=rpc, listen=listen)
+    return member(home, members=1, rounds=None, metric="loss", rpc=rpc, listen=listen)
 
 def expect_refusals(*uses):
     for number, use in enumerate(uses):
