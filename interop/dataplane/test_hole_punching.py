@@ -37,7 +37,7 @@ class Learner:
 
 role, secret = sys.argv[1:]
 if role == "create":
-    peer = BlockingSwarmPeer.create(home="state", learner=Learner(), members=3, rounds=6, relay=secret)
+    peer = BlockingSwarmPeer.create(home="state", learner=Learner(), members=3, rounds=6, metric="accuracy", relay=secret)
 else:
     peer = BlockingSwarmPeer.join(secret, home="state", learner=Learner())
 with peer:

@@ -31,7 +31,7 @@ class Learner:
     def train(self, interval):
         time.sleep(0.2)
         self.w = self.w + 1
-    def evaluate(self): return 0.5
+    def evaluate(self): return dict(accuracy=0.5)
     def get_weights(self): return {"w": self.w}
     def set_weights(self, weights): self.w = np.array(weights["w"])
 
