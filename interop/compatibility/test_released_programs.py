@@ -51,9 +51,9 @@ KNOWN_DIFFERENCES = {
         # The reference did not list these attributes, which held internal objects.
         r".*:(EmbeddedStore\.budget|KuboStore\.budget|MemoryStore\.lock) is gone",
     ),
-    # No manual named this attribute, and the changelog has the upgrade step for the method.
+    # No manual named these attributes, and the changelog has the upgrade step for the method.
     "a87c65c7": (r".*Learner\.trains_plain_network is gone",),
-    "b0f047ff": (r".*Learner\.(trains_plain_network|after_batch) is gone",),
+    "b0f047ff": (r".*Learner\.(trains_plain_network|batches_per_step|after_batch) is gone",),
 }
 """Patterns for the differences that are accepted, by release."""
 FORWARDED = {
