@@ -51,7 +51,7 @@ KNOWN_DIFFERENCES = {
         # The reference did not list these attributes, which held internal objects.
         r".*:(EmbeddedStore\.budget|KuboStore\.budget|MemoryStore\.lock) is gone",
     ),
-    # No manual named these attributes, and the changelog has the upgrade step for the method.
+    # No manual named `trains_plain_network`, and the changelog has the upgrade step for the others.
     "a87c65c7": (r".*Learner\.trains_plain_network is gone",),
     "b0f047ff": (r".*Learner\.(trains_plain_network|batches_per_step|after_batch) is gone",),
 }
