@@ -54,7 +54,7 @@ class Server:
         pytest.fail(self.command.said)
 
     def wait_for_model(self, home, other_than=frozenset()):
-        """Wait until all workers predict with the home's latest model, and return their process IDs."""
+        """Wait until all workers predict with the home's default model, and return their process IDs."""
         (expected,) = learner.predict_probabilities(load_weights(home), np.array([READING]))
         workers = set()
         for response in self.responses():
@@ -81,9 +81,9 @@ def test_all_workers_get_each_new_model_also_after_a_reload(tmp_path, chain_url)
         peer = stack.enter_context(BlockingSwarmPeer.create(home=home, learner=model, **settings))
         models = peer.models()
         assert [next(server.responses()).status_code for server in servers] == [503] * 3
-        for _ in range(2):
+        for wait_for_round in (models.__next__, peer.run):  # The second model becomes the default once it is judged.
             permits.release()
-            next(models)
+            wait_for_round()
             workers = [server.wait_for_model(home) for server in servers]
         for server in servers[:2]:
             server.command.process.send_signal(signal.SIGHUP)
