@@ -167,9 +167,14 @@ def test_a_paced_fleet_opens_with_its_models_seats_and_orders(tmp_path, path):
     extract_archive(path, tmp_path)
     assert load_weights(tmp_path / "lathe" / "home", "latest")["mean"].any()
     home = tmp_path / "founder" / ".swarmp2p"
-    until = json.loads((home / "orders.json").read_text())["members_until"]
+
+    def read_expiry():
+        return RosterFile(home, key_of(home).address).current.expiries[key_of(tmp_path / "lathe/home").address]
+
+    orders = home / "orders.json"  # Only releases before rosters have this file.
+    until = json.loads(orders.read_text())["members_until"] if orders.exists() else read_expiry()
     finish_fleet(tmp_path, *SEATS)
-    assert RosterFile(home, key_of(home).address).current.expiries[key_of(tmp_path / "lathe/home").address] >= until
+    assert read_expiry() >= until
 
 
 @pytest.mark.long
