@@ -36,7 +36,6 @@ def test_the_default_table_script_is_recognized(tmp_path):
 def test_a_new_project_trains_unchanged(template, tmp_path):
     extract_archive(RELEASED / "new_projects" / ARCHIVE, tmp_path)
     rounds = () if template in ("table_default", "table_sklearn", "table_statistics") else ("--rounds", 2)
-    run_in_process(
-        tmp_path / template, "simulate", "--members", 2, *rounds, "--export", "m.safetensors", "--no-sandbox"
-    )
+    export = ("--export", "m.safetensors", *["--exact"] * (template == "table_statistics"))  # The changelog's step
+    run_in_process(tmp_path / template, "simulate", "--members", 2, *rounds, *export, "--no-sandbox")
     assert (tmp_path / template / "m.safetensors").exists()
