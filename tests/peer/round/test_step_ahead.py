@@ -167,14 +167,18 @@ def test_other_swarms_do_not_step_ahead(options: dict[str, Any]) -> None:
 @pytest.mark.parametrize(("rate", "overlap"), [(0.3, True), *long_cases([(0.1, False)])])
 def test_enlarged_changes_lead_near_the_optimum(rate: float, overlap: bool) -> None:
     first, second = simulated(rate, rounds=150, overlap=overlap)
-    assert np.square(first.values - (first.target + second.target) / 2).mean() < 0.1
+    assert np.square(first.evaluated[-1] - (first.target + second.target) / 2).mean() < 0.1
 
 
 @pytest.mark.integration
 def test_long_local_training_overshoots_less_than_with_plain_error_feedback(monkeypatch: pytest.MonkeyPatch) -> None:
-    stepped = simulated(1.0, rounds=100)[0].evaluate()
+    def last_loss() -> float:
+        learner = simulated(1.0, rounds=100)[0]
+        return float(np.square(learner.evaluated[-1] - learner.target).mean())
+
+    stepped = last_loss()
     monkeypatch.setattr("swarmp2p.simulation.members.uses_step_ahead", lambda *_: False)
-    assert stepped < simulated(1.0, rounds=100)[0].evaluate() / 5
+    assert stepped < last_loss() / 5
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
