@@ -20,6 +20,11 @@ from swarmp2p.sandbox.script_api import get_script_context, load_swarm_manifest_
 
 ConstructorT = TypeVar("ConstructorT", bound=Callable[..., None])
 
+
+class RelativeWeight(int):
+    """A `nodeWeightage`, which is a percentage and says nothing about the number of rows."""
+
+
 HPE_TO_SWARMP2P_ARGUMENT_NAMES = {
     "syncFrequency": "sync_interval",
     "nodeWeightage": "weight",
@@ -130,6 +135,8 @@ def translate_hpe_arguments(
             translated[native_name] = unknown[name]
     if problems:
         raise ConfigError(*(" ".join(sentences) for sentences in zip(*problems, strict=True)))
+    if type(weightage := unknown.get("nodeWeightage")) is int:
+        translated["weight"] = RelativeWeight(weightage)
     if unknown.get("useAdaptiveSync"):
         translated["sync_interval"] = "adaptive"  # The adaptive interval starts at the swarm's configured interval.
     return translated

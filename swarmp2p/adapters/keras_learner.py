@@ -1,7 +1,7 @@
 """A learner that trains a compiled Keras model on in-memory arrays."""
 
 import math
-from collections.abc import Collection, Iterator, Sized
+from collections.abc import Collection, Iterator, Mapping, Sized
 from typing import Any
 
 import keras
@@ -10,8 +10,10 @@ from numpy.typing import NDArray
 
 from swarmp2p.adapters.earlier_batches import skip_earlier_batches
 from swarmp2p.adapters.keras import KerasModel
+from swarmp2p.adapters.row_minimum import RowMinimum
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 
 
@@ -28,6 +30,8 @@ class KerasLearner(KerasModel):
         share: The tensors to share with the swarm, by default all.
         method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
             swarm's (see docs/guides/training/non-iid-data.md).
+        send_small_groups: Whether this member consents to updates from fewer than ten rows, which can reveal them (see
+            docs/guides/training/small-sites.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
 
     Raises:
@@ -50,6 +54,7 @@ class KerasLearner(KerasModel):
         validation_data: tuple[Any, Any] | None = None,
         share: SharedTensorSelector = None,
         method: str | None = None,
+        send_small_groups: bool = False,
         **names: Any,
     ) -> None:
         super().__init__(lambda: model, share, names=names, method="fedavg" if method is None else method)
@@ -60,6 +65,7 @@ class KerasLearner(KerasModel):
         self._fixed_weight: int | None = None
         self._batches = _shuffled_batches(y, batch_size)
         self._batch_size = batch_size
+        self._row_minimum = RowMinimum(send_small_groups)
         self._has_plan = False
         self._validation_data = validation_data
 
@@ -97,6 +103,19 @@ class KerasLearner(KerasModel):
                 self._batches, plan.earlier_batches, rows, math.ceil(rows / self._batch_size)
             )
 
+    def report_rows(self) -> RowReport:
+        """Return the rows behind the next update. Peers and simulations call this."""
+        return self._row_minimum.report(len(self._y))
+
+    def set_weights(self, weights: Mapping[str, Any]) -> None:
+        """Load merged weights into the shared variables.
+
+        Raises:
+            SchemaMismatch: If a required array is missing or has a different shape.
+        """
+        super().set_weights(weights)
+        self._row_minimum.on_model_loaded()
+
     def train(self, interval: int) -> None:
         """Train the model for `interval` optimizer steps."""
         self.before_training()
@@ -104,6 +123,7 @@ class KerasLearner(KerasModel):
             self._require_samples()
             rows = next(self._batches)
             self.model.train_on_batch(self._x[rows], self._y[rows])
+            self._row_minimum.count_indices(rows)
 
     def evaluate(self) -> dict[str, float] | None:
         """Return the compiled metrics on the validation data, with the loss last, or `None` without validation data."""

@@ -52,6 +52,7 @@ class LoopKeywords(OpenKeywords, _HpeKeywords, total=False):
     columns: Collection[Any] | None
     classes: Collection[Any] | None
     vocabulary: Any
+    send_small_groups: bool
     after_end: Literal["load"] | None
 
 

@@ -14,6 +14,7 @@ from torch.utils.data import DistributedSampler, SequentialSampler
 from swarmp2p.adapters.hpe_swarm_learning_arguments import explain_missing_callback_arguments
 from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
+from swarmp2p.adapters.torch_rows import count_batch_rows
 from swarmp2p.adapters.torch_trainer import BaseTrainerSwarmCallback, sharded_training_unsupported_error
 from swarmp2p.common.tracebacks import simplify_user_facing_errors, strip_library_frames
 from swarmp2p.core.errors import SwarmError
@@ -96,11 +97,12 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         self._reachable_rows = _count_reachable_rows(trainer)
 
     @simplify_user_facing_errors()
-    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
+    def on_train_batch_end(self, trainer: Trainer, pl_module: Any, outputs: Any, batch: Any, *_: Any) -> None:
         """Count an optimizer step, and merge with the swarm if the sync interval is complete."""
         if self._last_global_step is None:
             return
         self._warn_if_new_rows_are_ignored(trainer)
+        self._count_trained_rows(count_batch_rows(trainer.train_dataloader, batch))
         has_stepped = trainer.global_step != self._last_global_step  # Gradients may still be accumulating.
         self._last_global_step = trainer.global_step
         if has_stepped and self._after_optimizer_step(trainer.train_dataloader, _training_dataset(trainer)):

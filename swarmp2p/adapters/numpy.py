@@ -8,10 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from swarmp2p.adapters.keywords import CallbackKeywords
+from swarmp2p.adapters.row_minimum import RowMinimum, rows_in_weight
 from swarmp2p.adapters.tensor_selection import require_callable, require_callback_argument, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.auto_learner import GeneralMethods
 
@@ -121,9 +123,12 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
             arrays by name. A returned number, such as the loss, is ignored.
         evaluate: A function that takes the weights and returns the manifest's metric on local validation data. With
             `None`, no metrics are reported.
-        weight: This member's weight in the merge, usually its number of samples.
+        weight: This member's weight in the merge, which is taken for its number of samples. By default, all members
+            count equally.
         method: The training method of a new swarm. Pass `"auto"` if gradients train the weights, and none of them is a sum
             or a count. A joining member takes the swarm's (see docs/guides/training/non-iid-data.md).
+        send_small_groups: Whether this member consents to updates from fewer than ten rows, which can reveal them (see
+            docs/guides/training/small-sites.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`.
 
     Example:
@@ -141,14 +146,17 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         step: Callable[[MutableMapping[str, Any]], object],
         *,
         evaluate: Callable[[MutableMapping[str, Any]], Any] | None = None,
-        weight: int = 1,
+        weight: int | None = None,
         method: str = "fedavg",
+        send_small_groups: bool = False,
         **names: Any,
     ) -> None:
         super().__init__(weights)
         self._step, self._description = step, WeightsWithMetadata({}, **names)
         self._evaluate = require_callable("evaluate", evaluate)
-        self.weight = weight
+        self.weight = 1 if weight is None else weight
+        self._is_unweighted = weight is None
+        self._row_minimum = RowMinimum(send_small_groups)
         if method != "fedavg":  # A subclass may have an attribute `method` of its own.
             self.use_method(method)
 
@@ -164,6 +172,11 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
             SchemaMismatch: If an array is unknown to this model or has a different shape.
         """
         super().set_weights(self._take_method_tensors(weights))
+
+    def report_rows(self) -> RowReport:
+        """Return the rows behind the next update. Peers and simulations call this."""
+        rows = rows_in_weight(vars(self).get("weight"))  # In a subclass, reading the weight may have side effects.
+        return self._row_minimum.report(rows, is_unweighted=self._is_unweighted)
 
     def train(self, interval: int) -> None:
         """Call the step function `interval` times.

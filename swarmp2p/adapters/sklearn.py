@@ -16,6 +16,7 @@ from sklearn.utils import check_random_state, gen_batches, indexable, shuffle
 
 from swarmp2p.adapters.earlier_batches import skip_earlier_batches
 from swarmp2p.adapters.keywords import CallbackKeywords
+from swarmp2p.adapters.row_minimum import RowMinimum
 from swarmp2p.adapters.sklearn_auto_method import create_auto_method
 from swarmp2p.adapters.sklearn_pipeline import (
     FederatedPreprocessingSteps,
@@ -26,6 +27,7 @@ from swarmp2p.adapters.tensor_selection import require_callable, require_callbac
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.auto_method.carried_tensors import CarriedTensors
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.auto_learner import GeneralMethods
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
@@ -277,7 +279,8 @@ class SklearnLearner(FittedEstimatorAdapter):
             reported.
         method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
             swarm's (see docs/guides/training/non-iid-data.md).
-        send_small_groups: Whether this member consents to a scaler's statistics of fewer than ten rows.
+        send_small_groups: Whether this member consents to updates and a scaler's statistics from fewer than ten rows,
+            which can reveal them (see docs/guides/training/small-sites.md).
 
     Raises:
         ConfigError: If the estimator cannot be merged, the classes are missing or incomplete, or the estimator was
@@ -336,6 +339,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         self._x, self._y = x.copy(deep=False) if hasattr(x, "iloc") else x, y
         self._batches = _batch_indices(estimator, len(y), size) if len(y) else None
         self._batch_size = size
+        self._row_minimum = RowMinimum(send_small_groups)
         self._has_plan = False
         self._description = WeightsWithMetadata(
             {},
@@ -352,6 +356,10 @@ class SklearnLearner(FittedEstimatorAdapter):
             self._batches = skip_earlier_batches(
                 self._batches, plan.earlier_batches, rows, max(1, rows // self._batch_size)
             )
+
+    def report_rows(self) -> RowReport:
+        """Return the rows behind the next update. Peers and simulations call this."""
+        return self._row_minimum.report(len(self._y))
 
     def train(self, interval: int) -> None:
         """Call `partial_fit` on the next `interval` batches.
@@ -370,6 +378,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         for start in range(0, interval, BATCHES_PER_PREPROCESSING_CALL):
             batches = [next(self._batches) for _ in range(min(BATCHES_PER_PREPROCESSING_CALL, interval - start))]
             rows = np.concatenate(batches)
+            self._row_minimum.count_indices(rows)
             x = self._preprocessing.transform(getattr(self._x, "iloc", self._x)[rows])
             ends = np.cumsum([len(batch) for batch in batches])
             for batch, end in zip(batches, ends, strict=True):
@@ -416,6 +425,7 @@ class SklearnLearner(FittedEstimatorAdapter):
         """
         self._description.require_same_meaning(weights)
         super().set_weights(weights)
+        self._row_minimum.on_model_loaded()
         self._preprocessing.set_weights(weights)
         if self._target_scaler is not None:
             self._target_scaler.set_weights(weights)

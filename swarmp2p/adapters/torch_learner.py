@@ -8,16 +8,18 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from swarmp2p.adapters.row_minimum import RowMinimum
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector, require_callable
 from swarmp2p.adapters.torch_batches import cycle_batches
 from swarmp2p.adapters.torch_distributed import require_single_process
 from swarmp2p.adapters.torch_modes import TrainingModes
 from swarmp2p.adapters.torch_non_iid_methods import Ditto
-from swarmp2p.adapters.torch_rows import RowCounter
+from swarmp2p.adapters.torch_rows import KnownRows, RowCounter, count_batch_rows
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.adapters.torch_wrappers import unwrap_optimizer
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, parse_training_method
 from swarmp2p.ml.privacy.budget import PrivacyBudget, require_budget_or_none
 from swarmp2p.peer.learner import PartialTrainingResult, extract_per_case_results
@@ -48,6 +50,8 @@ class TorchLearner(TorchModel):
         optimizer: The optimizer that `step` uses. Only `privacy`, `"fedprox"`, `"scaffold"` and `"ditto"` need it.
         method: The training method. By default, a new swarm gets `"auto"`, and a member takes that of its swarm. For
             `"fedavg"`, `"fedprox"`, `"scaffold"`, `"ditto"` and `"fedbn"`, see docs/guides/training/non-iid-data.md.
+        send_small_groups: Whether this member consents to updates from fewer than ten rows, which can reveal them (see
+            docs/guides/training/small-sites.md).
         **names: The `columns`, `classes` and `vocabulary`, as in `TrainingLoop`. The classes of a dataset such as
             `ImageFolder` are compared without them.
 
@@ -78,6 +82,7 @@ class TorchLearner(TorchModel):
         privacy: PrivacyBudget | None = None,
         optimizer: torch.optim.Optimizer | None = None,
         method: str | None = None,
+        send_small_groups: bool = False,
         **names: Any,
     ) -> None:
         require_single_process()
@@ -88,6 +93,8 @@ class TorchLearner(TorchModel):
         self.model = model
         self._loader = batches
         self._rows = RowCounter()
+        self._known_rows = KnownRows()
+        self._row_minimum = RowMinimum(send_small_groups)
         optimizer = unwrap_optimizer(optimizer)
         self._fixed_weight = weight
         if weight is None:
@@ -209,6 +216,19 @@ class TorchLearner(TorchModel):
         if self._private_training is not None:
             self._private_training.account.record_update(round_)
 
+    def report_rows(self) -> RowReport:
+        """Return the rows behind the next update. Peers and simulations call this."""
+        return self._row_minimum.report(self._known_rows.count(self._loader))
+
+    def set_weights(self, weights: Mapping[str, Any]) -> None:
+        """Load merged weights into the module.
+
+        Raises:
+            SchemaMismatch: If their names differ from those of the shared tensors, or they describe another model.
+        """
+        super().set_weights(weights)
+        self._row_minimum.on_model_loaded()
+
     def train(self, interval: int) -> PartialTrainingResult | None:
         """Train for `interval` optimizer steps, or for as many as the privacy budget allows.
 
@@ -231,6 +251,7 @@ class TorchLearner(TorchModel):
                 return PartialTrainingResult(steps)
             batch = next(self._batches)
             self._has_trained = True
+            self._row_minimum.count_rows(count_batch_rows(self._loader, batch))
             self.by_method.train_batch(partial(self._step, *(batch if isinstance(batch, tuple | list) else (batch,))))
             if self._private_training is not None:
                 self._private_training.require_private()

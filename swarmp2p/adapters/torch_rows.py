@@ -3,7 +3,7 @@
 import copy
 import logging
 import random
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any
@@ -35,10 +35,10 @@ _KNOWN_SAMPLER_PACKAGES = ("torch", "accelerate", "lightning", "pytorch_lightnin
 class RowCounter:
     """A counter of the rows in use, which counts again only when the dataset or the sampler has changed."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, warns: bool = True) -> None:
         self._version: object = None
         self._rows = 0
-        self._has_warned = False
+        self._has_warned = not warns
 
     def count(self, loader: Any, dataset: Any = None) -> int:
         """Return the number of distinct rows that `loader` can draw, on all ranks together.
@@ -75,6 +75,43 @@ class RowCounter:
                 type(sampler).__name__,
                 size,
             )
+
+
+class KnownRows:
+    """A counter of a loader's rows for the site's minimum, which does not guess and has no effect on the weight."""
+
+    def __init__(self) -> None:
+        self._counter = RowCounter(warns=False)
+
+    def count(self, loader: Any) -> int | None:
+        """Return the number of rows that `loader` can draw, or None if the items of its dataset may be whole batches."""
+        if not _collates_rows(loader) or isinstance(loader.dataset, IterableDataset):
+            return None
+        return None if find_length(loader.dataset) is None else self._counter.count(loader)
+
+
+def count_batch_rows(loader: Any, batch: Any) -> int | None:
+    """Return the number of rows in a batch that `loader` has yielded, or None if that cannot be told."""
+    length = _find_leading_length(batch)
+    if not _collates_rows(loader):
+        return length if isinstance(loader, Sized) and not isinstance(loader, DataLoader) else None
+    # A custom collation may put another dimension first, and only an epoch's last batch is shorter than the others.
+    size: int | None = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
+    return min(filter(None, (length, size)), default=None)
+
+
+def _collates_rows(loader: Any) -> bool:
+    return isinstance(loader, DataLoader) and loader.batch_sampler is not None
+
+
+def _find_leading_length(batch: Any) -> int | None:
+    """Return the longest first dimension of the tensors in a batch."""
+    if isinstance(batch, torch.Tensor):
+        return len(batch) if batch.ndim else None
+    if not isinstance(batch, Mapping | tuple | list):
+        return None
+    parts = batch.values() if isinstance(batch, Mapping) else batch
+    return max(filter(None, map(_find_leading_length, parts)), default=None)
 
 
 def find_length(items: Any) -> int | None:

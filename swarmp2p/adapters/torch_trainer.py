@@ -18,7 +18,7 @@ from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import SharedTensorSelector
 from swarmp2p.adapters.torch_distributed import wait_for_all_ranks, world_size
 from swarmp2p.adapters.torch_replicas import DataParallelReplicaGroup
-from swarmp2p.adapters.torch_rows import RowCounter
+from swarmp2p.adapters.torch_rows import KnownRows, RowCounter
 from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.adapters.torch_wrappers import unwrap_optimizer
 from swarmp2p.adapters.training_loop import (
@@ -111,6 +111,7 @@ class BaseTrainerSwarmCallback:
         self._metric = metric
         self._method = require_general_method(method, type(self).__name__)
         self._default_weight: _RowsInUse | None = None
+        self._known_rows = KnownRows()
         self._loop: TrainingLoop | None = None
         self._unstarted_loop = UnstartedLoop()
         self._replicas: DataParallelReplicaGroup | None = None
@@ -172,6 +173,7 @@ class BaseTrainerSwarmCallback:
         def enter() -> bool:
             self._loop = TrainingLoop(self._manifest, loop_model, **options)
             self._loop.end_when(shutdown_requested)
+            self._count_site_rows(loader)
             if self._access.uses_tickets:  # The peer then refuses a swarm that requires a budget, before it enrolls.
                 self._loop._learner.privacy_budget = None
             return self._loop.__enter__().stopped
@@ -184,6 +186,15 @@ class BaseTrainerSwarmCallback:
         _active_callback_thread_local.open = self
         return stopped
 
+    def _count_site_rows(self, loader: Any) -> None:
+        if world_size() == 1 and (rows := self._known_rows.count(loader)) is not None:  # A rank may see only its part.
+            self.loop._learner.site_rows = rows
+
+    def _count_trained_rows(self, rows: int | None) -> None:
+        """Record that each rank has trained `rows` more rows, or an unknown number."""
+        if self._loop is not None:
+            self._loop._learner.row_minimum.count_rows(rows and rows * world_size())
+
     def _after_optimizer_step(self, loader: Any, dataset: Any) -> bool:
         """Count an optimizer step on `dataset`, merge the weights with the swarm after every `sync_interval` steps, and
         return whether the swarm has stopped.
@@ -192,6 +203,7 @@ class BaseTrainerSwarmCallback:
             self._default_weight.update(loader, dataset)
 
         def merge() -> bool:
+            self._count_site_rows(loader)
             try:
                 self.loop.on_batch_end()
             except SwarmWaiting as error:  # A late merge is loaded when it arrives.

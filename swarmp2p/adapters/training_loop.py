@@ -16,9 +16,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeAlias, TypeVar, get_args
 
-from swarmp2p.adapters.hpe_swarm_learning_arguments import accepts_hpe_arguments
+from swarmp2p.adapters.hpe_swarm_learning_arguments import RelativeWeight, accepts_hpe_arguments
 from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.keywords import PostTrainingParticipationMode as PostTrainingParticipationMode
+from swarmp2p.adapters.row_minimum import RowMinimum, rows_in_weight
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable
 from swarmp2p.common.files import require_safe_output_path
@@ -27,6 +28,7 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.manifest import Metric, ModelKind
 from swarmp2p.control.terms.metric_direction import known_direction
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError, SwarmWaiting
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_weights
 from swarmp2p.ml.merge.training_methods import require_general_method
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
@@ -114,6 +116,7 @@ class TrainingThreadProxyLearner:
         self._error: BaseException | None = None
         self._closed = False
         self._has_loaded_weights = False
+        self._load_count = 0
         self._has_trained_ahead = False
         """Whether the user's loop has trained without being asked to, as it may after a timeout."""
         self._final_weights: Mapping[str, Any] | None = None
@@ -138,6 +141,9 @@ class TrainingThreadProxyLearner:
         self.before_update: Callable[[], object] = lambda: None
         """A hook that is called before the weights are handed to the peer as an update."""
         self.on_reset: Callable[[], object] | None = None
+        self.row_minimum = RowMinimum()
+        self.site_rows: int | None = None
+        """The number of rows that the loop trains on, or None if only its weight can tell."""
         self.belongs_to: Callable[[str, str, int], None] | None = None
         """A hook that is told which swarm and member the privacy ledger belongs to, as described in `Learner`."""
 
@@ -175,14 +181,17 @@ class TrainingThreadProxyLearner:
         If the peer ended with an error, that error is raised here.
 
         Args:
-            timeout: The total number of seconds to wait, or `None` for no limit.
+            timeout: The number of seconds to wait for each merged model, or `None` for no limit.
 
         Raises:
             SwarmWaiting: If the timeout expires, or the process is asked to terminate.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
         while self._pending_interval is None and not self.ended:
+            loads = self._load_count
             self.serve_one_request(timeout, None if deadline is None else max(0.0, deadline - time.monotonic()))
+            if timeout and self._load_count != loads:  # A member that sits out waits here for many rounds.
+                deadline = time.monotonic() + timeout
         if self._error is not None:
             raise self._error.with_traceback(None) if isinstance(self._error, SwarmError) else self._error
 
@@ -412,8 +421,20 @@ class TrainingThreadProxyLearner:
 
     def set_weights(self, weights: Mapping[str, Any]) -> None:
         """Load merged weights into the model, in the training thread."""
-        self._call_in_training_thread(lambda: self._model.set_weights(weights))
+
+        def load() -> None:
+            self._model.set_weights(weights)
+            self._load_count += 1
+            if self.report_rows().has_short_round:  # Such final weights were withheld, and must stay so.
+                self._final_weights = None
+            self.row_minimum.on_model_loaded()
+
+        self._call_in_training_thread(load)
         self._has_loaded_weights = True
+
+    def report_rows(self) -> RowReport:
+        """Return the rows behind the next update."""
+        return self.row_minimum.report(self.site_rows)
 
     def pop_new_weights_flag(self) -> bool:
         """Return whether weights were loaded since the last call, and reset the flag."""
@@ -443,7 +464,8 @@ class TrainingLoop:
         manifest: The swarm's manifest file. It is `None` with `ticket` or `create`, and in a project's training script
             (see docs/guides/training/training-script.md).
         model: The adapter for the framework's model.
-        weight: This member's weight in the merge, usually its number of samples. A function is called for each update.
+        weight: This member's weight in the merge, which is taken for its number of samples. A function is called for
+            each update.
         ticket: The ticket with which to join a swarm or resume in it, or the `Path` of its file.
         create: The swarm to create or resume if there is no `ticket`, as a `NewSwarm` dict. Its tickets are handed out
             when the loop starts.
@@ -474,6 +496,8 @@ class TrainingLoop:
             or vocabulary differ from the swarm's.
         classes: The names of the model's classes.
         vocabulary: A tokenizer, or the words in the order of their IDs.
+        send_small_groups: Whether this member consents to updates from fewer than ten rows, which can reveal them (see
+            docs/guides/training/small-sites.md).
         after_end: Pass `"load"` to reload the model of a swarm in which this process has already trained to the end.
             Otherwise that is an error, because the second fold of a cross-validation would start from a model that has
             seen its test data.
@@ -529,6 +553,7 @@ class TrainingLoop:
         columns: Collection[Any] | None = None,
         classes: Collection[Any] | None = None,
         vocabulary: Any = None,
+        send_small_groups: bool = False,
         after_end: Literal["load"] | None = None,
         **options: Any,
     ) -> None:
@@ -563,6 +588,10 @@ class TrainingLoop:
         names = {"columns": columns, "classes": classes, "vocabulary": vocabulary}
         self._learner = TrainingThreadProxyLearner(model, require_callable("evaluate", evaluate), names)
         self._learner.on_reset = require_callable("on_reset", on_reset)
+        self._learner.row_minimum = RowMinimum(
+            send_small_groups, has_relative_weight=isinstance(weight, RelativeWeight)
+        )
+        self._learner.site_rows = None if isinstance(weight, RelativeWeight) else rows_in_weight(weight)
         loop_weight = AggregationWeightProvider(weight, lambda: self._learner.has_no_contribution(self._may_end_early))
         selection = {"ticket": ticket, "create": create, "approve": approve, "experiment": experiment}
         self._access = SwarmAccess(manifest, options | selection)

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -126,6 +127,7 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
     ) -> TrainerControl:
         """Count an optimizer step, merge if the sync interval is complete, and stop training when the swarm stops."""
         self._warn_if_modes_were_overridden()
+        self._count_trained_rows(self._count_step_rows(args, state, at.get("train_dataloader")))
         has_stopped = self._after_optimizer_step(at.get("train_dataloader"), self._trainer.train_dataset)
         if has_stopped and not control.should_training_stop:
             control.should_training_stop = True
@@ -141,6 +143,14 @@ class SwarmTrainerCallback(BaseTrainerSwarmCallback, TrainerCallback):
         """Take part in the remaining rounds until the swarm stops, and leave the swarm's model in the trainer."""
         self._finish_training()
         self._load_final_model(best=args.load_best_model_at_end)
+
+    def _count_step_rows(self, args: TrainingArguments, state: TrainerState, loader: Any) -> int:
+        """Return the rows of this rank's last optimizer step. The `Trainer` does not show its batches to callbacks."""
+        size: int = args.train_batch_size * args.gradient_accumulation_steps
+        ends_epoch = state.epoch is not None and float(state.epoch).is_integer()
+        if not ends_epoch or args.dataloader_drop_last or not (rows := self._known_rows.count(loader)):
+            return size
+        return math.ceil(rows / args.world_size) % size or size
 
     def _warn_if_modes_were_overridden(self) -> None:
         if switched := [name for name, layer in self._kept_layers.items() if layer.training]:

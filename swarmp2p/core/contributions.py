@@ -14,8 +14,9 @@ from swarmp2p.core.pickles import accepts_older_pickles
 from swarmp2p.core.types import Address
 
 TrainingRole: TypeAlias = Literal[
-    "trains", "finished", "evaluates", "unchanged", "no_data", "observes", "left", "absent", "limited", "few_steps"
-]
+    "trains", "finished", "evaluates", "unchanged", "no_data", "few_rows", "observes", "left", "absent", "limited",
+    "few_steps",
+]  # fmt: skip
 
 UNWEIGHTED_RULES = frozenset({"coordinate_median", "trimmed_mean", "krum", "multi_krum"})
 MIN_MERGES_FOR_WARNING = 2
@@ -27,6 +28,7 @@ _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "evaluates": "only evaluates",
     "unchanged": "training has changed nothing since round {}",
     "no_data": "no new data since round {}",
+    "few_rows": "sits out with too few rows since round {}",
     "observes": "only observes or evaluates",
     "left": "no longer a member",
     "absent": "never joined",
@@ -82,7 +84,9 @@ class Contribution:
     A replaced device and its replacement divide one such fraction by the lengths of their memberships.
     """
     role: TrainingRole
-    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "limited", "observes", "left" and "absent"."""
+    """One of "trains", "finished", "evaluates", "unchanged", "no_data", "few_rows", "limited", "observes", "left" and
+    "absent".
+    """
     since_round: int | None
     """The contract's number for the first round in that role, if the member does not train and the round is known."""
     is_mostly_missing: bool
@@ -98,7 +102,7 @@ class Contribution:
     @property
     def only_evaluates(self) -> bool:
         """Whether it has only evaluated from the start, so that the model has none of its data."""
-        return self.role == "evaluates" and self.since_round == 1
+        return self.role in ("evaluates", "few_rows") and self.since_round == 1
 
     @property
     def has_shares(self) -> bool:
@@ -327,6 +331,10 @@ def describe_shortfall(contribution: Contribution) -> str:
         return (
             f"Most updates of {name} were scaled down, because they were far larger than the other members'. The model "
             "has learned little from its data."
+        )
+    if contribution.role == "few_rows" and contribution.only_evaluates:
+        return (
+            f"{name} sits out, because an update from its few rows could reveal them. The model has none of its data."
         )
     if contribution.role == "unchanged":
         since = contribution.since_training_round or contribution.since_round

@@ -379,6 +379,12 @@ class LocalState:
     """The agreed seconds from a merge to the next round's training. The contract does not know them."""
     sits_out_until: float | None = None
     """The time on the monotonic clock at which to look for new data again, or None if the learner last had some."""
+    sit_out_reason: str = ""
+    """Why this member has too few rows to send an update, with a hint, or "" if it has enough."""
+    has_unit_weight: bool = False
+    """Whether the other members should be told that this one has the weight 1."""
+    role_senders: set[Address] = field(default_factory=set)
+    """The owners of the other members that have sent a role notice."""
     comparisons: dict[Address, ScoreComparison] = field(default_factory=dict)
     """Each member's latest comparison of a merged model with the best one, including this member's."""
     paused_until: float = 0.0

@@ -207,6 +207,8 @@ class Status(_CidReprMixin, _JsonMixin):
     The keys are "name", "address", "seconds" and "phase". The seconds are those that it reports for "downloading",
     "validating" and "training", and the phase is the longest of the three.
     """
+    sit_out_reason: str | None = None
+    """Why this member has too few rows to send an update, and how it can consent, or None if it has enough."""
 
     @property
     def actions(self) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ from enum import Enum
 from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict
 
 from swarmp2p.ml.disclosure.questions import Question
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.privacy.ledger import LedgerEntry
 from swarmp2p.peer.events import Result
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
@@ -88,6 +89,7 @@ class ReplyHeader(NamedTuple):
 
     finished: bool
     has_ended_loop: bool = False
+    row_report: RowReport | None = None
 
 
 class TrainBatches(NamedTuple):

@@ -18,6 +18,7 @@ from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.core.errors import LearnerFailed, SchemaMismatch, SwarmError
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.disclosure.questions import Operator
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
 from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, read_schema, read_weights, require_matching_schema
 from swarmp2p.ml.privacy.budget import PrivacyBudget
@@ -141,6 +142,7 @@ class TrainingScriptProxyLearner:
         self._pending_change: tuple[ScriptStarter, Callable[[], None]] | None = None
         self._ledger_owner: messages.SetLedgerOwner | None = None
         self._plan: TrainingPlan | None = None
+        self._row_report: RowReport | None = None
         self._privacy_spent: Mapping[str, Any] | None = None
         self._packages: Mapping[str, str] = {}
         self._unsent_rounds: deque[JsonIpcMessage] = deque(maxlen=1000)
@@ -169,6 +171,12 @@ class TrainingScriptProxyLearner:
         trained = self._call_with_restarts(lambda channel: self._request_training(channel, interval))
         self._batches += trained
         return PartialTrainingResult(trained)
+
+    def report_rows(self) -> RowReport | None:
+        """Return the report that came with the script's latest reply."""
+        if (report := self._row_report) is None:
+            return None
+        return report._replace(consent_hint=SCRIPT_OUTPUT_PREFIX + sanitize_line(report.consent_hint, 500))
 
     def weight(self) -> int:
         """Return the aggregation weight of the script's update, which is rounded in swarms and simulations alike."""
@@ -614,7 +622,7 @@ class TrainingScriptProxyLearner:
 
     def _receive_reply(self, channel: TrainingScriptIpcChannel, reply_type: type[_ReplyT]) -> _ReplyT:
         values = channel.connection.receive(self._timeout)
-        self.finished, self.has_ended_loop = decode_message(messages.ReplyHeader, values)
+        self.finished, self.has_ended_loop, self._row_report = decode_message(messages.ReplyHeader, values)
         return decode_message(reply_type, values)
 
     @contextmanager

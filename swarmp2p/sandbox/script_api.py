@@ -367,7 +367,10 @@ class ScriptSidePeerProxy:
                     self.result, self._context.has_swarm_stopped = request.result, True
                     return self.result
                 reply = encode_message(self._handle_request(request))
-                state = messages.ReplyHeader(self._capabilities.has_finished(), self._capabilities.has_ended_loop)
+                capabilities = self._capabilities
+                state = messages.ReplyHeader(
+                    capabilities.has_finished(), capabilities.has_ended_loop, capabilities.read_row_report()
+                )
                 incoming.send(reply | encode_message(state))
         except ChannelClosedError:
             standalone_run = self._context.standalone_run

@@ -18,6 +18,7 @@ from swarmp2p.core.mask_groups import partition_into_masking_groups
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.core.types import abi_word
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule
 from swarmp2p.ml.merge.chunk_layout import make_file_chunk_reader
 from swarmp2p.ml.merge.rule import RoundInputs, Rule
@@ -186,6 +187,10 @@ class SimulatedModelUpdate:
     """Whether the update was scaled down."""
     has_ended_loop: bool = False
     """Whether the member's training loop has run out of batches."""
+    sit_out_reason: str = ""
+    """Why the member has too few rows, so that the update is only the unchanged model."""
+    unit_weight_report: RowReport | None = None
+    """The learner's report, if only the other members' weights can tell whether the weight stands for one row."""
 
 
 def _transmitted_size(padded_chunk: bytes | bytearray | memoryview) -> int:

@@ -23,6 +23,7 @@ from typing import Any
 import cloudpickle
 
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
@@ -98,6 +99,11 @@ class RemoteLearner:
     def finished(self) -> bool:
         """Return whether the learner has finished training."""
         return bool(self._call(has_finished_training))
+
+    def report_rows(self) -> RowReport | None:
+        """Return the rows behind the learner's next update, if it needs a minimum."""
+        report: RowReport | None = self._call(lambda learner: LearnerCapabilities(learner).read_row_report())
+        return report
 
     def default_terms(self, members: int, may_mask: bool) -> Any:
         """Return the settings that the learner asks for in a new swarm."""

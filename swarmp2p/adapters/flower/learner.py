@@ -17,6 +17,8 @@ from swarmp2p.adapters.flower.state import StateSnapshots
 from swarmp2p.adapters.flower.strategies import describe_differences
 from swarmp2p.adapters.migration.arrays import Arrays, ModelLayout
 from swarmp2p.adapters.migration.settings import select_metrics
+from swarmp2p.adapters.row_minimum import RowMinimum
+from swarmp2p.ml.disclosure.update_rows import RowReport
 
 _log = logging.getLogger(__name__)
 
@@ -44,6 +46,7 @@ class FlowerLearner:
         self._loop_rounds = 0
         self._is_trained = self._server_has_model = self._has_client_evaluated = False
         self.weight = 1
+        self._row_minimum = RowMinimum()
 
     @cached_property
     def _rounds(self) -> StrategyRounds:
@@ -90,6 +93,10 @@ class FlowerLearner:
                     "Train in every round. To stop early, set rounds.patience or metric.target in draft.toml.",
                 )
         return self._pause.position == position
+
+    def report_rows(self) -> RowReport:
+        """Return the site's minimum. The client states its number of examples as its weight."""
+        return self._row_minimum.report(None)
 
     def train(self, interval: int) -> None:
         info, model, api = swarm_info(), self._model(), self._rounds.api

@@ -1,6 +1,7 @@
 """The notices with which a member tells the others why it does not train normally (docs/reference/protocol/network.md).
 
-A notice only labels its own author, and never affects a round or a count. Members that train normally send none.
+A notice only labels its own author, and never affects a count. Members that train normally send none, except to state a
+weight of 1 before the first merge (see `swarmp2p.peer.round.few_rows`).
 """
 
 from collections.abc import Callable
@@ -26,6 +27,7 @@ ROLES_BY_CODE: tuple[TrainingRole, ...] = (
     "no_data",
     "observes",
     "limited",
+    "few_rows",
 )
 MAX_ROUNDS_APART = 4
 """The rounds by which a notice may be ahead of its receiver's view, or behind that of its sender."""
@@ -89,7 +91,8 @@ class RoleExchange:
         if (member := view.member(key)) is None:
             return
         old = self.known.notices.get(member.owner)
-        if role == "trains" and (old is None or old.role == role):
+        states_weight = self._ctx.store.has_unit_weight and not view.merged_rounds
+        if role == "trains" and (old is None or old.role == role) and not states_weight:
             return
         since = min(since or view.round, view.round)
         if old is not None and old.role == role:
@@ -111,6 +114,9 @@ class RoleExchange:
         if (member := self._ctx.view.member(author)) is None:
             return
         notice = decode_role_notice(data)
+        if member.owner not in self._ctx.store.role_senders:
+            self._ctx.store.role_senders.add(member.owner)
+            self._ctx.notify_change()
         old = self.known.notices.get(member.owner)
         if old is None or (notice != old and notice.until >= old.until):
             self.known.notices[member.owner] = notice
@@ -126,6 +132,8 @@ class RoleExchange:
         elif ctx.site.learner.capabilities.only_evaluates:
             # A table's fit counts a site's patients before it asks whether the site takes part. That is no training.
             self._note_role(me, "evaluates", since=1 if ctx.site.learner.capabilities.manages_rounds else None)
+        elif ctx.store.sit_out_reason:
+            self._note_role(me, "few_rows")
         elif ctx.store.sits_out_until is not None:
             if not ctx.store.pace:  # With a pace, this is normal, and would cost each device a message per round.
                 self._note_role(me, "no_data")
@@ -136,6 +144,8 @@ class RoleExchange:
         elif update is not None and update.base == ctx.view.head:
             training_role: TrainingRole = "limited" if self._is_limited() else "trains"
             self._note_role(me, training_role if update.trained else "finished")
+        elif ctx.store.has_unit_weight and not ctx.view.merged_rounds:
+            self._note_role(me, "trains")
 
     async def _announce(self) -> None:
         ctx = self._ctx

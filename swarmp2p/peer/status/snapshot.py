@@ -100,6 +100,7 @@ def build_status(
         wait_reason=None if wait is None else wait.text,
         pending_orders=tuple(pending_orders),
         pace_setter=pace_setter,
+        sit_out_reason=ctx.store.sit_out_reason or None,
     )
 
 

@@ -23,6 +23,7 @@ from typing import (
 from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.disclosure.exposure import Exposure
 from swarmp2p.ml.disclosure.questions import Answer
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 
 if TYPE_CHECKING:
@@ -54,6 +55,13 @@ class PlanningLearner(Protocol):
 
     def use_training_plan(self, plan: TrainingPlan, /) -> None:
         """Receive the plan before the first batch, and possibly an updated one before each later call of `train`."""
+
+
+class RowReportingLearner(Protocol):
+    """A learner whose readable updates must come from a minimum number of rows, as all ready-made ones."""
+
+    def report_rows(self) -> RowReport | None:
+        """Return the minimum and the rows behind the next update, or None if the learner needs no minimum."""
 
 
 class StatefulLearner(Protocol):
@@ -201,6 +209,7 @@ class LearnerCapabilities:
     """
 
     use_training_plan = _OptionalMethod(PlanningLearner.use_training_plan)
+    report_rows = _OptionalMethod(RowReportingLearner.report_rows)
     reset_training_state = _OptionalMethod(StatefulLearner.reset_training_state)
     save_personal_weights = _OptionalMethod(PersonalLearner.save_personal_weights)
     load_personal_weights = _OptionalMethod(PersonalLearner.load_personal_weights)
@@ -243,6 +252,13 @@ class LearnerCapabilities:
         if isinstance(result, OSError):
             raise result
         return result
+
+    def read_row_report(self) -> RowReport | None:
+        """Return the result of `report_rows`, or None if the site has consented or trains with differential privacy."""
+        if self.report_rows is None or self.privacy_budget is not None:
+            return None
+        report = self.report_rows()
+        return report if report is not None and report.minimum > 1 else None
 
     def can_bypass_get_weights(self, method: str) -> bool:
         """Return whether the learner has `method`, and still has the `get_weights` of the class that defines it.
