@@ -84,7 +84,7 @@ class SwarmCallback(MultiRankTrainingLoop):
         **options: Unpack[CallbackKeywords],
     ) -> None:
         require_budget_or_none(privacy)
-        self._has_budget, self._budget = privacy is not None, privacy
+        self._budget = privacy
         if privacy is not None and privacy.epsilon is None:
             if has_ticket_or_create(options):
                 raise ConfigError(
@@ -150,25 +150,18 @@ class SwarmCallback(MultiRankTrainingLoop):
             data: The loader of the training data.
 
         Returns:
-            The loader to train on from now on, which samples each example of `data` at random. If neither the budget
-            nor the swarm sets an epsilon, this is `data` itself and the training is not private.
+            The loader to train on from now on, which samples each example of `data` at random.
 
         Raises:
             ConfigError: If there is no named budget, the model, optimizer or data is not supported, or the privacy
                 ledger is missing entries.
         """
         self._require_open()
-        if not self._has_budget:
+        if self._budget is None:
             raise ConfigError(
                 "make_private() requires a privacy budget, but the callback has none.",
                 'Pass one, for example: SwarmCallback(…, privacy=PrivacyBudget("patients", epsilon=8)).',
             )
-        if self._budget is None:
-            _log.warning(
-                "Training without differential privacy, because neither the swarm's settings nor the privacy "
-                "budget sets an epsilon."
-            )
-            return data
         if self._budget.data is None:
             raise ConfigError(
                 "The privacy budget has no dataset name, so its spending cannot be tracked across runs.",
@@ -193,10 +186,10 @@ class SwarmCallback(MultiRankTrainingLoop):
             data,
             due=self._steps_until_merge,
             round_=lambda: self._peer.status().round,
-            steps=max(1, (status.max_rounds - status.merged_rounds) * status.interval),
         )
         try:
             private.account.bind_to_swarm(*self._ledger_owner)
+            private.account.plan_steps(max(1, (status.max_rounds - status.merged_rounds) * status.interval))
             self._torch_model.by_method.attach(optimizer)
         except BaseException:
             private.close()

@@ -2,6 +2,7 @@
 
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.config import Config
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.presence import has_left
 from swarmp2p.core.round_rules import count_awaited_members, count_consecutive_missed_rounds, is_majority
@@ -9,9 +10,17 @@ from swarmp2p.core.types import Address, Bitmap, Phase, StopReason, bitmap_of
 
 
 def may_stop(view: View, config: Config) -> bool:
-    """Return whether the swarm has a merged model, or never will because untrained updates are not masked."""
-    is_complete_masked_swarm = config.mask_group != 0 and not count_awaited_members(view, config)
-    return view.phase is not Phase.STOPPED and (view.merged_rounds > 0 or is_complete_masked_swarm)
+    """Return whether the swarm is running, and no promised member has yet to join."""
+    return view.phase is not Phase.STOPPED and not count_awaited_members(view, config)
+
+
+def nobody_trained_error() -> ConfigError:
+    """Return the error of a swarm that has stopped before its first merge, because its members could not train."""
+    return ConfigError(
+        "There is no trained model, because too few members could train in the first round.",
+        "Each member's log gives its reason, such as a spent privacy budget, too few rows, or a loop without batches. "
+        "Correct that, and start a new swarm or experiment.",
+    )
 
 
 def has_finished_training(view: View, store: LocalState, config: Config) -> bool:

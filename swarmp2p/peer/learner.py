@@ -21,7 +21,6 @@ import trio
 from swarmp2p.common.tracebacks import strip_library_frames
 from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.core.types import Digest
-from swarmp2p.ml.privacy.budget import PrivacyBudget, resolve_privacy_budget
 from swarmp2p.peer.runtime.caller_state import CallerState, list_raised_numpy_errors, numpy_error_mode
 from swarmp2p.peer.runtime.lasting_threads import LastingThread
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
@@ -97,8 +96,8 @@ class Learner(Protocol):
     in an unrelated experiment.
 
     A learner may have a method `privacy_spent`, which can be called from any thread. It returns the budget information
-    that `swarmp2p status` shows, or None. If the swarm has a privacy budget and the learner lacks this method, the peer
-    warns that compliance cannot be verified.
+    that `swarmp2p status` shows, or None. A swarm with an `epsilon` refuses a learner without it, and sends no update
+    unless the result has the key "epsilon", with a value within the swarm's.
 
     Two more optional methods let a privacy ledger detect lost entries. `belongs_to(swarm, member, updates)` is called
     once, before all other methods, with the contract's address, the member's address and the number of the member's
@@ -187,39 +186,6 @@ def validate_learner(learner: object, name: str) -> None:
                 "Define it with `def` instead of `async def`. Blocking calls are safe, because the method runs "
                 "in its own thread.",
             )
-
-
-def enforce_privacy_budget(learner: object | None, epsilon: float | None) -> None:
-    """Hold a learner to the privacy budget `epsilon` on which the members agreed, where that is possible.
-
-    A warning is logged if the learner's compliance cannot be verified, or if its budget is unnamed and therefore covers
-    only this run.
-
-    Raises:
-        ConfigError: If the learner supports a budget but has none, or has a larger one than agreed.
-    """
-    budget = LearnerCapabilities(learner).privacy_budget
-    if isinstance(budget, PrivacyBudget) and budget.data is None:
-        _log.warning(
-            "The differential privacy budget has no dataset name, so its accounting resets on every restart and "
-            'may understate the privacy loss. Name the dataset, for example: PrivacyBudget("ward-3", …)'
-        )
-    require_agreed_privacy_budget(learner, epsilon)
-
-
-def require_agreed_privacy_budget(learner: object | None, epsilon: float | None) -> None:
-    """Raise `ConfigError` if a learner's budget does not meet the agreed `epsilon`, and warn if that cannot be checked."""
-    if epsilon is None or learner is None:
-        return
-    capabilities = LearnerCapabilities(learner)
-    if capabilities.supports_privacy_budget:
-        resolve_privacy_budget(capabilities.privacy_budget, epsilon)
-    elif capabilities.privacy_spent is None:
-        _log.warning(
-            "This swarm requires differential privacy with epsilon = %g, but the learner does not report its "
-            "privacy spending, so the limit cannot be checked. See docs/guides/training/privacy.md",
-            epsilon,
-        )
 
 
 def wrap_learner_error(error: Exception, source: str = "") -> LearnerFailed:

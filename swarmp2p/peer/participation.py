@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from swarmp2p.core.decisions.ending import members_without_final_model
-from swarmp2p.core.finishing import members_that_end_training
+from swarmp2p.core.finishing import members_that_end_training, nobody_trained_error
 from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.chain.chain_watcher import publish_own_multiaddr_changes
@@ -102,6 +102,7 @@ class Participation:
                     await self.membership.wait_for_roster()
                 if not self._has_finished():  # The swarm was reopened in the meantime.
                     continue
+                self._require_trained_model()
                 self._warn_of_members_without_final_model()
                 self._judgments.check_final_model()
                 self._rounds.end()
@@ -110,6 +111,12 @@ class Participation:
                     self._rounds.end()  # `rounds` may have resumed it for an order that has been cancelled since.
                     await ctx.wait_for_change()
                 self._rounds.resume()
+
+    def _require_trained_model(self) -> None:
+        """Fail if the members have stopped without a model because they could not train, rather than by someone's order."""
+        is_trained = self.models.is_trained(self.models.current("latest"))
+        if self.main_loop.completion.has_seen_finished_member and not is_trained:
+            raise nobody_trained_error()
 
     async def _save_results(self) -> None:
         await self._reports.read_final_reports()

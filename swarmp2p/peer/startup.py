@@ -71,7 +71,6 @@ from swarmp2p.dataplane.network.interface import Host, Stream
 from swarmp2p.ml.merge.apply_rules import check_training_during_merge_allowed, parse_model_adoption_rule
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.self_test import verify_merge_kernels
-from swarmp2p.ml.privacy.budget import resolve_privacy_budget
 from swarmp2p.peer.chain.chain_watcher import (
     dial_registered_multiaddrs,
     read_multiaddrs,
@@ -93,7 +92,7 @@ from swarmp2p.peer.connections.transfers import (
 )
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.learner import LearnerThread, enforce_privacy_budget, is_subprocess_learner
+from swarmp2p.peer.learner import LearnerThread, is_subprocess_learner
 from swarmp2p.peer.options import (
     AggregationWeightProvider,
     BatchesPerRoundProvider,
@@ -109,6 +108,7 @@ from swarmp2p.peer.state.hooks import PeerHooks
 from swarmp2p.peer.state.kept_files import KeptFiles
 from swarmp2p.peer.state.site import Site
 from swarmp2p.peer.status.round_log import describe_membership_expiry
+from swarmp2p.peer.training.agreed_epsilon import require_private_learner, warn_of_unnamed_budget
 from swarmp2p.peer.training.earlier_spending import find_recorded_budget, require_earlier_spending_recorded
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TrainingPlan
 from swarmp2p.peer.training.model_ownership import claim_model
@@ -350,7 +350,7 @@ async def _check_before_enrolling(layers: OpenedPeerResources, options: PeerOpti
             "Members with high network latency may miss rounds because this swarm's timeouts are too short: %s",
             timeout_warning,
         )
-    enforce_privacy_budget(options.learner, manifest.epsilon)
+    warn_of_unnamed_budget(options.learner)
     await _check_earlier_spending(layers, LearnerCapabilities(options.learner))
     if options.learner is not None and not is_subprocess_learner(options.learner):
         await trio.to_thread.run_sync(require_table_read_with_agreed_schema, manifest)
@@ -441,9 +441,7 @@ def require_options_fit_terms(options: PeerOptions, manifest: Manifest) -> None:
     # A member that resumes is only warned that nothing is published, and can still take its files back from the node.
     has_run = os.path.exists(expand_user(options.home) / CONTENT_STORE_FOLDER)
     are_models_public(manifest, options.max_ipfs_peers, None if has_run else options.ipfs)
-    capabilities = LearnerCapabilities(options.learner)
-    if manifest.epsilon is not None and capabilities.supports_privacy_budget:
-        resolve_privacy_budget(capabilities.privacy_budget, manifest.epsilon)
+    require_private_learner(options.learner, manifest.epsilon)
 
 
 def _declared_weight(options: PeerOptions) -> int | None:

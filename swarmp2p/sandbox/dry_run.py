@@ -51,12 +51,13 @@ from swarmp2p.ml.merge.secure_aggregation import MaskedCodec, require_unclipped_
 from swarmp2p.ml.merge.tensors import memory_map_model_file, read_schema, require_weights_match_schema
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
+from swarmp2p.ml.privacy.trial import UnchargedSpending
 from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
 from swarmp2p.ml.tabular.script_label import require_one_label
 from swarmp2p.ml.tabular.site_schema import read_site_file
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.events import Result, Round
-from swarmp2p.peer.learner import enforce_privacy_budget
+from swarmp2p.peer.training.agreed_epsilon import require_private_learner
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.sandbox import bubblewrap
 from swarmp2p.sandbox.bytecode_cache import bytecode_cache_name
@@ -418,7 +419,7 @@ def dry_run_script_on_one_batch(
     with runner.trial(program, terms) as make_learner:
         learner = make_learner(keeps_output=False, warns=True, **options)
         if LearnerCapabilities(learner).supports_privacy_budget:
-            enforce_privacy_budget(learner, terms.epsilon)
+            require_private_learner(learner, terms.epsilon)
         if on_devices is not None:
             on_devices(learner.visible_devices())
         initial_weights = learner.get_weights()
@@ -677,8 +678,12 @@ def simulate_swarm_with_script(
             on_round=report_round,
             **settings,
         )
+        spending = UnchargedSpending(has_disjoint_rows=all(learner.parts for learner in learners.values()))
+        for member, learner in learners.items():
+            spending.by_member[str(member)] = learner.list_spending(runner.ledger_name)
         for learner in () if history.interrupted else learners.values():
             _end_simulated_script(learner, history)
+    history.privacy_spending = spending  # The models in the scripts' own output have cost nothing.
     history.rounds = [_with_main_metric_first(simulated, terms) for simulated in history.rounds]
     return history
 

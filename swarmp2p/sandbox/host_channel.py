@@ -22,6 +22,7 @@ from swarmp2p.core.errors import ConfigError, LearnerFailed, SwarmError
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, PrivacyShareError, RunShare
+from swarmp2p.ml.privacy.trial import Spending
 from swarmp2p.sandbox import messages
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.ipc import (
@@ -99,6 +100,13 @@ class PrivacyLedgerService:
         self._exit_stack = ExitStack()
         self.has_entries = False
         """Whether the script has recorded any spending."""
+
+    def list_spending(self, name: str) -> tuple[Spending, ...]:
+        """Return what the script has spent on the dataset that the site calls `name`, or else on the one it has named."""
+        if self._ledger is None or self.demand is None:
+            return ()
+        budget = PrivacyBudget(name or self._name, self.demand.epsilon, self.demand.delta)
+        return (Spending(budget, tuple(self._ledger.entries)),)
 
     def handle_request(self, request: messages.LedgerRequest) -> messages.NodeReply:
         """Handle a training script's request for its record of privacy budget spending (the ledger), and return the

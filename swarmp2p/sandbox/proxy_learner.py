@@ -23,6 +23,7 @@ from swarmp2p.ml.merge.mean_kernels import MAX_MERGE_INPUTS
 from swarmp2p.ml.merge.tensors import BeforeChunkWriteCallback, read_schema, read_weights, require_matching_schema
 from swarmp2p.ml.privacy.budget import PrivacyBudget
 from swarmp2p.ml.privacy.run_share import PrivacyDemand, RunShare
+from swarmp2p.ml.privacy.trial import Spending
 from swarmp2p.peer.events import Result, Round
 from swarmp2p.peer.learner import PartialTrainingResult
 from swarmp2p.peer.options import round_to_two_significant_digits
@@ -361,6 +362,10 @@ class TrainingScriptProxyLearner:
     def privacy_demand(self) -> PrivacyDemand | None:
         """The private training that the running script has announced, if any."""
         return None if self._channel is None else self._channel.ledgers.demand
+
+    def list_spending(self, ledger: str) -> tuple[Spending, ...]:
+        """Return what the running script has spent in a trial. `ledger` is the site's name for the dataset, if it has one."""
+        return () if self._channel is None else self._channel.ledgers.list_spending(ledger)
 
     def queue_round(self, round_: Round) -> None:
         """Queue the report of a completed training round, to send to the training script with the next request. This is

@@ -23,6 +23,7 @@ from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule
 from swarmp2p.ml.merge.chunk_layout import make_file_chunk_reader
 from swarmp2p.ml.merge.rule import RoundInputs, Rule
 from swarmp2p.ml.merge.secure_aggregation import MaskedCodec, MemberMaskingParameters, write_masked_update
+from swarmp2p.ml.privacy.trial import Spending
 from swarmp2p.ml.update_guard import UpdateMagnitude
 from swarmp2p.peer import learner as peer_learner
 from swarmp2p.peer.metric_choice import list_metric_names
@@ -187,6 +188,8 @@ class SimulatedModelUpdate:
     """Whether the update was scaled down."""
     has_ended_loop: bool = False
     """Whether the member's training loop has run out of batches."""
+    spending: tuple[Spending, ...] = ()
+    """What the member has spent so far under named privacy budgets."""
     sit_out_reason: str = ""
     """Why the member has too few rows, so that the update is only the unchanged model."""
     unit_weight_report: RowReport | None = None

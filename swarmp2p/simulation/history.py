@@ -16,6 +16,7 @@ from swarmp2p.ml.merge.tensors import write_weights_with_framework_metadata
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX
 from swarmp2p.ml.merge.weights_description import MODEL_DESCRIPTION_METADATA_KEYS, WeightsWithMetadata
 from swarmp2p.ml.personal_layers import with_personal_names
+from swarmp2p.ml.privacy.trial import UnchargedSpending
 from swarmp2p.peer.files.model_comparison import ModelComparison
 from swarmp2p.peer.files.saved_models import ModelKind, parse_model_kind
 from swarmp2p.simulation.data import Metrics
@@ -164,6 +165,8 @@ class History:
     default_model: ModelKind = "best"
     """The model that `weights` and `save` give, as in a real swarm: "best", or "latest" in a swarm without an end."""
     _personal_layers: tuple[str, ...] = field(default=(), init=False)
+    privacy_spending: UnchargedSpending = field(default_factory=UnchargedSpending, init=False, compare=False)
+    """What the members have spent under named privacy budgets. If you use `weights` without `save`, call its `charge()`."""
 
     def __post_init__(self) -> None:
         # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
@@ -197,16 +200,20 @@ class History:
     def save(self, path: str | Path, which: ModelKind | None = None) -> None:
         """Write a model as a safetensors file, as `SwarmPeer.export` does. It lists any personal layers as missing.
 
+        If the learners have named privacy budgets, the first call charges the simulated training to their real ledgers.
+
         Args:
             path: The file to write.
             which: The "latest" model, which is `final`, or the "best" one. By default, the one in `weights`.
 
         Raises:
-            ConfigError: If `which` is invalid, `path` is not writable, or it holds a key or a manifest.
+            ConfigError: If `which` is invalid, `path` is not writable, it holds a key or a manifest, or a privacy
+                budget is too small.
         """
-        weights = WeightsWithMetadata(
-            self.best if parse_model_kind(which, self.default_model) == "best" else self.final
-        )
+        kind = parse_model_kind(which, self.default_model)
+        require_safe_output_path(Path(path))  # A wrong path must not cost the budget.
+        self.privacy_spending.charge()
+        weights = WeightsWithMetadata(self.best if kind == "best" else self.final)
         weights.metadata |= {
             key: text for key, text in self.model_metadata.items() if key in MODEL_DESCRIPTION_METADATA_KEYS
         }

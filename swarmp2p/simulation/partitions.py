@@ -289,6 +289,12 @@ def partition_data(
     return rows_by_member
 
 
+def are_disjoint(parts: Mapping[str, RowIndices | None]) -> bool:
+    """Return whether it is known that no row belongs to two members."""
+    known = [np.unique(rows) for rows in parts.values() if rows is not None]
+    return len(known) == len(parts) and len(np.unique(np.concatenate(known))) == sum(map(len, known))
+
+
 def _create_rng(seed: Any) -> np.random.Generator:
     try:
         return np.random.default_rng(operator.index(seed))

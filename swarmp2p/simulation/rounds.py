@@ -9,7 +9,9 @@ from pathlib import Path
 
 from swarmp2p.control.terms.manifest import colluders_by_default
 from swarmp2p.core.errors import InvalidUpdate
+from swarmp2p.core.finishing import nobody_trained_error
 from swarmp2p.ml.merge.training_methods import PERSONALIZED_MODEL_METRIC_PREFIX, TrainingMethod
+from swarmp2p.ml.privacy.trial import UnchargedSpending
 from swarmp2p.peer.learner import make_deduplicating_warner
 from swarmp2p.peer.round.apply import MAX_TRAINING_PROGRESS_DURING_MERGE
 from swarmp2p.peer.round.ended_loops import ForgettingCheck, count_sites_that_end_training
@@ -41,12 +43,14 @@ def run_rounds(
     inner: InnerSwarms | None = None,
     on_evaluated: Callable[[Sequence[MemberModelEvaluation]], object] | None = None,
     on_ended: Callable[[tuple[str, ...]], object] | None = None,
+    spending: UnchargedSpending | None = None,
 ) -> Iterator[SimulatedRound]:
     """Run the swarm's rounds, and yield each one after all members have evaluated its merged model.
 
     Training starts from the latest model in `models`, with `batches` batches between merges. `rounds`, `on_turn` and
     `overlap` are as in `simulate`. `on_evaluated` receives the members' evaluations of each merged model.
     `on_ended` receives the names of the members that end the training, because their training loops have run out.
+    `spending` records what the members' updates have cost.
     """
     swarm = pool.swarm
     merger = _RoundMerger(pool, models, batches, inner)
@@ -67,6 +71,9 @@ def run_rounds(
         )
         evaluations, updates = _run_turns(pool, turn, number + 1, None if is_last_turn else on_turn)
         updates = _release_held_updates(pool, updates)
+        if spending is not None:
+            pairs = zip(swarm.members, updates, strict=True)
+            spending.by_member |= {member.name: update.spending for member, update in pairs if update is not None}
         if number > 0:
             round_ = merger.describe_round(number, evaluations)
             if number == 1:
@@ -225,10 +232,11 @@ class _RoundMerger:
             updates = self._inner.run_inner_rounds(self._models.head, member_updates, self._train_inner_round)
         if not updates:
             raise InvalidUpdate(f"No member produced a valid update in round {number}.", INVALID_UPDATE_HINT)
-        if number > 1:  # The first round always merges, so that the simulation has a model to return.
-            updates = self._select_updates(updates)
-            if not updates:
-                return False
+        updates = self._select_updates(updates)
+        if not updates and number == 1:
+            raise nobody_trained_error()
+        if not updates:
+            return False
         if len(updates) < self._min_updates:
             self._warn_once(
                 f"A round has fewer valid updates than `min_updates` = {self._min_updates}. The simulation merges them, "

@@ -22,7 +22,7 @@ from swarmp2p.ml.merge.tensors import (
 )
 from swarmp2p.ml.merge.training_methods import TrainingMethod
 from swarmp2p.ml.tied_tensors import write_initial_model
-from swarmp2p.peer.learner import is_subprocess_learner, require_agreed_privacy_budget
+from swarmp2p.peer.learner import is_subprocess_learner
 from swarmp2p.peer.nested.outer_swarm import reject_speculative_training_options
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.simulation.data import Metrics, ModelMergeSettings, weighted_mean_metrics
@@ -102,7 +102,6 @@ def create_swarm(
         get_untrained = LearnerCapabilities(learner).untrained
         out_of_process = factory.is_remote or is_subprocess_learner(learner)
         method = training_method_of(learner)
-        require_agreed_privacy_budget(learner, manifest.epsilon)
     if method.is_stateful and not factory.keep:
         raise ConfigError(
             f"The training method {method.name} keeps per-member state between rounds, so it cannot be used "

@@ -33,7 +33,7 @@ from swarmp2p.simulation.history import History, SimulatedRound
 from swarmp2p.simulation.inner_swarms import InnerSwarms, max_simulated_member_count
 from swarmp2p.simulation.leave_one_out import add_held_out_results_to_history, require_members_can_be_held_out
 from swarmp2p.simulation.members import MemberFactory, MemberModelEvaluation, ModelEvaluator, summarize_evaluations
-from swarmp2p.simulation.partitions import Partition, partition_data
+from swarmp2p.simulation.partitions import Partition, are_disjoint, partition_data
 from swarmp2p.simulation.rounds import run_rounds
 from swarmp2p.simulation.settings import SimulationSettings
 from swarmp2p.simulation.simulated_swarm import SimulatedSwarm, create_swarm, split_into_nested_swarms
@@ -137,7 +137,7 @@ def simulate(
         The metrics of every round, the best and the final weights, and any baselines.
 
     Raises:
-        ConfigError: If an argument or the draft is invalid.
+        ConfigError: If an argument or the draft is invalid, or no member can train.
         SchemaMismatch: If a learner's tensors differ from those of the initial model.
         InvalidUpdate: If no member produces an update that can be merged in a round.
 
@@ -206,6 +206,7 @@ def simulate(
             _start_members(pool, on_start)
 
         history = History(parts=factory.rows, default_model=manifest.default_model)
+        history.privacy_spending.has_disjoint_rows = are_disjoint(rows)
         training = _SwarmTraining(history, pool, inner, selector, settings, framework, folder)
         with _stop_on_interrupt(history, manifest.max_rounds):
             rounds = training.run(on_round, on_turn)
@@ -255,6 +256,7 @@ class _SwarmTraining:
             inner=self.inner,
             on_evaluated=self._keep_evaluations,
             on_ended=self._keep_ending_members,
+            spending=self.history.privacy_spending,
         ):
             self._record_round(round_, models.head)
             if on_round is not None:

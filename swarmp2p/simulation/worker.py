@@ -10,7 +10,7 @@ import tempfile
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ import cloudpickle
 from swarmp2p.core.errors import LearnerFailed
 from swarmp2p.ml.merge.tensors import WeightsWithMetadata
 from swarmp2p.ml.merge.training_methods import TrainingMethod
+from swarmp2p.ml.privacy.trial import Trial
 from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.peer.learner import Learner, validate_learner
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
@@ -32,6 +33,7 @@ class _Member:
     seed: int
     rng: IsolatedRng
     learner: Any = None
+    trial: Trial = field(default_factory=Trial)
 
 
 class Worker:
@@ -79,7 +81,7 @@ class Worker:
         member = self._members[key]
         if (torch := sys.modules.get("torch")) is not None and not torch.cuda.is_initialized():
             torch.cuda.manual_seed_all(member.seed)  # This takes effect if the learner initializes CUDA.
-        with member.rng.activate():
+        with member.rng.activate(), member.trial.activate():
             member.learner = member.make()
         validate_learner(member.learner, "The value returned by `make_learner`")
         return training_method_of(member.learner)
@@ -89,9 +91,9 @@ class Worker:
         self._members[key].learner = None
 
     def call(self, key: int, function: Callable[[Learner], Any]) -> Any:
-        """Apply `function` to a member's learner, with the member's random state active."""
+        """Apply `function` to a member's learner, with the member's random state and scratch ledgers active."""
         member = self._members[key]
-        with member.rng.activate():
+        with member.rng.activate(), member.trial.activate():
             return function(member.learner)
 
     def get_weights(self, key: int) -> Mapping[str, Any] | bytes:

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Unpack
 
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
@@ -14,7 +13,7 @@ from swarmp2p.core.tensor_schema import ModelFileSchema
 from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import load_model_as_arrays_or_file, read_schema
-from swarmp2p.ml.privacy.ledger import scratch_ledger_folder
+from swarmp2p.ml.privacy.trial import Trial
 from swarmp2p.peer.hosting.keywords import CreateKeywords, DraftWithDefaults
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from swarmp2p.peer.learner import Learner, LearnerThread
@@ -70,8 +69,7 @@ def check_learner(
 
     async def check() -> None:
         async with AsyncExitStack() as stack:
-            # The check discards its models, so it must not use up a dataset's real privacy budget.
-            scratch_ledger_folder.set(Path(stack.enter_context(TemporaryDirectory(prefix="swarmp2p-"))))
+            stack.enter_context(Trial().activate())  # The learners then never open a real privacy ledger.
             with failing_as_assertion("The learner cannot found a swarm"):
                 swarm = await stack.enter_async_context(open_memory_swarm(make(0), names, **arguments))
             learner, *_ = await check_rounds(swarm.peer, names, make, timeout)

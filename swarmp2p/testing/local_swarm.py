@@ -26,12 +26,13 @@ from swarmp2p.control.terms.manifest import (
     colluders_by_default,
     default_min_updates_to_merge,
 )
-from swarmp2p.control.terms.manifest_file import render
+from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
 from swarmp2p.ml.merge.registry import DEFAULT_RULE_ID
+from swarmp2p.ml.privacy.trial import Trial
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.learner import Learner
 from swarmp2p.peer.method_choice import save_founders_model
@@ -130,7 +131,7 @@ def local_swarm(
     """Create (found) a swarm on this machine and invite its members, for the duration of a `with` block.
 
     An embedded chain is stopped when the block exits. Member processes that are started inside the block share the
-    machine's cores through `OMP_NUM_THREADS`.
+    machine's cores through `OMP_NUM_THREADS`. Without `folder`, members in this process spend no real privacy budget.
 
     Args:
         weights: The founder's learner, which supplies the initial model and the training method. Otherwise, the initial
@@ -179,6 +180,9 @@ def local_swarm(
         with simplify_user_facing_errors():
             terms = local_terms(founder.address, len(members), url, settings, learner)
         swarm = trio.run(create_local_swarm, directory, terms, model, members, observers)
+        if folder is None:
+            contract = f"0x{load_manifest(swarm.manifest).contract.hex()}"
+            stack.enter_context(Trial().activate_for_swarm(contract))
         stack.enter_context(_share_cpu_cores(len(members)))
         yield swarm
 

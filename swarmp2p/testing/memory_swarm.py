@@ -8,6 +8,7 @@ import shutil
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -36,6 +37,7 @@ from swarmp2p.core.messages import Invite
 from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.network.interface import Host, OpenHost
+from swarmp2p.ml.privacy.trial import Trial
 from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
@@ -85,6 +87,7 @@ class MemorySwarm:
         options: The default options of `peer`, by member name.
         saves_models: Whether peers save their models for `load_weights`.
         seed: The seed of the first member's random numbers on virtual time. Each further member has the next one.
+        keeps_models: Whether the homes outlast the swarm, so that private training spends the real budgets.
         chain: The in-memory chain. The contract model is `chain.model`.
     """
 
@@ -100,6 +103,7 @@ class MemorySwarm:
     options: dict[str, dict[str, Any]] = field(default_factory=dict)
     saves_models: bool = True
     seed: int = 0
+    keeps_models: bool = True
     chain: MemoryChain = field(init=False)
 
     def __post_init__(self) -> None:
@@ -107,6 +111,7 @@ class MemorySwarm:
         self._now = time.time if self._virtual_time is None else self._virtual_time.now
         self.chain = MemoryChain(self.manifest.config(), self._now)
         self._rngs: dict[str, IsolatedRng] = {}
+        self._trials: defaultdict[str, Trial] = defaultdict(Trial)
 
     def invitation(self, name: str) -> Invitation:
         """Return a member's invitation.
@@ -184,7 +189,8 @@ class MemorySwarm:
         options.setdefault("invitation", self.invitation(name))
         virtual = self._virtual_time
         hooks = PeerHooks(member_names=lambda: {key.address: each for each, key in self.keys.items()})
-        with unwrapped(), Home.open(self.folder / name) as home:
+        trial = nullcontext() if self.keeps_models else self._trials[name].activate()
+        with unwrapped(), trial, Home.open(self.folder / name) as home:
             control = self.chain.control(home.key.address)
             async with (
                 self._open_network(home.key.secret, options.get("network")) as (host, tls),
@@ -270,7 +276,8 @@ async def open_memory_swarm(
         rounds: The number of merged rounds after which the swarm stops, or None for no limit. The default is that of
             `create`.
         folder: The directory for the members' homes, which have the members' names. It may contain those of an earlier
-            swarm with the same seed. By default, a temporary directory.
+            swarm with the same seed. By default, a temporary directory. Only a swarm with a `folder` spends real privacy
+            budgets.
         observers: The names of the members that only follow the swarm, and for which no round waits. They may include
             the founder.
         seed: The seed for the members' keys and for message loss. On virtual time, member n also draws the random
@@ -316,6 +323,7 @@ async def open_memory_swarm(
         stated, draft = arguments.build(
             [keys[name].address for name in members[:founders]], len(keys.keys() - {*observers}), weights
         )
+        keeps_models = folder is not None
         if folder is None:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="swarmp2p-"))
         folder = expand_user(folder).absolute()
@@ -348,6 +356,7 @@ async def open_memory_swarm(
                 observers=observers,
                 options={founder: own},
                 seed=seed,
+                keeps_models=keeps_models,
             )
 
 
@@ -428,7 +437,8 @@ def run_memory_swarm(
 
     Args:
         learners: The learner of each member by name, or None for a member that only follows. The first is the founder.
-        folder: A directory in which to keep the members' homes, for `load_weights(folder / name)`.
+        folder: A directory in which to keep the members' homes, for `load_weights(folder / name)`. Only then does the
+            swarm spend real privacy budgets.
         timeout: The seconds after which a swarm that has not stopped fails the test. Skipped pauses and CPU time
             count, but waiting for a CPU does not.
         **options: The arguments of `SwarmPeer.create`, with the same defaults. `members` defaults to the number of

@@ -23,7 +23,8 @@ from swarmp2p.adapters.torch_weights import TorchModel
 from swarmp2p.adapters.training_loop import TrainingThreadProxyLearner
 from swarmp2p.cli import cli
 from swarmp2p.ml.privacy.secure_rng import SecureRng
-from swarmp2p.peer.learner import PartialTrainingResult, enforce_privacy_budget
+from swarmp2p.peer.learner import PartialTrainingResult
+from swarmp2p.peer.training.agreed_epsilon import require_private_learner, warn_of_unnamed_budget
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.testing.local_swarm import LocalSwarm, local_swarm
 from swarmp2p.testing.memory_swarm import open_memory_swarm, run_all
@@ -319,24 +320,19 @@ def test_training_follows_the_swarms_epsilon_setting(
             SwarmLightningCallback(swarm.manifest)
 
 
-def test_learner_without_privacy_accounting_gets_a_warning_if_the_swarm_requires_dp(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_loop_without_privacy_accounting_is_refused_if_the_swarm_requires_dp() -> None:
     """This also applies to the training loops of other frameworks."""
     loop = TrainingThreadProxyLearner(TorchModel(network()), None, {})
-    enforce_privacy_budget(loop, None)
-    assert not caplog.records
-    enforce_privacy_budget(loop, 8.0)
-    assert [each.message.partition(", so ")[0] for each in caplog.records] == [
-        "This swarm requires differential privacy with epsilon = 8, but the learner does not report its privacy spending"
-    ]
+    require_private_learner(loop, None)
+    with pytest.raises(ConfigError, match="epsilon=8, but this member's learner reports no privacy spending"):
+        require_private_learner(loop, 8.0)
 
 
 def test_budget_without_a_dataset_name_warns_that_accounting_resets(caplog: pytest.LogCaptureFixture) -> None:
     x = torch.zeros(8, 2)
-    enforce_privacy_budget(learner()(x), None)
+    warn_of_unnamed_budget(learner()(x))
     assert not caplog.records
-    enforce_privacy_budget(learner(privacy=PrivacyBudget(None, 3.0, steps=4))(x), 8.0)
+    warn_of_unnamed_budget(learner(privacy=PrivacyBudget(None, 3.0, steps=4))(x))
     assert "privacy budget has no dataset name, so its accounting resets on every restart" in caplog.text
 
 

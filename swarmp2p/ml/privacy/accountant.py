@@ -5,6 +5,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TypedDict
 
 from swarmp2p.core.config import UNLIMITED_ROUNDS
@@ -12,7 +13,8 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy import ledger
 from swarmp2p.ml.privacy.budget import BUDGET_EXHAUSTED_AT_SPENT_FRACTION, PrivacyBudget
 from swarmp2p.ml.privacy.epsilon import DpSgdStepCounts, calibrate_noise, compute_epsilon, max_affordable_steps
-from swarmp2p.ml.privacy.ledger import LedgerEntry
+from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
+from swarmp2p.ml.privacy.trial import ScratchLedger, find_trial
 
 _log = logging.getLogger(__name__)
 
@@ -32,6 +34,8 @@ class BudgetReport(TypedDict):
 
 class PrivacyAccountant:
     """An accountant that grants DP-SGD steps for as long as a privacy budget lasts.
+
+    A learner may be older than its swarm, so the accountant chooses between the real ledger and that of a trial at each use.
 
     Args:
         budget: The privacy budget, which must have an epsilon.
@@ -72,15 +76,42 @@ class PrivacyAccountant:
                 examples,
                 1 / examples,
             )
-        self._ledger = None if budget.data is None else ledger.privacy_ledger_class(budget.data, budget.folder)
-        if self._ledger is not None and hashes and (others := self._ledger.record_example_hashes(hashes)):
-            _log.warning(
-                "The datasets %s and %s share examples but have separate privacy budgets, so neither budget "
-                "tracks the combined privacy loss. Use a single name for this data: PrivacyBudget(%r, …).",
-                ", ".join(others),
-                self._name,
-                others[0],
-            )
+        self._hashes = hashes
+        self._planned_steps = budget.steps or steps
+        self._start_accounting(self._choose_ledger(None))
+
+    def _choose_ledger(self, current: Ledger | None) -> Ledger | None:
+        """Return the ledger to which training is charged now.
+
+        Raises:
+            ConfigError: The learner has trained in a trial, and is now used outside one.
+        """
+        budget = self._budget
+        if budget.data is None:
+            return None
+        trial = find_trial(self._addresses[0])
+        if isinstance(current, ScratchLedger) and any(entry.steps for entry in current.entries):
+            if trial is None:
+                raise ConfigError(
+                    f"This learner was trained in a simulation or a test, which the privacy ledger of {self._name} does "
+                    "not record. Its weights and its optimizer would carry that training into a real swarm.",
+                    "Create a new model, optimizer and learner.",
+                )
+            trial.ledgers[budget.data] = current
+        if trial is not None:
+            return trial.ledgers.setdefault(budget.data, ScratchLedger(replace(budget, delta=self._delta)))
+        if type(current) is ledger.privacy_ledger_class:
+            return current
+        return ledger.privacy_ledger_class(budget.data, budget.folder)
+
+    def _follow_ledger(self) -> None:
+        if (chosen := self._choose_ledger(self._ledger)) is not self._ledger:
+            self._start_accounting(chosen)
+
+    def _start_accounting(self, chosen: Ledger | None) -> None:
+        """Count the spending in a ledger, and choose the noise for what it leaves."""
+        self._ledger = chosen
+        self._warn_of_other_names()
         self._spent: Counter[tuple[float, float]] = Counter()
         self._entries_counted = 0
         """The number of ledger entries that `_spent` includes."""
@@ -96,12 +127,22 @@ class PrivacyAccountant:
             share = self._request_share()
             self._steps_left_in_share = None if share is None else share[1]
             """In a run of a study, the number of steps that the node will still grant."""
-        noise = share[0] if share else budget.noise_multiplier
+        noise = share[0] if share else self._budget.noise_multiplier
         self._has_chosen_noise = noise is not None
         self.noise = noise or _UNUSED_NOISE
         """The noise multiplier: the standard deviation of the noise, in units of the clipping norm."""
-        if (planned := budget.steps or steps) is not None:
-            self.plan_steps(math.ceil(planned))
+        if self._planned_steps is not None:
+            self._choose_noise(math.ceil(self._planned_steps))
+
+    def _warn_of_other_names(self) -> None:
+        if self._ledger is not None and self._hashes and (others := self._ledger.record_example_hashes(self._hashes)):
+            _log.warning(
+                "The datasets %s and %s share examples but have separate privacy budgets, so neither budget "
+                "tracks the combined privacy loss. Use a single name for this data: PrivacyBudget(%r, …).",
+                ", ".join(others),
+                self._name,
+                others[0],
+            )
 
     def plan_steps(self, steps: int) -> None:
         """Choose the noise with which the budget lasts for `steps` steps, unless it has already been chosen.
@@ -109,6 +150,10 @@ class PrivacyAccountant:
         Raises:
             ConfigError: The steps are those of a swarm with unlimited rounds, or the ledger cannot be used.
         """
+        self._follow_ledger()
+        self._choose_noise(steps)
+
+    def _choose_noise(self, steps: int) -> None:
         if not self._has_chosen_noise:
             with self._open_ledger():
                 self.noise = self._calibrate_noise(steps)
@@ -171,6 +216,7 @@ class PrivacyAccountant:
         The granted steps count from now on, even if they are never trained. Errors of `Ledger.open` and `Ledger.write`
         propagate.
         """
+        self._follow_ledger()
         if not self._has_chosen_noise:
             raise ConfigError(
                 "The privacy budget does not specify how many training steps it must cover, and no swarm has planned them.",
@@ -258,6 +304,7 @@ class PrivacyAccountant:
         if self._addresses != (swarm, member):  # The first update there needs an entry of its own.
             self._has_entry = False
         self._addresses = swarm, member
+        self._follow_ledger()
         recorded = submitted_updates if self._ledger is None else self._ledger.count_updates(*self._addresses)
         if self._ledger is not None and recorded < submitted_updates:
             raise ConfigError(

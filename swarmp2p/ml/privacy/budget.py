@@ -22,9 +22,9 @@ class PrivacyBudget:
     Args:
         data: This member's name for the dataset. All training under this name on this machine, in any swarm, is
             recorded in one ledger and counts together, so always give the same data the same name. With None, only the
-            current training run is counted, which suits simulations.
+            current training run is counted.
         epsilon: The maximum privacy loss. An example is well hidden at 1, and hardly hidden above 10. With None, the
-            value that the swarm agreed on applies, and training is not private if there is none.
+            value that the swarm agreed on applies.
         delta: The probability that the privacy loss exceeds epsilon. The default is 1 / (10 x examples).
         noise_multiplier: The standard deviation of the noise, in units of `max_grad_norm`. By default, it is chosen so
             that the budget lasts for `steps`.
@@ -106,10 +106,16 @@ def resolve_privacy_budget(local_budget: PrivacyBudget | None, epsilon: float | 
         The budget to train with, or None if the member does not train privately.
 
     Raises:
-        ConfigError: The swarm agreed on an epsilon, and the member has no budget or a larger epsilon.
+        ConfigError: The swarm agreed on an epsilon, and the member has no budget or a larger epsilon, or the member has
+            a budget for which nobody states an epsilon.
     """
     if epsilon is None:
-        return local_budget if local_budget is not None and local_budget.epsilon is not None else None
+        if local_budget is not None and local_budget.epsilon is None:
+            raise ConfigError(
+                "Neither the privacy budget nor the swarm's settings have an epsilon, so the training would not be private.",
+                f"Set one, as in PrivacyBudget({local_budget.data!r}, epsilon=8), or as `privacy.epsilon` in the draft.",
+            )
+        return local_budget
     if local_budget is None:
         raise ConfigError(
             f"This swarm requires differential privacy with epsilon={epsilon:g}, but this member has no privacy budget.",

@@ -11,7 +11,6 @@ import os
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -49,10 +48,6 @@ class LedgerEntry:
             raise ValueError("The privacy ledger entry has an invalid noise multiplier, sampling rate or step count")
 
 
-scratch_ledger_folder: ContextVar[Path | None] = ContextVar("scratch_ledger_folder", default=None)
-"""A directory that replaces that of all ledgers. Set it only for a training whose models nobody ever gets."""
-
-
 class Ledger:
     """The privacy ledger file of one dataset, which any number of processes may share.
 
@@ -65,7 +60,6 @@ class Ledger:
     """
 
     def __init__(self, data: str, folder: str | Path | None = None) -> None:
-        folder = scratch_ledger_folder.get() or folder
         if folder is None:
             folder = Path(os.environ.get("XDG_DATA_HOME") or DEFAULT_XDG_DATA_HOME) / "swarmp2p" / "ledgers"
         try:

@@ -188,7 +188,13 @@ class RunShare:
 def spent_epsilon(ledger: Ledger, delta: float) -> float:
     """Return the epsilon of all training in a ledger that is not open. This call blocks."""
     with ledger.open():
-        history = _count_steps(ledger.entries)
+        entries = [*ledger.entries]
+    return epsilon_of(entries, delta)
+
+
+def epsilon_of(entries: Sequence[LedgerEntry], delta: float) -> float:
+    """Return the epsilon of the training that `entries` record. This call blocks."""
+    history = _count_steps(entries)
     if not history:
         return 0.0
     require_package_extra_installed("privacy", "dp_accounting")

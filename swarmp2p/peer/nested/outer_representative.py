@@ -73,6 +73,7 @@ class InnerSwarmAsLearnerAdapter:
 
     shares_statistics = True
     """Its weights are a mean of updates that the inner members have already trained and checked."""
+    represents_swarm = True
 
     def __init__(self, inner_member: NestedSwarmCoordinator) -> None:
         self._inner_member = inner_member

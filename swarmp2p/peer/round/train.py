@@ -30,6 +30,7 @@ from swarmp2p.peer.round.masking import SecureAggregationMasker
 from swarmp2p.peer.round.update_limit import UpdateSizeCheck
 from swarmp2p.peer.round.update_writer import HeldUpdate, UnpublishedUpdateFile, UpdateWriter, WrittenUpdate
 from swarmp2p.peer.state.model_files import ScratchFiles, detect_weights_form
+from swarmp2p.peer.training.agreed_epsilon import require_spending_within
 from swarmp2p.peer.training.earlier_spending import require_earlier_spending_recorded
 
 _log = logging.getLogger(__name__)
@@ -254,6 +255,8 @@ class LocalUpdateTrainer:
             if writer.has_trained:
                 return None
             weight = 1  # A finished learner passes the model on, so that the members can agree to stop.
+        if writer.has_trained:
+            require_spending_within(learner.capabilities, self._ctx.manifest.epsilon)
         if note_update := learner.capabilities.note_update:
             note_update(writer.round)
 
