@@ -1,4 +1,4 @@
-"""Real sites decide on their small groups, lose a partner, and fit a table again without a new ticket or an edited file."""
+"""Real sites train without rare values, decide on a few cases, lose a partner, and fit again without a new ticket."""
 
 import json
 import os
@@ -19,14 +19,17 @@ from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.common.ports import free_ports
 
 QUESTION = "The fit waits for your decision"
+COUNT = r"\b\d (patient|row)s? (with|in)"
 
 
-def export(site, rows, seed, *, on_dialysis=0, strongest="lab0"):
+def export(site, rows, seed, *, on_dialysis=0, strongest="lab0", deaths=None):
     """Add patients to a site's export, as its hospital's system would, and return them."""
     rng = np.random.default_rng(seed)
     x = pd.DataFrame(rng.normal(size=(rows, 3)).round(2)).add_prefix("lab")
     x["dialysis"] = 1 * (np.arange(rows) < on_dialysis)
     x["died"] = 1 * (rng.random(rows) < 1 / (1 + np.exp(2 - 1.5 * x[strongest] - 2.5 * x.dialysis)))
+    if deaths is not None:
+        x["died"] = 1 * (np.arange(rows) < deaths)
     site.table = getattr(site, "table", site.folder / "patients.csv")
     x.to_csv(site.table, index=False, header=not site.table.exists(), mode="a")
     return x
@@ -40,7 +43,7 @@ def found(founder, partners, *options):
     opened = founder.start("open", *partners, "--purpose", "A test", "--listen", address, *options)
     tickets = zip(partners.values(), tickets_of(opened, *partners), strict=True)
     for accepting in [site.start("accept", ticket, "--data", "patients.csv", "--yes") for site, ticket in tickets]:
-        assert "own.toml" not in accepting.ends()
+        assert not re.search(COUNT, accepting.ends())
         assert ("however long they are offline" in accepting.said) == (len(partners) > 1)
     for site in partners.values():
         site.cd("trial")
@@ -72,7 +75,7 @@ def run_in_terminal(stack, site):
 
 @pytest.mark.long
 @pytest.mark.needs("sandbox")
-def test_four_sites_go_through_a_declined_question_a_departure_and_a_second_fit(tmp_path):
+def test_four_sites_go_through_rare_values_a_departure_and_a_second_fit(tmp_path):
     with ExitStack() as stack:
         north, south, east, west = (Site(stack, tmp_path / name) for name in ("north", "south", "east", "west"))
         new = export(north, 500, 0, on_dialysis=80)
@@ -83,11 +86,6 @@ def test_four_sites_go_through_a_declined_question_a_departure_and_a_second_fit(
         keys = [(site.folder / "me/key").read_bytes() for site in (north, south, west)]
         runs = {site: site.start("run") for site in (south, east, west)}
 
-        for site, choice in ((south, "without"), (west, "stay out")):
-            runs[site].until(QUESTION)
-            assert QUESTION in site("status")
-            assert "does not answer" in site("accept", "--yes", code=1)
-            assert re.search(r"\d patients? with another value of 'dialysis'", site("accept", given=f"y\n{choice}\n"))
         opened.until("fitting the linear model")
         assert "cannot finish without this site" in east("leave", "swarm.toml")
         opened.until("The fit cannot finish, because east has left")
@@ -100,8 +98,10 @@ def test_four_sites_go_through_a_declined_question_a_departure_and_a_second_fit(
             command.until("No model was saved")
         first = [opened.interrupt(), runs[south].ends(), runs[west].said, runs[east].said]
         print(*first, sep="\n----\n")
-        assert [QUESTION in output for output in first] == [False, True, True, False]
-        assert not any(re.search("script failed|Saved the|invitation is waiting", output) for output in first)
+        assert ["trains without these values" in output for output in first] == [False, True, True, False]
+        assert not any(
+            re.search(f"{QUESTION}|{COUNT}|script failed|Saved the|invitation is waiting", output) for output in first
+        )
         assert not [*tmp_path.glob("*/trial/best_model.safetensors")]
 
         export(west, 400, 4, on_dialysis=40)
@@ -112,7 +112,7 @@ def test_four_sites_go_through_a_declined_question_a_departure_and_a_second_fit(
         for accepting in [site.start("accept", "--again", given="y\n") for site in (south, west)]:
             accepting.ends()
         for run in [site.start("run") for site in (south, west)]:
-            assert QUESTION not in run.ends()  # The total now hides the few patients at south.
+            assert "trains without" not in run.ends()  # The total now hides the few patients at south.
         opened.until(BEST)
         new.drop(columns="died").to_csv(tmp_path / "new.csv", index=False)
         south("predict", tmp_path / "new.csv", "--out", "predictions.csv")
@@ -138,10 +138,13 @@ def test_a_terminal_asks_and_a_complete_fit_is_repeated_instead_of_reopened(tmp_
     with ExitStack() as stack:
         north, south = (Site(stack, tmp_path / name) for name in ("north", "south"))
         new = export(north, 300, 0, on_dialysis=50)
-        export(south, 300, 1, on_dialysis=3)
+        export(south, 300, 1, on_dialysis=3, deaths=6)
         opened = found(north, {"south": south})
         terminal, until = run_in_terminal(stack, south)
-        until("(?s)'dialysis'.*Type one of these")
+        assert not re.search(COUNT, until("(?s)A few patients with the outcome.*Type one of these"))
+        assert QUESTION in south("status")
+        assert not re.search(COUNT, south("accept", "--yes", code=1) + (south.folder / "REVIEW.md").read_text())
+        assert re.search(f"(?s){COUNT} the outcome.*Nothing was decided", south("accept", given="y\n", code=1))
         os.write(terminal, b"consent\n")
         assert "AUC 0.5," not in until("(?s)scaling the columns.*Saved the best model")
         opened.until(BEST)
@@ -156,10 +159,11 @@ def test_a_terminal_asks_and_a_complete_fit_is_repeated_instead_of_reopened(tmp_
         opened.until("accept --again")
         assert opened.until(r"\d+ local samples")[0] != first_split  # The founder's table is the same.
         south("accept", "--again", "--yes")
-        run = south.start("run")
-        run.until(QUESTION)  # The consent was for the first fit.
-        south("accept", given="without\n")
-        run.ends()
+        log = south("run")  # The consent was for the first fit, and the site now has enough deaths.
+        assert re.search("(?s)trains without these values.*'dialysis'.*send_small_groups = .*Some sites withheld", log)
+        assert not re.search(f"{QUESTION}|{COUNT}", log)
+        south("report")
+        assert "Some sites withheld values" in (south.folder / "report/report.html").read_text()
         new.drop(columns=["died"]).assign(lab2=None).to_csv(tmp_path / "new.csv", index=False)
         south("predict", tmp_path / "new.csv", "--out", "predictions.csv")
 

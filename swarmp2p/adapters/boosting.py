@@ -72,7 +72,7 @@ class BoostingLearner(BoostedModel):
 
     From three members on, a new swarm masks each site's sums, and the minimum of ten patients applies to their totals. A
     site withholds the values that no total hides. If that is impossible, `train` raises `ConfigError` until the site
-    consents or stays out. A project's node asks its operator in both cases.
+    consents or stays out. A project's node asks its operator instead, and also before it leaves out a class.
 
     All members must use the same settings. The learner predicts with the model that it holds, as a `BoostedModel` does.
 

@@ -65,6 +65,8 @@ class MaskedRounds(ABC):
             rows = self._select_rows(state) if status is Status.TRAINS else None
             site.complete_record(record, state, rows, may_grow_trees=may_grow_trees)
             update |= record.write(state, rng, is_masked=True)
+            if "fit.measured" in update:  # The finished model is exported, and these totals give the few gaps.
+                update["fit.measured"] = np.zeros_like(update["fit.measured"])
         return masked_format.pack(update)
 
     @property
@@ -177,7 +179,7 @@ class MaskedSite(MaskedRounds):
         return Status.OUT if choice == "stay_out" else Status.TRAINS
 
     def _find_question(self, state: Tensors, roll: RollCall, slot: int, colluders: int) -> Question | None:
-        """Return what the operator must decide, as far as the totals are known. Later rounds repeat the same question."""
+        """Return the risk to the site's patients, as far as the totals are known. Later rounds find the same one."""
         required: tuple[Choice, ...] = ("consent", "stay_out")
         check = read_check(state)
         cover = roll.count_cover(slot, colluders)
@@ -204,7 +206,9 @@ class MaskedSite(MaskedRounds):
             return None
         patients = counts.patients.copy()
         patients[:, OUTCOME] = self._all_counts.patients[:, OUTCOME]
-        return Question(risk, self._site.list_groups(GroupCounts(patients, withheld), withheld), ("without", *required))
+        groups = self._site.list_groups(GroupCounts(patients, withheld), withheld)
+        loses_class = withheld[FIRST_CLASS:, OUTCOME].any()
+        return Question(risk, groups, ("without", *required), has_safe_choice=not loses_class)
 
     def _find_withheld(self, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
         """Return the groups that the site withholds unless its operator consents."""

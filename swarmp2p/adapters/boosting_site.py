@@ -82,7 +82,10 @@ class Site:
         return True
 
     def choose(self, question: Question, *, may_stay_out: bool, is_pooled: bool = False) -> Choice:
-        """Return the operator's choice. Without a node that asks, the site trains without its small groups if it can.
+        """Return the operator's choice. Without one, the site does without its small groups if the model stays sound.
+
+        Leaving out a class makes the model underestimate it, so a node asks first. Where nobody can be asked, the site
+        leaves it out, and the model records that as a failure.
 
         Args:
             question: The risk and the choices.
@@ -97,12 +100,16 @@ class Site:
             choices=tuple(each for each in question.choices if may_stay_out or each != "stay_out")
         )
         can_withhold = "without" in question.choices
+        can_ask = self.answers is not None and not minimum.stays_out
         choice = question.find_choice(self.answers or ())
         if minimum.stays_out and may_stay_out and not (can_withhold and is_pooled):
             choice = "stay_out"
-        elif choice is None and can_withhold and (self.answers is None or minimum.stays_out):
+        elif choice is None and can_withhold and (question.has_safe_choice or not can_ask):
             choice = "without"
-            self._warn_once(f"This site trains without these values: {question.describe()} {minimum.consent_hint}")
+            self._warn_once(
+                f"This site trains without these values: {question.describe()} With your consent, a later fit can use "
+                f"them. {minimum.consent_hint}"
+            )
         elif choice is None and self.answers is not None:
             raise DecisionNeededError(question)
         elif choice is None and not minimum.is_simulated:

@@ -21,7 +21,7 @@ def answer_open_question(manifest: Path, home: Path, *, is_unattended: bool) -> 
     question = decisions.read_question()
     if question is None or not question.choices:
         return False
-    echo(question.describe())
+    echo(question.describe(shows_counts=not is_unattended))
     undecided = "Nothing was decided, so the fit still waits."
     if is_unattended:
         raise ConfigError(f"--yes does not answer this question. {undecided}", "Run `swarmp2p accept` without --yes.")

@@ -1,4 +1,6 @@
-"""A fit with fixed sites and tables: small groups cost only their own site's values, and questions follow the counts."""
+"""A fit with fixed sites and tables: small groups cost only their own site's values, and few need a question."""
+
+import re
 
 import numpy as np
 import pandas as pd
@@ -81,15 +83,13 @@ def draw_dialysis(*sites):
 
 
 @pytest.mark.parametrize("partners", [[(500, 1)], [(500, 1), (300, 0)], [(500, 1), (5, 0), (300, 0)]], ids=len)
-def test_one_patient_at_a_partner_does_not_remove_a_common_predictor(partners):
+def test_one_patient_at_a_partner_does_not_remove_a_common_predictor(partners, caplog):
     tables = draw_dialysis((2000, 300), *partners)
-    has_tiny_site = len(partners) == 3  # Its five values are no longer hidden in that column either.
-    swarm = Swarm(make_learners(tables), dict.fromkeys(range(1, 2 + has_tiny_site), "without"))
-    model = swarm.run()
+    model = Swarm(make_learners(tables)).run()
     x, y = tables[0]
     assert model.predict_proba(x[:300])[:, 1].mean() == pytest.approx(y[:300].mean(), abs=0.02)
-    _, question = swarm.questions[0]
-    assert question.groups == ("1 patient with another value of 'dialysis' than the most common one.",)
+    assert "without these values: A few patients with another value of 'dialysis' than" in caplog.text
+    assert not re.search(r"\d (patient|row)", caplog.text)
     (omission,) = model.omissions_
     assert omission.startswith("Some sites withheld")
     assert omission.endswith(": 'dialysis'.")
@@ -99,29 +99,65 @@ def test_one_patient_at_a_partner_does_not_remove_a_common_predictor(partners):
 
 @pytest.mark.parametrize("sites", [2, 3])
 def test_the_model_depends_on_a_withheld_value_only_with_consent(sites):
-    def fit(dose, choice):
+    def fit(dose, consents):
         tables = draw_dialysis((400, 60), (300, 0), (200, 0))[:sites]
         tables[1][0].loc[:1, "dialysis"] = dose
-        model = Swarm(make_learners(tables), {1: choice}).run()
-        assert Omissions.read(model.get_weights()).notes[Note.CONSENTED] == (choice == "consent")
+        learners = make_learners(tables)
+        learners[1:2] = make_learners(tables[1:2], send_small_groups=consents)
+        model = Swarm(learners).run()
+        assert Omissions.read(model.get_weights()).notes[Note.CONSENTED] == consents
         return model.coefficients_
 
-    pd.testing.assert_frame_equal(fit(1, "without"), fit(0.5, "without"), check_exact=True)
-    assert not fit(1, "consent").equals(fit(0.5, "consent"))
+    pd.testing.assert_frame_equal(fit(1, False), fit(0.5, False), check_exact=True)
+    assert not fit(1, True).equals(fit(0.5, True))
+
+
+@pytest.mark.parametrize(
+    ("sites", "code"), [(2, "2dc56ff29a57e68c5f932810c92ec97a"), (3, "492dc0faf6d5ab17d5549dd4cb7b887c")]
+)
+@pytest.mark.parametrize("choice", ["without", "consent", "stay_out"])
+def test_an_answer_that_release_0_6_0_stored_still_holds(sites, code, choice):
+    swarm = Swarm(make_learners(draw_dialysis((400, 60), (300, 2), (200, 0))[:sites]))
+    swarm.answers[1] = (Answer(code, choice),)
+    model = swarm.run()
+    assert Omissions.read(model.get_weights()).notes[Note.CONSENTED] == (choice == "consent")
+    assert any("withheld" in omission for omission in model.omissions_) == (choice == "without")
+    assert bool(model.failures_) == (choice == "stay_out")
+
+
+@pytest.mark.parametrize("sites", [2, 3])
+@pytest.mark.parametrize("choice", ["without", "consent"])
+def test_a_site_is_asked_before_it_leaves_out_a_class(sites, choice):
+    rng = np.random.default_rng(0)
+    outcomes = [np.arange(200) % 2 for _ in range(sites)]
+    outcomes[1][:3] = 2
+    swarm = Swarm([BoostingLearner(draw(rng, 200), y, classes=[0, 1, 2], max_trees=0) for y in outcomes], {1: choice})
+    model = swarm.run()
+    ((_, question),) = swarm.questions
+    assert question.groups == ("3 patients with the outcome '2'.",)
+    assert question.describe().startswith("A few patients with the outcome '2'.")
+    assert any("underestimates" in failure for failure in model.failures_) == (choice == "without")
+
+
+@pytest.mark.parametrize("patients", [3, 7])
+def test_the_error_of_a_tiny_site_does_not_give_its_size(patients):
+    (table,) = draw_dialysis((patients, 0))
+    with pytest.raises(ConfigError, match="need 12 patients, but there are only a few"):
+        make_learners([table])[0].train(1)
 
 
 @pytest.mark.parametrize("values", [[1.0, 2.0], pd.Categorical(["no", "yes"])], ids=["numbers", "categories"])
 def test_the_rows_with_a_withheld_value_are_marked_in_any_coding(values):
     tables = draw_dialysis((400, 60), (300, 2))
     coded = [(x.assign(dialysis=pd.array(values).take(x.dialysis.astype(int))), y) for x, y in tables]
-    model = Swarm(make_learners(coded), {1: "without"}).run()
+    model = Swarm(make_learners(coded)).run()
     ((_, is_affected),) = model.find_affected_rows(coded[0][0])
     assert (is_affected == tables[0][0].dialysis).all()
 
 
 def test_a_predictor_that_no_site_can_use_marks_its_patients():
     tables = draw_dialysis((400, 4), (300, 3), (200, 0))
-    model = Swarm(make_learners(tables), {0: "without", 1: "without"}).run()
+    model = Swarm(make_learners(tables)).run()
     assert "at any site" in model.omissions_[0]
     ((clause, is_affected),) = model.find_affected_rows(tables[0][0])
     assert "not learned" in clause
@@ -136,16 +172,17 @@ def test_one_empty_cell_is_imputed_and_recorded_without_a_question(sites):
     model = Swarm(make_learners(tables)).run()
     assert model.failures_ == []
     assert model.omissions_ == ["Some sites filled in a few missing values in these columns: 'lab3'."]
+    assert not any((values == 5000 * sites - 1).any() for values in model.get_weights().values())
     ((_, is_affected),) = model.find_affected_rows(tables[1][0])
     assert [*np.flatnonzero(is_affected)] == [7]
 
 
 def test_an_answer_covers_only_the_groups_that_the_operator_saw():
-    first = Swarm(make_learners(draw_dialysis((400, 60), (300, 2))), {1: "consent"})
+    first = Swarm(make_learners(draw_tables((100, 25), (100, 2))), {1: "consent"})
     first.run(Stage.SCALING)
-    second = Swarm(make_learners(draw_dialysis((400, 60), (300, 1))))
+    second = Swarm(make_learners(draw_tables((100, 25), (100, 1))))
     second.answers = first.answers
-    with pytest.raises(DecisionNeededError, match="1 patient with"):
+    with pytest.raises(DecisionNeededError, match="A few patients with the outcome"):
         second.run()
 
 

@@ -50,13 +50,16 @@ def test_consent_covers_one_swarm_and_its_partners(choice, lasts, tmp_path):
     assert Decisions(tmp_path, EAST).list_answers({NORTH, SOUTH}) == ()
 
 
-def test_a_node_stops_waiting_with_its_swarm_and_prints_no_control_characters(tmp_path):
+def test_a_node_stops_waiting_with_its_swarm_and_prints_no_count_or_control_character(tmp_path):
     printed = []
     decisions = Decisions(tmp_path, CONTRACT)
     operator = NodeOperator(decisions, lambda: {NORTH}, lambda: True, printed.append)
-    assert not operator.wait_for_answer(Question("A risk.\x1b[2J", ("A group.",), ("consent", "stay_out")))
-    assert "A group.\n  A risk.?[2J" in printed[0]
+    assert not operator.wait_for_answer(
+        Question("A risk.\x1b[2J", ("3 patients in a group.",), ("consent", "stay_out"))
+    )
+    assert "A few patients in a group.\n  A risk.?[2J" in printed[0]
     question = decisions.read_question()
+    assert "3 patients in a group." in question.describe(shows_counts=True)
     assert [*map(question.parse_choice, ("y", "", "without", " Stay-out\n"))] == [None, None, None, "stay_out"]
 
 

@@ -403,7 +403,7 @@ def test_a_small_category_under_site_effects_is_listed_as_exposed():
     model = {"family": "logistic", "formula": "smoker + age", "site_effects": True}
     plan, (site, *_) = prepare_sites(with_smokers(7, 50, 50), outcome="ill", cohort=None, regression=model)
     first, *_ = DisclosureGate(plan, create_analyses(plan)).assess(replace(site, sends_small_groups=True)).findings
-    assert (first.status, first.details) == (Status.CLEAR, "7")
+    assert (first.status, first.rows.bit_count()) == (Status.CLEAR, 7)
     assert "Remove `site_effects`" in judge(with_smokers(2, 50, 50), regression=model)["regression"]
 
 

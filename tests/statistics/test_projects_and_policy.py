@@ -326,7 +326,7 @@ def test_only_a_person_decides_about_small_groups_and_hears_of_them_before_the_q
 
     notice = read_until_asked()
     assert "no site gets: cohort (groups)" in notice
-    assert re.search(r"(?s)by 'ill' \(yes: 4\).*has not consented", (study.directory / "REVIEW.md").read_text())
+    assert re.search(r"(?s)by 'ill' \(yes\).*has not consented", (study.directory / "REVIEW.md").read_text())
     (store.site.path / "data/own.toml").write_text(notice.splitlines()[-1])
     assert "has consented" in read_until_asked()
     consenting = study

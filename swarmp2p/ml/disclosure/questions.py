@@ -1,6 +1,10 @@
-"""The question that a site's operator answers before a fit sends any sum. It has counts, so it must stay at the site."""
+"""The risk that a site finds before a fit sends any sum, and the question that its operator may have to answer.
+
+A `Question` has exact counts, which stay in the site's home. Logs, reviews and errors get `Question.describe`.
+"""
 
 import hashlib
+import re
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, Protocol, TypeAlias
 
@@ -23,9 +27,11 @@ class Question(NamedTuple):
     risk: str
     """What other members could recover, and why masks do not prevent that."""
     groups: tuple[str, ...] = ()
-    """A sentence for each small group, with its number of patients."""
+    """A sentence for each small group, which begins with its number of patients or rows."""
     choices: tuple[Choice, ...] = ()
     """The valid answers. Without any, the site cannot continue in this fit."""
+    has_safe_choice: bool = False
+    """Whether the model stays sound without the groups. The site then trains without them, and asks nobody."""
 
     @property
     def code(self) -> str:
@@ -44,8 +50,13 @@ class Question(NamedTuple):
         return [*self.groups[:MAX_SHOWN_GROUPS], *[f"There are {surplus:,} more such groups."] * (surplus > 0)]
 
     def describe(self) -> str:
-        """Return the groups and the risk as one paragraph."""
-        return " ".join([*self.list_groups(), self.risk])
+        """Return the groups without their counts, and the risk, as one paragraph."""
+        return " ".join([*map(hide_count, self.list_groups()), self.risk]).strip()
+
+
+def hide_count(sentence: str) -> str:
+    """Return the sentence on a small group without its count."""
+    return re.sub(r"^\d+ (patient|row)s? ", r"A few \1s ", sentence)
 
 
 class Operator(Protocol):

@@ -21,6 +21,7 @@ from swarmp2p.ml.disclosure.training_rows import (
     quote_names,
 )
 from swarmp2p.ml.disclosure.withholding import impute_few_gaps
+from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE
 
 ASSUMED_PARTNER_PATIENTS = 100
 """The least size that a site expects of a partner before it signs. The true sizes decide once training starts."""
@@ -38,9 +39,10 @@ def describe_width(inputs: int, patients: int, whose: str) -> str:
     """Return the risk of sums over `patients`, or an empty string if the table is narrow enough."""
     if PATIENTS_PER_INPUT * inputs <= patients:
         return ""
+    available = f"{whose} {patients:,}" if patients >= MIN_CLASS_SIZE_TO_DISCLOSE else "there are only a few"
     return (
-        f"The table has {inputs:,} input columns, which need {PATIENTS_PER_INPUT * inputs:,} patients, but {whose} "
-        f"{patients:,}. Other members may recover whole rows: all values of a patient, and the outcome."
+        f"The table has {inputs:,} input columns, which need {PATIENTS_PER_INPUT * inputs:,} patients, but {available}. "
+        "Other members may recover whole rows: all values of a patient, and the outcome."
     )
 
 
@@ -128,7 +130,10 @@ def ask_about_readable_sums(
         is_changed & ~counts.is_small[[VALUES, PRESENT], : len(is_changed)].any(axis=0)
     ).tolist():
         groups += (f"A few patients with a rare value of {quote_names([names[column]])}.",)
-    return Question(_READABLE_GROUPS_RISK, groups, ("without", *required)) if groups else None
+    if not groups:
+        return None
+    loses_class = (table.class_indicators.any(axis=0) & ~remaining.class_indicators.any(axis=0)).any()
+    return Question(_READABLE_GROUPS_RISK, groups, ("without", *required), has_safe_choice=not loses_class)
 
 
 def describe_readable_risk(table: TrainingTable, minimum: int) -> str:

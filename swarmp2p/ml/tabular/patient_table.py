@@ -7,6 +7,7 @@ import numpy as np
 import pandas as pd
 
 from swarmp2p.common.toml_output import toml_key
+from swarmp2p.ml.metrics import format_count
 from swarmp2p.ml.tabular import reader
 from swarmp2p.ml.tabular.data_dictionary import (
     ColumnDefinition,
@@ -37,10 +38,10 @@ def read_patient_table(path: Path, dictionary: DataDictionary, site: SiteSetting
     is_known = identifiers.notna().to_numpy()
     if column and not is_known.all():
         reader.log.warning(
-            "%s: the patient identifier %r has no value in %d of the rows, so each of them counts as another patient.",
+            "%s: the patient identifier %r has no value in %s of the rows, so each of them counts as another patient.",
             path,
             column,
-            (~is_known).sum(),
+            format_count((~is_known).sum()),
         )
     numbers = np.zeros(len(table), np.uint64)
     numbers[is_known] = number_patients(identifiers[is_known])

@@ -17,6 +17,7 @@ import pandas as pd
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.toml_output import toml_key
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.metrics import format_count
 from swarmp2p.ml.tabular import spreadsheets, typed_files
 from swarmp2p.ml.tabular.columns import CollectedColumnCells, ColumnReadState, read_column_cells
 from swarmp2p.ml.tabular.data_dictionary import (
@@ -284,7 +285,7 @@ def _without_unlabeled_rows(frame: pd.DataFrame, dictionary: DataDictionary, pat
         return frame
     problem = (
         f"{path}: the label column {dictionary.label!r} has no value in "
-        f"{unlabeled.sum()} of the rows. The first is row {frame.index[unlabeled][0]}."
+        f"{format_count(unlabeled.sum())} of the rows. The first is row {frame.index[unlabeled][0]}."
     )
     if not dictionary.skips_unlabeled or unlabeled.all():
         raise ConfigError(

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from swarmp2p.common.toml_output import toml_key, toml_string, toml_value
+from swarmp2p.ml.metrics import format_count
 from swarmp2p.ml.tabular import suspicious_numbers
 from swarmp2p.ml.tabular.columns import ColumnReadState, FloatArray
 from swarmp2p.ml.tabular.data_dictionary import SiteColumnSettings
@@ -70,7 +71,7 @@ def suspect_undeclared_codes(column: ColumnReadState, values: FloatArray) -> Sus
     return Suspicion(
         definition.name,
         texts,
-        f"{' or '.join(texts)} looks like a code, {consequence} as a measurement in {count:,} of the rows.",
+        f"{' or '.join(texts)} looks like a code, {consequence} as a measurement in {format_count(count)} of the rows.",
         column.settings,
         tuple(map(cell_text, guessed)) if suspicious_numbers.has_customary_code(guessed) else (),
         would_falsify,

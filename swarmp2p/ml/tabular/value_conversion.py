@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from swarmp2p.common.toml_output import toml_key, toml_string
 from swarmp2p.core.errors import ConfigError
+from swarmp2p.ml.metrics import format_count
 from swarmp2p.ml.tabular.columns import ColumnReadState, FloatArray, match_known_cell_value
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
 from swarmp2p.ml.tabular.encodings import ENCODING_HINT, decode_cell_text, has_undecoded_bytes, require_western_encoding
@@ -369,14 +370,14 @@ class ColumnConverter:
         are_others = has_all_categories and sum(counts) < known_count
         if definition.other_values and (are_others or are_unknown_categories_rare(counts, known_count + sum(counts))):
             words = ", ".join(map(repr, shown[:6])) + (", …" if shown[6:] else "")
-            message = "%s, %s: %s treated as %r, as configured by `otherValues` in data.toml. The values are: %s.%s"
-            hint = f" {limits_hint}" if limits_hint else ""
-            subject = (
-                "1 cell contains an unexpected value and is"
-                if sum(counts) == 1
-                else f"{sum(counts)} cells contain unexpected values and are"
+            message = (
+                "%s, %s: %s cells contain unexpected values and are treated as %r, as configured by `otherValues` in "
+                "data.toml. The values are: %s.%s"
             )
-            log.warning(message, self._path, definition.name, subject, definition.other_values, words, hint)
+            hint = f" {limits_hint}" if limits_hint else ""
+            log.warning(
+                message, self._path, definition.name, format_count(sum(counts)), definition.other_values, words, hint
+            )
             return None
         (first, (row, _)), missing_hint = next(iter(cells.items())), _missing_value_hint(column, shown[0])
         problem, hint = "is not a number", f"Correct the cell. Alternatively, {missing_hint}."
@@ -400,7 +401,7 @@ class ColumnConverter:
         others = f". Other invalid values in this column: {', '.join(map(repr, shown[1:6]))}" if shown[1:] else ""
         encoding = f" The cell is not encoded in UTF-8. {ENCODING_HINT}" if has_undecoded_bytes(str(first)) else ""
         too_many = (
-            f" The `otherValues` setting in data.toml covers only rare values, but {sum(counts):,} of "
+            f" The `otherValues` setting in data.toml covers only rare values, but {format_count(sum(counts))} of "
             f"{known_count + sum(counts):,} cells are affected. They may be a different spelling of an allowed value."
         ) * bool(definition.other_values)
         return ConfigError(f"{self._location(column, row)}: {shown[0]!r} {problem}{others}.{encoding}{too_many}", hint)

@@ -17,13 +17,13 @@ from typing import Any
 
 from swarmp2p.common.project_dir import read_saved_command_state, update_command_state
 from swarmp2p.core.types import Address
-from swarmp2p.ml.disclosure.questions import Answer, Choice, Question
+from swarmp2p.ml.disclosure.questions import Answer, Choice, Question, hide_count
 from swarmp2p.sandbox.untrusted_output import sanitize_line
 
 DECISIONS_FILE = "decisions.json"
 POLL_INTERVAL = 0.3
 _CHOICE_TEXTS: dict[Choice, str] = {
-    "without": "Train without these values. The model records their columns, and no counts.",
+    "without": "Train without these patients. The model then underestimates their outcome, and its report says so.",
     "consent": "Use them, and accept this risk, for this fit and these partners only. The report says that a site consented.",
     "stay_out": "Do not train. This site only evaluates the model, whose report and predictions then warn not to rely on it.",
 }
@@ -45,11 +45,12 @@ class OpenQuestion:
     choices: list[Choice]
     partners: list[str]
 
-    def describe(self) -> str:
-        """Return the question with its choices. It has the site's counts."""
-        heading = "The fit needs your decision before this site sends any sum. Do not pass these counts on:"
+    def describe(self, *, shows_counts: bool = False) -> str:
+        """Return the question with its choices. The site's counts are for its operator, and never for a log."""
+        heading = "The fit needs your decision before this site sends any sum:"
+        lines = self.lines if shows_counts else map(hide_count, self.lines)
         choices = [f"  {_spell(choice):10}{_CHOICE_TEXTS[choice]}" for choice in self.choices]
-        return "\n".join([heading, *(f"  {line}" for line in self.lines), "Your choices:", *choices])
+        return "\n".join([heading, *(f"  {line}" for line in lines), "Your choices:", *choices])
 
     @property
     def prompt(self) -> str:

@@ -82,8 +82,8 @@ def describe_boosting_disclosure(version: int, terms: Manifest) -> tuple[dict[st
         )
     elif find_exposure(terms.rule, terms.f).is_masked:
         handling = (
-            "If a total would describe few of this site's patients, you decide whether to train without their values, to "
-            "consent or to stay out."
+            "If a total would describe few of this site's patients, the site trains without their values unless you have "
+            "consented. Where that would falsify the model, you decide."
             if is_fixed
             else "A class or column whose total would describe few patients is left out at all sites."
         )
@@ -95,7 +95,7 @@ def describe_boosting_disclosure(version: int, terms: Manifest) -> tuple[dict[st
             "all sites report truthfully, and do not cover combinations of columns."
         )
     else:
-        choices = "do without those values, " * is_fixed + "consent or stay out"
+        choices = "do without those values, consent or stay out" if is_fixed else "consent or stay out"
         protection = (
             "Members can read these sums. If they would describe few patients, or the table is wide, they can contain "
             f"whole rows, so this site must first {choices}."

@@ -220,7 +220,7 @@ def _small_groups_section(
     if not any(lists.values()):
         return ["This site's table has no small group for these analyses. The node checks again before it sends sums."]
     lines = [
-        "The numbers in parentheses count this site's patients, so **do not give this section to other sites.** "
+        "This section names categories that few of this site's patients have, so **do not give it to other sites.** "
         "A group is listed once, but later analyses can use it or parts of it."
     ]
     for text, items in lists.items():

@@ -48,15 +48,12 @@ _POOLED = (
     "This site's small groups are used if enough other sites have such patients, and are otherwise left out. You need "
     "not do anything. Only if you consent are they always used, at this risk:"
 )
-_ASKED_LATER = (
-    "Before this site sends any sum, its node asks you whether to consent, to stay out, or if possible to train without "
-    "these values."
+_ASKED_LATER = "Before this site sends any sum, its node asks you how to continue."
+_LEFT_OUT = "This site trains without these values, and the model records that. You need not do anything."
+_LEFT_OUT_IF_UNHIDDEN = (
+    "These groups are used if enough other sites have such patients. Otherwise, this site trains without their values, "
+    "and the model records that. You have to decide only if doing without them would falsify the model."
 )
-_ASKED_IF_UNHIDDEN = (
-    "These groups are used if enough other sites have such patients. Otherwise, the node asks you before it sends any "
-    "sum."
-)
-_LEFT_OUT_OF_STUDY = "Unless a masked total hides these groups, this site trains without their values."
 _STAYS_OUT = (
     "Wherever this site would have to consent, it stays out and only evaluates. To change that, remove the code from "
     "stay_out in own.toml."
@@ -81,7 +78,9 @@ class _Findings(NamedTuple):
     omissions: tuple[str, ...] = ()
     warning: str = ""
     groups: str = ""
-    """The counts of the small groups that a fixed fit can do without."""
+    """The small groups that a fixed fit can do without."""
+    loses_class: bool = False
+    """Whether doing without them leaves out a class."""
 
 
 def require_answer(folder: ProjectDir, program: TrainingScriptBundle, terms: Manifest) -> None:
@@ -121,13 +120,12 @@ def describe_small_training_groups(
     if minimum.has_consent:
         return [*filter(None, [findings.risk or findings.warning, _CONSENTED])]
     is_fixed = find_fit_version(program, terms, model or folder / INITIAL_MODEL_FILE) >= 4
-    if is_fixed and not (is_study or minimum.stays_out):
-        is_certain = findings.risk or not terms.masked
-        found = findings.risk or findings.groups
-        return [found, _ASKED_LATER if is_certain else _ASKED_IF_UNHIDDEN] if found else []
+    if is_fixed and (findings.risk or findings.loses_class) and not (is_study or minimum.stays_out):
+        return [findings.risk or findings.groups, _ASKED_LATER]
+    if findings.groups and terms.masked:
+        return [findings.groups, _LEFT_OUT_IF_UNHIDDEN, minimum.consent_hint]
     if findings.groups:
-        is_out = minimum.stays_out and not terms.masked
-        return [findings.groups, *([_STAYS_OUT] if is_out else [_LEFT_OUT_OF_STUDY, minimum.consent_hint])]
+        return [findings.groups, *([_STAYS_OUT] if minimum.stays_out else [_LEFT_OUT, minimum.consent_hint])]
     if findings.risk:
         return [findings.risk, *([_STAYS_OUT] if minimum.stays_out else [minimum.consent_hint, minimum.stay_out_hint])]
     return [*findings.omissions, *[minimum.consent_hint] * bool(findings.omissions), *filter(None, [findings.warning])]
@@ -237,20 +235,16 @@ def _check_files(
 
 
 def _foresee_question(table: TrainingTable, names: Sequence[Any], settings: _Question) -> _Findings:
-    """Return what a fixed fit will ask, or with masks, what it may ask once the totals are known."""
+    """Return what a fixed fit will ask or leave out. With masks, that also depends on the totals."""
     minimum = settings.minimum
     if not settings.exposure.is_masked:
         question = ask_about_readable_sums(table, check_training_rows(table, minimum), names, minimum)
         if question is None:
             return _Findings("")
-        return (
-            _Findings("", groups=question.describe())
-            if "without" in question.choices
-            else _Findings(question.describe())
-        )
+        if "without" not in question.choices:
+            return _Findings(question.describe())
+        return _Findings("", groups=question.describe(), loses_class=not question.has_safe_choice)
     if risk := foresee_risk(table, minimum, settings.exposure, settings.sites):
         return _Findings(risk)
     counts = count_groups(table, minimum)
-    return _Findings(
-        "", groups=" ".join(Question("", list_groups(table, names, counts, counts.is_small)).list_groups())
-    )
+    return _Findings("", groups=Question("", list_groups(table, names, counts, counts.is_small)).describe())

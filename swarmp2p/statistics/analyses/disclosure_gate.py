@@ -59,11 +59,11 @@ class Status(IntEnum):
 
 
 class Finding(NamedTuple):
-    """A check for which a site has a small set. `details` has counts, so it must stay at the site."""
+    """A check for which a site has a small set. `details` names its categories, so it must stay at the site."""
 
     check: Check
     status: Status
-    details: str
+    details: str = ""
     rows: RowSet = 0
     isolation: Isolation | None = None
     """The smallest of the sets that a combination isolates."""
@@ -184,15 +184,15 @@ class DisclosureGate(Analysis[Withheld]):
         if check.kind == "products":
             return self._search_products(check, status, own)
         if support := check.find_support(counter, minimum):
-            found = Finding(check, Status.REFUSED if support.has_outliers else status, str(support.patients))
+            found = Finding(check, Status.REFUSED if support.has_outliers else status)
             return found if support.is_minority and support.patients < minimum else None
-        small = {}
+        small = []
         affected = 0
         for index, rows in enumerate(check.list_sets(counter)):
-            if 0 < (count := counter.count(rows, minimum)) < minimum:
-                small[index] = count
+            if 0 < counter.count(rows, minimum) < minimum:
+                small.append(index)
                 affected |= rows
-        return Finding(check, status, _describe_counts(check, small), affected) if small else None
+        return Finding(check, status, _name_sets(check, small), affected) if small else None
 
     def _is_unmasked(self, check: Check, site: SiteData) -> bool:
         is_by_site = all(release.is_by_site(site) for release in (check.release, check.other) if release)
@@ -419,14 +419,14 @@ def _summarize_isolations(
     minimum = counter.site.min_count
     smallest = min(found, key=lambda each: counter.count(each.rows, minimum))
     rows = reduce(or_, (each.rows for each in found))
-    return Finding(check, status, str(counter.count(smallest.rows, minimum)), rows, smallest)
+    return Finding(check, status, rows=rows, isolation=smallest)
 
 
-def _describe_counts(check: Check, counts: Mapping[int, int]) -> str:
+def _name_sets(check: Check, indices: list[int]) -> str:
     if not check.grouping:
-        return str(min(counts.values()))
+        return ""
     labels = [*product(*(split.labels for split in check.grouping))]
-    return ", ".join(f"{' and '.join(labels[index])}: {count}" for index, count in counts.items())
+    return ", ".join(" and ".join(labels[index]) for index in indices)
 
 
 def _list_facts(site: SiteData) -> list[int]:

@@ -18,7 +18,7 @@ from swarmp2p.statistics.analyses.site_table import read_site_table
 
 @dataclass(frozen=True, slots=True)
 class SmallGroups:
-    """A site's small groups, as lines of plain text with their numbers of patients."""
+    """A site's small groups, as lines of plain text without their numbers of patients."""
 
     refused: list[str]
     """The groups that are not sent even with consent, each with the change that would help."""
@@ -29,7 +29,7 @@ class SmallGroups:
     needing_consent: list[str]
     """The titles of the analyses that are withheld without consent."""
     alternatives: list[str]
-    """All obstacles to each refused model, and the model that passes instead. These lines have no counts."""
+    """All obstacles to each refused model, and the model that passes instead."""
     has_consent: bool
     consent_line: str
     settings_file: Path

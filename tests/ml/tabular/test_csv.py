@@ -81,7 +81,9 @@ def test_rows_without_values_are_kept_or_refused(tmp_path, caplog):
     assert values(read(tmp_path, 'age\n1\n\n3\n""\n\n', AGE).age) == [1, None, 3, None]
     content, fields = "id,age,y\n1,50,1\n2,,\n,,\n\n4,60,0\n", f'{AGE}, {{ name = "y" }}'
     assert values(read(tmp_path, content, fields, head='label = "y"', labeled=False).age) == [50, None, None, 60]
-    with pytest.raises(ConfigError, match=r"label column 'y' has no value in 1 of the rows\. The first is row 3"):
+    with pytest.raises(
+        ConfigError, match=r"label column 'y' has no value in fewer than 10 of the rows\. The first is row 3"
+    ):
         read(tmp_path, content, fields, head='label = "y"')
     assert len(read(tmp_path, content, fields, head='label = "y"\nunlabeledRows = "skip"')) == 2
     assert "These rows are skipped" in caplog.text

@@ -150,7 +150,7 @@ def test_gaps_in_the_identifier_leave_the_other_patients_as_they_were(tmp_path, 
     draft(tmp_path, visits())
     table = visits().assign(patient_id=lambda table: table.patient_id.mask(table.index < 3))
     assert [*read(tmp_path, table).index[3:]] == [*visits().patient_id[3:]]
-    assert "no value in 3 of the rows" in caplog.text
+    assert "no value in fewer than 10 of the rows" in caplog.text
 
 
 def test_a_site_sees_its_mistyped_cell_with_its_row(tmp_path, caplog):

@@ -121,7 +121,7 @@ REFUSED = {
         "row 2, age: 6.5 is not a whole number",
         "Correct the cell",
     ),
-    "no label": (changed(sick=""), "the label column 'sick' has no value in 1 of the rows. The first is row "
+    "no label": (changed(sick=""), "the label column 'sick' has no value in fewer than 10 of the rows. The first is row "
     "2", "Fill in the missing values"),
     "a decimal comma among commas": (changed(chol="200,5"), "row 2 has more cells", "quotation marks around"),
     "a decimal comma before empty columns": (
