@@ -49,10 +49,10 @@ class Script:
         """Return the number of processes that run the program, given the site's setting for all of its programs."""
         return configured
 
-    def describe_dry_run(self, samples: float, metric: str, metrics: Mapping[str, float]) -> str:
+    def describe_dry_run(self, samples: str, metric: str, metrics: Mapping[str, float]) -> str:
         """Summarize a successful check on one batch. `metric` is the name of the swarm's main metric."""
         result = f"{metric} is {metrics[metric]:.3g}" if metrics else "the script reports no metric"
-        return f"trained on one batch ({samples:,} local samples); {result}"
+        return f"trained on one batch ({samples} local samples); {result}"
 
 
 class TableModel(Script):
@@ -105,7 +105,7 @@ class Statistics(Script):
         """Use one process, even at a site that trains with several."""
         return 1
 
-    def describe_dry_run(self, samples: float, metric: str, metrics: Mapping[str, float]) -> str:
+    def describe_dry_run(self, samples: str, metric: str, metrics: Mapping[str, float]) -> str:
         """Mention neither a batch nor a metric."""
         return "computed the first round's sums from this site's table, and sent nothing"
 

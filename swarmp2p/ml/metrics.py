@@ -20,7 +20,7 @@ METRICS_NOT_REVEALING_CLASS_SIZES = ("accuracy", "Brier")
 """The metrics that reveal nothing about the number of cases in a class."""
 
 
-def format_count(count: int) -> str:
+def format_count(count: float) -> str:
     """Return a number of patients, rows or cells for a log, which has no count that a report would withhold."""
     return f"{count:,}" if count >= MIN_CLASS_SIZE_TO_DISCLOSE else f"fewer than {MIN_CLASS_SIZE_TO_DISCLOSE}"
 

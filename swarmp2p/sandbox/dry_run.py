@@ -50,6 +50,7 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.secure_aggregation import MaskedCodec, require_unclipped_scalers
 from swarmp2p.ml.merge.tensors import memory_map_model_file, read_schema, require_weights_match_schema
 from swarmp2p.ml.merge.validate import validate_model_update_file
+from swarmp2p.ml.metrics import format_count
 from swarmp2p.ml.privacy.run_share import RunShare, SharedBudget
 from swarmp2p.ml.privacy.trial import UnchargedSpending
 from swarmp2p.ml.tabular.data_dictionary import PRIVACY_LEDGER_SETTING_KEY
@@ -444,7 +445,7 @@ def dry_run_script_on_one_batch(
                 require_unclipped_scalers(codec, memory_map_model_file(trained), memory_map_model_file(model))
         learner.set_weights(trained)
         metrics = learner.evaluate() or {}
-    return kind_of(program.files).describe_dry_run(samples, terms.metric.name, metrics)
+    return kind_of(program.files).describe_dry_run(format_count(samples), terms.metric.name, metrics)
 
 
 def _summarize_simulated_round(simulated: SimulatedRound, terms: Manifest) -> Round:

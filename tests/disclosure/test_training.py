@@ -219,7 +219,7 @@ def test_only_the_site_can_consent_in_a_project(tmp_path, monkeypatch):
     monkeypatch.setattr(training_data, "_foresee_question", check)
     omission, consequence, hint = describe_small_training_groups(folder, program, terms)
     assert "A few patients in the category 'ward_c'" in omission
-    assert "You need not do anything" in consequence
+    assert "trains without their values" in consequence
     (section,) = small_training_groups_section(folder, program, terms).values()
     assert all(text in "\n".join(section) for text in (omission, "fewer than 20 patients", "has not consented"))
     assert check.call_count == 1
