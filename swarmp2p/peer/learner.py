@@ -30,7 +30,7 @@ from swarmp2p.peer.training.training_state import TrainingState
 if TYPE_CHECKING:
     from swarmp2p.ml.case_scores import SampleScores
     from swarmp2p.ml.cases import ClassificationResults
-    from swarmp2p.ml.detailed_results import DetailedResults
+    from swarmp2p.ml.detailed_results import DetailedResults, ScoreMoments
     from swarmp2p.ml.merge.tensors import ArrayFramework
     from swarmp2p.peer.training.shared_weights import WeightWatch
 
@@ -259,6 +259,8 @@ class LearnerThread:
         """The learner's metrics for the model that was last loaded into it."""
         self.cases: ClassificationResults | None = None
         """The per-case results for the model that was last loaded, if the learner provides them."""
+        self.case_scores: tuple[ScoreMoments, ...] = ()
+        """The per-case scores for that model, if the learner provides them."""
         self.warn = make_deduplicating_warner()
         """A function that logs each distinct warning about the learner's metrics once."""
         self.plan_training: Callable[[], TrainingPlan] | None = None
@@ -506,6 +508,12 @@ def extract_per_case_results(returned: Any) -> "ClassificationResults | SampleSc
         if isinstance(returned, SampleScores):
             return returned
     return extract_test_predictions(returned)
+
+
+def extract_case_scores(returned: Any) -> "tuple[ScoreMoments, ...]":
+    """Return the moments of the result of a learner's `evaluate` if it is `SampleScores`."""
+    details = None if extract_test_predictions(returned) else extract_shared_details(returned)
+    return details.case_scores if details else ()
 
 
 def extract_shared_details(returned: Any) -> "DetailedResults | None":
