@@ -15,6 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors.numpy import save_file
 
+from swarmp2p.adapters.row_minimum import RowMinimum, RowReport
+
 if TYPE_CHECKING or __package__:
     from .readings_file import ReadingsFile, Table
 else:  # On a device, this directory is not a package.
@@ -34,6 +36,8 @@ MAX_DEVIATION = 25
 MAX_READING_NORM = 2 * NUM_SENSORS**0.5
 """A scaled reading with a larger norm counts less in training, so that no single reading can take a large step."""
 MIN_SAMPLE_READINGS = 100
+READINGS_PER_BOUND = 10
+"""The number of readings whose mean is each end of a sensor's usual range, so that the scaling reveals none of them."""
 MIN_PROBABILITY = 0.001
 """A limit on the validation loss of one reading, so that a mislabeled one cannot select the best model."""
 
@@ -46,9 +50,10 @@ def initial_model(sample: Table | None = None) -> dict[str, FloatArray]:
     The scaling is a part of the model that training leaves alone, so every device and every prediction uses the same.
     """
     center, scale = np.zeros(NUM_SENSORS), np.ones(NUM_SENSORS)
-    if sample is not None and len(sample):
+    if sample is not None and len(sample) >= READINGS_PER_BOUND:
         outliers = len(sample) // 50  # At each end, so that failed measurements do not set the scale.
-        low, high = np.sort(sample[:, :NUM_SENSORS], axis=0)[[outliers, -1 - outliers]]
+        ordered = np.sort(sample[:, :NUM_SENSORS], axis=0)[outliers : len(sample) - outliers]
+        low, high = ordered[:READINGS_PER_BOUND].mean(axis=0), ordered[-READINGS_PER_BOUND:].mean(axis=0)
         center = (low + high) / 2
         scale = np.where(high > low, (high - low) / 4, np.maximum(np.abs(center) / 10, 1))
     return {
@@ -86,6 +91,8 @@ class MachineState:
 
     Until it has a swarm's model, it has the scaling of its own readings, with which it can found a swarm. If the
     variable `UNSCALED_MODEL` is "yes", it has the tensors of release 0.3.0 instead.
+
+    With fewer than ten training readings, it sits out, unless the variable `SEND_SMALL_GROUPS` is "yes".
     """
 
     def __init__(self, path: str | os.PathLike[str] = "") -> None:
@@ -94,6 +101,7 @@ class MachineState:
         self._is_scaling_fixed = os.environ.get("UNSCALED_MODEL") == "yes"
         if self._is_scaling_fixed:
             del self._model["center"], self._model["scale"]
+        self._row_minimum = RowMinimum(send_small_groups=os.environ.get("SEND_SMALL_GROUPS") == "yes")
         self._position = 0
         self._table = self._training = self._validation = np.empty((0, NUM_SENSORS + 1))
         self.data_version = 0
@@ -119,6 +127,11 @@ class MachineState:
         """This device's weight in the merge, which is its number of training readings. The peer asks before each round."""
         self._reload()
         return len(self._training)
+
+    def report_rows(self) -> RowReport:
+        """Return the number of training readings. The peer sends no update from so few that it would reveal them."""
+        report = self._row_minimum.report(len(self._training))
+        return report._replace(consent_hint="To consent to that, set SEND_SMALL_GROUPS=yes in node.conf.")
 
     def train(self, interval: int) -> None:
         """Train on `interval` batches, continuing where the last call ended."""

@@ -40,6 +40,7 @@ class SimulatedRound:
         seconds: The time of the merge, in seconds since the simulation began.
         bytes: The average number of bytes that a member of a real swarm would receive in the round.
         limited: The members whose updates were scaled down.
+        sat_out: The members that had too few rows, each with the reason.
     """
 
     number: int
@@ -57,6 +58,8 @@ class SimulatedRound:
     """The average number of bytes that a member of a real swarm would receive in this round."""
     limited: tuple[str, ...] = ()
     """The names of the members whose updates were scaled down, because they were far larger than the others'."""
+    sat_out: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The reason of each member that had too few rows to send an update, by member name."""
 
     @property
     def metric(self) -> float | None:
@@ -301,6 +304,8 @@ class History:
         elif self.stop_reason is not None:
             cause = "reached its target" if self.stop_reason == "target" else "no longer improved"
             sentences.append(f"Training stopped early, because the model {cause}.")
+        if self.rounds and (names := ", ".join(self.rounds[-1].sat_out)):
+            sentences.append(f"These members sat out the last round, because they had too few rows: {names}.")
         if 0 < self.best_round < len(self.rounds):
             sentences.append(f"The members keep the model of round {self.best_round} as the best one.")
             best, last = self.rounds[self.best_round - 1], self.rounds[-1]

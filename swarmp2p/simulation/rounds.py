@@ -70,7 +70,7 @@ def run_rounds(
             inner=inner.heads if inner else (),
         )
         evaluations, updates = _run_turns(pool, turn, number + 1, None if is_last_turn else on_turn)
-        updates = _release_held_updates(pool, updates)
+        updates = _release_held_updates(pool, _withhold_single_rows(pool, updates))
         if spending is not None:
             pairs = zip(swarm.members, updates, strict=True)
             spending.by_member |= {member.name: update.spending for member, update in pairs if update is not None}
@@ -107,6 +107,26 @@ def _run_turns(
         evaluations.append(evaluation)
         updates.append(update)
     return evaluations, updates
+
+
+def _withhold_single_rows(
+    pool: SimulatedMemberExecutor, updates: list[SimulatedModelUpdate | None]
+) -> list[SimulatedModelUpdate | None]:
+    """Return the updates without those whose weight of 1 stands for one row, as the others' weights show."""
+    weights = [update.weight for update in updates if update is not None]
+    reports = (update.unit_weight_report for update in updates if update is not None)
+    if not any(report and report.is_weighted_by_rows(weights) for report in reports):
+        return updates
+    return list(pool.map_members(partial(_withhold_single_row, updates=updates)))
+
+
+def _withhold_single_row(
+    swarm: SimulatedSwarm, index: int, *, updates: Sequence[SimulatedModelUpdate | None]
+) -> SimulatedModelUpdate | None:
+    own = updates[index]
+    if own is None or own.unit_weight_report is None:
+        return own
+    return swarm.members[index].withhold_first_update(own.unit_weight_report)
 
 
 def _release_held_updates(
@@ -222,10 +242,12 @@ class _RoundMerger:
         self._seconds_until_merge = 0.0
         self._merged_update_count = 0
         self._limited: tuple[str, ...] = ()
+        self._sat_out: dict[str, str] = {}
         self._received_bytes = self._count_received_bytes()
 
     def merge_round(self, number: int, member_updates: Sequence[SimulatedModelUpdate | None]) -> bool:
         """Merge the updates of round `number`. Return False without merging if real members would stop instead."""
+        self._note_members_that_sit_out(member_updates)
         if self._inner is None:
             updates = [update for update in member_updates if update is not None]
         else:
@@ -267,7 +289,16 @@ class _RoundMerger:
             self._seconds_until_merge,
             self._received_bytes,
             self._limited,
+            self._sat_out,
         )
+
+    def _note_members_that_sit_out(self, updates: Sequence[SimulatedModelUpdate | None]) -> None:
+        pairs = zip(self._swarm.members, updates, strict=True)
+        self._sat_out = {
+            member.name: update.sit_out_reason for member, update in pairs if update and update.sit_out_reason
+        }
+        for name, reason in self._sat_out.items():
+            self._warn_once(f"Member {name} sits out, because {reason}")
 
     def _select_updates(self, updates: list[SimulatedModelUpdate]) -> list[SimulatedModelUpdate]:
         """Return the updates to merge if some members may have finished training, or none if the swarm stops."""

@@ -18,12 +18,13 @@ from swarmp2p.core.messages import Hint
 from swarmp2p.core.types import Digest
 from swarmp2p.dataplane.content.unixfs import Hashed
 from swarmp2p.ml.merge.step_ahead import uses_step_ahead
-from swarmp2p.ml.merge.tensors import Weights
+from swarmp2p.ml.merge.tensors import Weights, read_weights
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner, has_finished_training
 from swarmp2p.peer.notices.size_exchange import SizeExchange
 from swarmp2p.peer.round.apply import DuringMergeTrainer
 from swarmp2p.peer.round.ended_loops import ForgettingCheck
+from swarmp2p.peer.round.few_rows import FewRowsCheck
 from swarmp2p.peer.round.interval import TrainingIntervalPlanner
 from swarmp2p.peer.round.line import ModelLine
 from swarmp2p.peer.round.masking import SecureAggregationMasker
@@ -63,6 +64,7 @@ class LocalUpdateTrainer:
         self._line = line
         self._cut_count = 0
         self._forgetting = ForgettingCheck(maximize=context.manifest.metric.maximize)
+        self._few_rows = FewRowsCheck(context)
         self._checked_roster: Roster | None = None
 
     async def train(self, action: Train) -> None:
@@ -76,6 +78,11 @@ class LocalUpdateTrainer:
         round_ = ctx.view.round + (action.base != ctx.view.head)
         await self._check_earlier_spending()
         if not await self._has_data_for(action.base):
+            self._few_rows.on_data_ran_out()
+            self._sit_out()
+            return
+        may_train = await self._few_rows.allows_training()
+        if not may_train and self._few_rows.waits_for_rows:
             self._sit_out()
             return
         if ctx.store.sits_out_until is not None:
@@ -83,11 +90,34 @@ class LocalUpdateTrainer:
             ctx.notify_change()
         ctx.report_step("train", round_)
         is_over = members_that_end_training(ctx.view, ctx.store)  # If the vote to stop fails, the model stays as it is.
-        batches = 0 if is_over else await self._train_interval(action.base, round_)
-        self._end_training_if_forgotten(round_)
+        batches = await self._train_interval(action.base, round_) if may_train and not is_over else 0
+        if not self._few_rows.has_always_sat_out:
+            self._end_training_if_forgotten(round_)
         if batches:
             await self._line.state.carried.add_server_momentum(action.base)
-        await self._write_and_publish(action.base, round_, batches)
+        weight = await self._weigh(has_trained=batches > 0) if may_train else 1
+        if not weight:
+            self._few_rows.on_data_ran_out()
+            self._sit_out()
+        elif not batches or await self._few_rows.allows_update(weight):
+            await self._write_and_publish(action.base, round_, batches, weight)
+        elif self._few_rows.waits_for_rows:
+            self._sit_out()
+        else:
+            await self._write_and_publish(action.base, round_, batches=0, weight=1)
+
+    async def _weigh(self, *, has_trained: bool) -> int:
+        """Return the aggregation weight of the next update, or 0 if the member has trained without any data."""
+        ctx = self._ctx
+        learner = ctx.site.learner
+        me = ctx.view.member(ctx.store.me)
+        max_weight = None if me is None else me.max_weight
+        is_rounded = learner.capabilities.is_subprocess
+        weight = await learner.call(
+            lambda _: ctx.site.weight.next_weight(max_weight, has_trained=has_trained, is_rounded=is_rounded)
+        )
+        # A finished learner passes the model on, so that the members can agree to stop.
+        return weight if has_trained else max(1, weight)
 
     def _end_training_if_forgotten(self, round_: int) -> None:
         """Decide this before the update exists, because its submission could complete another round."""
@@ -129,7 +159,7 @@ class LocalUpdateTrainer:
 
     def _sit_out(self) -> None:
         ctx = self._ctx
-        if ctx.store.sits_out_until is None:
+        if ctx.store.sits_out_until is None and not ctx.store.sit_out_reason:
             _log.info("This member has no new data, so it sits out until its weight is positive")
         ctx.site.learner.state.on_batches_consumed()
         ctx.store.sits_out_until = ctx.monotonic_time() + max(NEW_DATA_POLL_INTERVAL, ctx.store.pace / 60)
@@ -166,7 +196,7 @@ class LocalUpdateTrainer:
         )
         if self._interval.was_cut:
             self._log_cut(round_, trained)
-        return trained
+        return trained + await self._few_rows.complete_round(base) if trained else 0
 
     def _log_cut(self, round_: int, trained: int) -> None:
         """Log that a round's local training was cut short because time ran out."""
@@ -184,7 +214,7 @@ class LocalUpdateTrainer:
             batches * (self._ctx.site.learner.seconds_per_batch or 0),
         )
 
-    async def _write_and_publish(self, base: Digest, round_: int, batches: int) -> None:
+    async def _write_and_publish(self, base: Digest, round_: int, batches: int, weight: int) -> None:
         """Turn the learner's weights, which are the result of `batches` batches from `base`, into this member's update."""
         ctx = self._ctx
         writer = UpdateWriter(
@@ -202,15 +232,9 @@ class LocalUpdateTrainer:
             overlaps=self._overlap_trainer.decide_overlap(),
             keeps_weights=await self._line.state.carried.needs_trained_weights(),
         )
-        me = ctx.view.member(ctx.store.me)
-        max_weight = None if me is None else me.max_weight
         with ScratchFiles(ctx.content.scratch) as scratch:
             with self._discard_if_invalid(base):
-                result = await ctx.site.learner.call(lambda _: self._weigh_and_write(writer, scratch, max_weight))
-            if result is None:
-                self._sit_out()
-                return
-            written, weight = result
+                written = await ctx.site.learner.call(lambda _: self._write(writer, scratch))
             if writer.has_trained:  # A finished member's scores keep the weight of its data.
                 ctx.store.weight = weight
             if isinstance(written, HeldUpdate):
@@ -243,18 +267,9 @@ class LocalUpdateTrainer:
         with self._discard_if_invalid(writer.base):
             return await self._ctx.site.learner.call(finish)
 
-    def _weigh_and_write(
-        self, writer: UpdateWriter, scratch: ScratchFiles, max_weight: int | None
-    ) -> tuple[WrittenUpdate | HeldUpdate, int] | None:
-        """Return the update and its aggregation weight, or None without data. This runs in the learner's thread."""
+    def _write(self, writer: UpdateWriter, scratch: ScratchFiles) -> WrittenUpdate | HeldUpdate:
+        """Write the learner's weights, or the unchanged model if the member sits out. This runs in the learner's thread."""
         learner = self._ctx.site.learner
-        weight = self._ctx.site.weight.next_weight(
-            max_weight, has_trained=writer.has_trained, is_rounded=learner.capabilities.is_subprocess
-        )
-        if not weight:
-            if writer.has_trained:
-                return None
-            weight = 1  # A finished learner passes the model on, so that the members can agree to stop.
         if writer.has_trained:
             require_spending_within(learner.capabilities, self._ctx.manifest.epsilon)
         if note_update := learner.capabilities.note_update:
@@ -265,13 +280,17 @@ class LocalUpdateTrainer:
             return writer.write(weights, scratch)
 
         try:
+            report = self._few_rows.report
+            if self._ctx.store.sit_out_reason and not (report and report.encodes_updates):
+                model = self._ctx.content.path(writer.base)
+                return writer.write(read_weights(model, names=writer.schema.by_name()), scratch)
             streaming = learner.capabilities.streaming
             written = (
                 learner.capabilities.read_weights(write) if streaming is None else writer.write(streaming, scratch)
             )
             if writer.has_trained:  # This comes last, so that weights that have diverged are never kept.
                 self._line.personal_weights.stage(learner.capabilities)
-            return written, weight
+            return written
         finally:
             scratch.remove_if_closed()
 
