@@ -90,6 +90,9 @@ bench-statistics-drafts: $(VENV) $(RDATASETS) ## Count the drafted regressions t
 bench-best-model: $(VENV) $(RDATASETS) ## Compare the swarm's best model with that of pooled validation (has bounds)
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.best_model $(ARGS)
 
+bench-protected-learners: $(VENV) ## Measure what the minimum of ten rows costs XGBoost and naive Bayes
+	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.protected_learners $(ARGS)
+
 bench-drift: $(VENV) ## Compare the best and the latest model of a swarm without an end on drifting data
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.learning.drift $(ARGS)
 

@@ -381,7 +381,12 @@ def test_metric_and_tensor_names_are_marked(folder: ProjectDir, tmp_path: Path) 
     assert all(line.startswith("[script] ") for line in forged)
 
 
-@pytest.mark.parametrize("claim", ["", "privacy_budget = __import__('swarmp2p').PrivacyBudget('ward', epsilon=1)"])
+BUDGET_CLAIM = (
+    "privacy_budget, privacy_spent = __import__('swarmp2p').PrivacyBudget('ward', epsilon=1), lambda self: None"
+)
+
+
+@pytest.mark.parametrize("claim", ["", BUDGET_CLAIM])
 def test_a_budget_that_the_script_does_not_keep_is_refused(folder: ProjectDir, claim: str) -> None:
     (folder / "program/train.py").write_text(PROGRAM.format("").replace("    def train", f"    {claim}\n    def train"))
     edit(folder / "draft.toml", "max_rounds = 20 }", "max_rounds = 20 }\nprivacy.epsilon = 1")

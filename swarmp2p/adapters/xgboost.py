@@ -21,10 +21,13 @@ import numpy as np
 import xgboost
 
 from swarmp2p.adapters.keywords import LoopKeywords
+from swarmp2p.adapters.row_minimum import RowMinimum
 from swarmp2p.adapters.swarm_access import SwarmAccess
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
+from swarmp2p.adapters.xgboost_privacy import Leaf, Split, TreeProtector, drop_small_classes, read_tree
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 
@@ -71,7 +74,8 @@ def swarm_train(
         place: This member's unique index, from 0 to `members - 1`. By default, the swarm assigns it.
         members: The number of training members for which the model has space.
         evaluate: A function that takes a booster and returns the manifest's metric on local validation data.
-        **options: Arguments of `TrainingLoop` and `SwarmPeer.open`, such as `on_round`, `home` and `invitation`.
+        **options: Arguments of `TrainingLoop` and `SwarmPeer.open`, such as `on_round`, `home` and
+            `send_small_groups`.
 
     Returns:
         The swarm's best model, or without `evaluate` its latest one. It is the same at all members.
@@ -85,7 +89,15 @@ def swarm_train(
         booster = swarm_train("swarm.toml", params, xgboost.DMatrix(x, y), members=3, home="alice")
         ```
     """
-    learner = TreeLearner(params, data, place=place, members=members, trees=num_boost_round, evaluate=evaluate)
+    learner = TreeLearner(
+        params,
+        data,
+        place=place,
+        members=members,
+        trees=num_boost_round,
+        evaluate=evaluate,
+        send_small_groups=options.get("send_small_groups", False),
+    )
     arguments: dict[str, Any] = {**options}
     arguments["create"] = SwarmAccess(manifest, options).create_with_defaults(rounds=num_boost_round, sync_interval=1)
     with TrainingLoop(manifest, learner, weight=learner.weight, evaluate=learner.evaluate, **arguments) as loop:
@@ -102,6 +114,9 @@ class TreeLearner(LoopModel):
     round. In the first round, all trees count equally. Every member must have the weight 1, and the swarm's merge rule
     must be `weighted_mean`.
 
+    Each leaf stands for at least ten rows, thresholds are rounded, and a site leaves out its smaller classes
+    (docs/guides/training/xgboost.md).
+
     Args:
         params: The parameters for `xgboost.train`, or an `XGBClassifier` that holds them. They must be the same for all
             members and limit `max_depth`.
@@ -113,9 +128,12 @@ class TreeLearner(LoopModel):
             two classes, a step adds one tree per class.
         evaluate: A function that takes a booster and returns the manifest's metric on local validation data. With
             `None`, no metrics are reported.
+        send_small_groups: Whether this member consents to sending its trees as XGBoost has trained them. They then hold
+            exact values, and can single out a row.
 
     Raises:
-        ConfigError: If `data` is not a `DMatrix`, `place` is out of range, or the parameters are not supported.
+        ConfigError: If `data` is not a `DMatrix`, `place` is out of range, the parameters are not supported, or the site
+            has only a few cases of a rare outcome.
 
     Example:
         ```python
@@ -136,6 +154,7 @@ class TreeLearner(LoopModel):
         members: int,
         trees: int = 100,
         evaluate: Callable[[xgboost.Booster], Any] | None = None,
+        send_small_groups: bool = False,
     ) -> None:
         if not isinstance(data, xgboost.DMatrix):
             raise ConfigError(
@@ -161,7 +180,16 @@ class TreeLearner(LoopModel):
         }
         self._params["seed"] = self._params.pop("random_state", self._params.get("seed", 0))
         _require_supported_params(self._params, data)
-        self._data = data
+        self._row_minimum = RowMinimum(send_small_groups)
+        self._row_count = data.num_row()
+        site = self._row_minimum.site
+        usable = drop_small_classes(data, self._params, site)
+        self._sits_out = usable is None
+        self._data = data if usable is None else usable
+        minimum = math.ceil(
+            site.required / self._params.get("subsample", 1)
+        )  # A tree sees only this share of the rows.
+        self._protector = TreeProtector(self._data, minimum) if site.required > 1 else None
         self._member_index = place
         self._has_fixed_place = place is not None
         self._evaluate = require_callable("evaluate", evaluate)
@@ -277,6 +305,11 @@ class TreeLearner(LoopModel):
             )
         self._member_index = plan.place
 
+    def report_rows(self) -> RowReport:
+        """Return the rows behind the next update. Peers and simulations call this."""
+        report = self._row_minimum.report(self._row_count, encodes_updates=True)
+        return report._replace(has_small_classes=self._sits_out)
+
     def train(self, interval: int) -> None:
         """Run `interval` boosting steps on local data, or fewer if this member reaches its limit on the number of trees."""
         if self._member_index is None:
@@ -284,6 +317,8 @@ class TreeLearner(LoopModel):
                 "This TreeLearner has no `place`, because no swarm has assigned one.",
                 "To call `train` yourself, pass a `place` that is unique among the members, as in place=0.",
             )
+        if self.report_rows().explain_small_site():  # The loop of `swarm_train` also runs at a member that sits out.
+            return
         for slot in np.flatnonzero(~self._occupied[self._member_index])[:: self._trees_per_step][:interval]:
             # Each call of XGBoost restarts its random generator, so the same seed would sample the same rows and
             # columns.
@@ -291,7 +326,10 @@ class TreeLearner(LoopModel):
             extended = xgboost.train(self._params | {"seed": seed}, self._data, 1, xgb_model=self.booster)
             trees = json.loads(extended.save_raw("json"))["learner"]["gradient_booster"]["model"]["trees"]
             for tree_slot, tree in enumerate(trees[-self._trees_per_step :], slot):
-                _encode_tree(tree, self._nodes[self._member_index, tree_slot])
+                root = read_tree(tree)
+                if self._protector is not None:
+                    root = self._protector.protect(root)
+                _encode_tree(root, self._nodes[self._member_index, tree_slot])
                 self._write_size(self._nodes[self._member_index, tree_slot])
                 self._occupied[self._member_index, tree_slot] = self._unmerged[self._member_index, tree_slot] = True
 
@@ -402,22 +440,19 @@ def _expand_column_names_by_category(columns: Sequence[str] | None, encodings: A
     return names
 
 
-def _encode_tree(tree: Mapping[str, Any], nodes: Any) -> None:
-    """Write an XGBoost JSON tree into `nodes`. Nodes are renumbered from the root, which drops pruned ones."""
-    spans = zip(tree["categories_nodes"], tree["categories_segments"], tree["categories_sizes"], strict=True)
-    categories = {node: tree["categories"][begin : begin + size] for node, begin, size in spans}
-    bits = np.array(tree["split_conditions"], np.float32).view(np.uint32)
+def _encode_tree(root: Leaf | Split, nodes: Any) -> None:
+    """Write a tree into `nodes`, which are numbered from the root."""
     nodes[...] = 0
-    order = [0]
+    order = [root]
     for index, node in enumerate(order):  # The loop appends the children of each split.
-        nodes[index, 2] = bits[node]
-        if tree["left_children"][node] < 0:
+        if isinstance(node, Leaf):
+            nodes[index, 2] = np.float32(node.value).view(np.uint32)
             continue
-        nodes[index, :2] = len(order), 2 * tree["split_indices"][node] + tree["default_left"][node]
-        order += [tree["left_children"][node], tree["right_children"][node]]
-        if node in categories:
+        nodes[index] = len(order), 2 * node.column + node.missing_go_left, np.float32(node.threshold).view(np.uint32)
+        order += [node.left, node.right]
+        if node.categories is not None:
             nodes[index, 1] |= CATEGORICAL_SPLIT_FLAG
-            nodes[index, 2] = sum(1 << category for category in categories[node])
+            nodes[index, 2] = sum(1 << category for category in node.categories)
 
 
 def _require_supported_params(params: Mapping[str, Any], data: xgboost.DMatrix) -> None:

@@ -277,9 +277,7 @@ def test_a_loop_that_is_not_private_is_refused(tmp_path: Path, chain_url: str) -
             callback.make_private(optimizer, data)
 
 
-def test_training_follows_the_swarms_epsilon_setting(
-    tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_training_follows_the_swarms_epsilon_setting(tmp_path: Path, chain_url: str) -> None:
     model = network()
     optimizer, data = torch.optim.SGD(model.parameters()), DataLoader(torch.zeros(4, 2), batch_size=2)
 
@@ -290,12 +288,11 @@ def test_training_follows_the_swarms_epsilon_setting(
             return drawn is data, callback.privacy_spent()
 
     own = PrivacyBudget("ward-3", folder=tmp_path)
-    with local_swarm(model.state_dict(), ["alice"], folder=tmp_path / "open", rpc=chain_url) as swarm:
-        assert run_learner(swarm, own) == (True, None)
-        assert [each.message for each in caplog.records if "without differential privacy" in each.message] == [
-            "Training without differential privacy, because neither the swarm's settings nor the privacy budget "
-            "sets an epsilon."
-        ]
+    with (
+        local_swarm(model.state_dict(), ["alice"], folder=tmp_path / "open", rpc=chain_url) as swarm,
+        pytest.raises(ConfigError, match="Neither the privacy budget nor the swarm's settings have an epsilon"),
+    ):
+        run_learner(swarm, own)
     with local_swarm(model.state_dict(), ["alice"], folder=tmp_path / "own", rpc=chain_url, epsilon=8) as swarm:
         for epsilon, kept in ((None, 8.0), (3.0, 3.0)):
             same, told = run_learner(swarm, replace(own, epsilon=epsilon))

@@ -35,10 +35,12 @@ def unplaced_learner(site: int, members: int = MEMBERS) -> TreeLearner:
     return TreeLearner(PARAMS, xgboost.DMatrix(X[site::MEMBERS], Y[site::MEMBERS]), members=members, trees=4)
 
 
-def learner(place: int, trees: int = 4, **params: Any) -> TreeLearner:
-    """Return a learner on this member's partition of the data."""
+def learner(place: int, trees: int = 4, *, exact: bool = False, **params: Any) -> TreeLearner:
+    """Return a learner on this member's partition of the data. With `exact`, it sends XGBoost's trees unchanged."""
     data = xgboost.DMatrix(X[place::MEMBERS], Y[place::MEMBERS])
-    return TreeLearner(PARAMS | params, data, place=place, members=MEMBERS, trees=trees, evaluate=accuracy)
+    return TreeLearner(
+        PARAMS | params, data, place=place, members=MEMBERS, trees=trees, evaluate=accuracy, send_small_groups=exact
+    )
 
 
 def accuracy(booster: xgboost.Booster) -> float:
@@ -56,7 +58,7 @@ def mean(learners: list[TreeLearner]) -> dict[str, Any]:
 
 
 def test_single_member_matches_xgboost_train() -> None:
-    alone = learner(0)
+    alone = learner(0, exact=True)
     alone.train(2)
     alone.train(9)  # there is room for 4
     data = xgboost.DMatrix(X[::MEMBERS], Y[::MEMBERS])
@@ -137,7 +139,7 @@ def test_unsupported_parameters_and_an_invalid_place_are_rejected(params: dict[s
 @pytest.mark.parametrize("params", [{"tree_method": method} for method in ("exact", "approx", "hist")])
 def test_every_tree_method_matches_xgboost_train(params: dict[str, Any]) -> None:
     params |= {"gamma": 0.5}
-    alone = learner(0, **params)
+    alone = learner(0, exact=True, **params)
     alone.train(4)
     whole = xgboost.train(PARAMS | {"base_score": 0.5} | params, xgboost.DMatrix(X[::MEMBERS], Y[::MEMBERS]), 4)
     np.testing.assert_array_equal(margin(alone.booster), margin(whole))
@@ -165,7 +167,7 @@ def test_multiclass_model_with_categorical_features_matches_xgboost_train() -> N
     y = (table.ward.cat.codes % 3).where(table.age > -1, 0)
     params = {"objective": "multi:softprob", "num_class": 3, "max_depth": 4, "max_cat_to_onehot": 1, "base_score": 0.5}
     data = xgboost.DMatrix(table, y, enable_categorical=True)
-    learners = [TreeLearner(params, data, place=place, members=2, trees=3) for place in (0, 1)]
+    learners = [TreeLearner(params, data, place=place, members=2, trees=3, send_small_groups=True) for place in (0, 1)]
     learners[0].train(3)
     whole = xgboost.train(params, data, 3)
     np.testing.assert_allclose(learners[0].booster.predict(data), whole.predict(data), atol=1e-6)
@@ -214,7 +216,7 @@ def test_swarm_train_matches_xgboost_train_and_rejects_a_second_run(tmp_path: Pa
         train = partial(swarm_train, swarm.manifest, PARAMS, data, 4, members=1, **swarm.options("alice"))
         with pytest.raises(ConfigError, match=r"Unknown callback argument `evals`\. Did you mean `evaluate`"):
             train(evals=[(data, "train")])
-        model = train()
+        model = train(send_small_groups=True)
         with pytest.raises(ConfigError, match="already completed a training run in this swarm"):
             train()
     np.testing.assert_array_equal(margin(model), margin(xgboost.train(PARAMS | {"base_score": 0.5}, data, 2)))
@@ -231,7 +233,7 @@ def test_string_place_and_ndarray_data_are_rejected() -> None:
 
 
 def test_split_on_a_locally_missing_column_is_a_schema_mismatch() -> None:
-    other = learner(0)
+    other = learner(0, exact=True)
     other.train(1)
     mine = TreeLearner(PARAMS, xgboost.DMatrix(X[:, :1], Y), place=1, members=MEMBERS, trees=4)
     mine.set_weights(other.get_weights())
@@ -257,7 +259,7 @@ def test_members_are_weighted_by_row_count(depth: int) -> None:
 
     def site(member: int) -> TreeLearner:
         data = xgboost.DMatrix(tables[member], labels[member])
-        return TreeLearner(PARAMS | {"max_depth": depth}, data, members=3, trees=20)
+        return TreeLearner(PARAMS | {"max_depth": depth}, data, members=3, trees=20, send_small_groups=True)
 
     def expected_cases(learner: TreeLearner) -> float:
         return float(learner.booster.predict(xgboost.DMatrix(np.concatenate(tables))).sum())
@@ -292,7 +294,7 @@ def test_encoded_dataset_sizes_are_compatible_with_earlier_releases() -> None:
 def test_pruned_trees_predict_as_in_xgboost(params: dict[str, Any]) -> None:
     params = PARAMS | params | {"tree_method": "exact", "max_depth": 6, "base_score": 0.5}
     data = xgboost.DMatrix(X, X[:, 0] + X[:, 2] * X[:, 3] > 0)
-    pruned = TreeLearner(params, data, place=0, members=1, trees=8)
+    pruned = TreeLearner(params, data, place=0, members=1, trees=8, send_small_groups=True)
     pruned.train(8)
     np.testing.assert_array_equal(margin(pruned.booster), margin(xgboost.train(params, data, 8)))
 

@@ -96,7 +96,6 @@ def test_an_oversized_update_is_limited_as_among_real_peers(settings, caplog):
         ({"settings": PeerSettings(gossip=True)}, "`gossip`"),
         ({"draft": {"timing": {"merge_timeout": 901}}}, "`timing.merge_timeout` in the draft"),
         ({"draft": {"min_updates": 5}}, "`min_updates` in the draft"),
-        ({"epsilon": 8}, "epsilon = 8"),
         ({"rule": "weighted_mean;codec=masked"}, "A real swarm would refuse"),
         ({"draft": {}, "rounds": ..., "metric": "accuracy"}, "runs 100"),
     ],

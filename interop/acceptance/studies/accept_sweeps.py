@@ -28,8 +28,11 @@ class StepCounter:
         self.steps = self.steps + granted
         return PartialTrainingResult(granted)
 
+    def privacy_spent(self):
+        return self.account.report()
+
     def evaluate(self):
-        return float(self.steps[0])
+        return dict(accuracy=float(self.steps[0]))
 
     def get_weights(self):
         return {{"steps": self.steps}}

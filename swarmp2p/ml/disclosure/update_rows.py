@@ -28,6 +28,8 @@ class RowReport(NamedTuple):
     """Whether a weight of 1 is known not to be a number of rows."""
     encodes_updates: bool = False
     """Whether a merged model is no valid update, so that even a member that sits out must ask its learner for one."""
+    has_small_classes: bool = False
+    """Whether the model describes each class, and so much of the site's data is in small ones that it cannot train."""
 
     @property
     def max_extra_batches(self) -> int:
@@ -49,6 +51,8 @@ class RowReport(NamedTuple):
 
     def explain_small_site(self, weight: int = 0, *, is_weighted_by_rows: bool = False) -> str:
         """Return why the site must sit out, or "" if it may train. A `weight` of 0 means that it is not known yet."""
+        if self.has_small_classes and (self.rows or 0) >= self.minimum:
+            return self._explain("it has a class of")
         if self.rows is not None:
             return self._explain("it has") if 0 < self.rows < self.minimum else ""
         is_count = weight > 1 or (is_weighted_by_rows and self.depends_on_other_weights(weight))

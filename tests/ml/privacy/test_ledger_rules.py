@@ -132,6 +132,7 @@ def test_a_member_may_not_be_less_strict_than_its_swarm(budget):
         resolve_privacy_budget(budget, 8)
 
 
-@pytest.mark.parametrize("budget", [None, PrivacyBudget("ward")])
-def test_training_is_not_private_without_any_epsilon(budget):
-    assert resolve_privacy_budget(budget, None) is None
+def test_a_budget_needs_an_epsilon_from_somebody():
+    with pytest.raises(ConfigError, match="would not be private"):
+        resolve_privacy_budget(PrivacyBudget("ward"), None)
+    assert resolve_privacy_budget(None, None) is None

@@ -249,7 +249,10 @@ async def test_secure_aggregation_shares_only_summed_metrics(tmp_path: Path) -> 
 
 async def test_masked_metric_sum_needs_more_than_two_members(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with open_quick_swarm(FIRST, NAMES[:3], rounds=1, folder=tmp_path, epsilon=8.0) as swarm:
-        await run(swarm, {name: sites()[name] for name in NAMES[:3]}, alice=TABLE, bob=TABLE)
+        learners = {name: sites()[name] for name in NAMES[:3]}
+        for learner in learners.values():
+            learner.privacy_spent = lambda: {"data": None, "epsilon": 1.0, "budget": 8.0, "delta": 1e-5}
+        await run(swarm, learners, alice=TABLE, bob=TABLE)
         assert [each.share.masked for each in tables(swarm, "carol").values()] == ["", ""]
     assert "left out of the securely aggregated metrics" in caplog.text
 

@@ -27,6 +27,9 @@ class Spender(Stepper):
         self.privacy_budget = PrivacyBudget("ward", epsilon=3, folder=folder)
         self.ledger = Ledger("ward", folder)
 
+    def privacy_spent(self):
+        return None
+
     def belongs_to(self, swarm, member, updates):
         self.owner = swarm, member
 
@@ -107,9 +110,9 @@ class CountingSpender(CountingLearner, Spender):
 @pytest.mark.parametrize("step", ["move", "recovery"])
 def test_only_a_member_with_its_ledger_trains_after_the_chain_is_gone(tmp_path, chain_url, step):
     with Homes(tmp_path) as homes:
-        homes.create(CountingLearner(1, limit=2), members=2, rounds=None, epsilon=3).close()
+        homes.create(CountingSpender(tmp_path / "own", 2), members=2, rounds=None, epsilon=3).close()
         shutil.copytree(tmp_path / "founder", tmp_path / "backup")
-        founder = homes.create(CountingLearner(1, limit=2))
+        founder = homes.create(CountingSpender(tmp_path / "own", 2))
         south = homes.join("south", CountingSpender(tmp_path / "ledgers", 2), founder.ticket("south"))
         homes.wait_for(2, "founder", "south")
         wait_until(lambda: has_recorded_latest(tmp_path / "south") and has_recorded_latest(tmp_path / "founder"))
@@ -118,7 +121,7 @@ def test_only_a_member_with_its_ledger_trains_after_the_chain_is_gone(tmp_path, 
         if step == "recovery":
             restore(tmp_path)
         move = {"experiment": "production", "rpc": chain_url, "start_from": "default"}
-        homes.create(CountingLearner(1, limit=3), **move if step == "move" else {"recover": True})
+        homes.create(CountingSpender(tmp_path / "own", 3), **move if step == "move" else {"recover": True})
         with pytest.raises(ConfigError, match="at least 2 of the updates"):
             homes.join("south", CountingSpender(tmp_path / "empty", 3), timeout=WATCHDOG_SECONDS)
         homes.join("south", CountingSpender(tmp_path / "ledgers", 3))
