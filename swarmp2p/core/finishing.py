@@ -14,10 +14,17 @@ def may_stop(view: View, config: Config) -> bool:
     return view.phase is not Phase.STOPPED and not count_awaited_members(view, config)
 
 
-def nobody_trained_error() -> ConfigError:
-    """Return the error of a swarm that has stopped before its first merge, because its members could not train."""
+def nobody_trained_error(sit_out_reason: str = "") -> ConfigError:
+    """Return the error of a swarm that has stopped before its first merge, because its members could not train.
+
+    Args:
+        sit_out_reason: The reason of a member that has too few rows, if one is known.
+    """
+    problem = "There is no trained model, because too few members could train in the first round."
+    if sit_out_reason:
+        return ConfigError(problem, f"A member sat out, because {sit_out_reason}")
     return ConfigError(
-        "There is no trained model, because too few members could train in the first round.",
+        problem,
         "Each member's log gives its reason, such as a spent privacy budget, too few rows, or a loop without batches. "
         "Correct that, and start a new swarm or experiment.",
     )

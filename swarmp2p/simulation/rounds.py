@@ -256,7 +256,7 @@ class _RoundMerger:
             raise InvalidUpdate(f"No member produced a valid update in round {number}.", INVALID_UPDATE_HINT)
         updates = self._select_updates(updates)
         if not updates and number == 1:
-            raise nobody_trained_error()
+            raise nobody_trained_error(next(iter(self._sat_out.values()), ""))
         if not updates:
             return False
         if len(updates) < self._min_updates:

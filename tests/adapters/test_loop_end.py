@@ -49,7 +49,7 @@ class Member:
         swarm, name, batches, options = self._arguments
         options |= swarm.options(name)
         optimizer = torch.optim.Adam(self.model.parameters(), lr=1.0)
-        with SwarmCallback(swarm.manifest, self.model, weight=5, on_round=self.rounds.append, **options) as callback:
+        with SwarmCallback(swarm.manifest, self.model, weight=50, on_round=self.rounds.append, **options) as callback:
             schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1 - callback.progress)
             for _ in range(batches):
                 optimizer.zero_grad()
@@ -144,7 +144,7 @@ class Counter:
 
 
 def loop_of(swarm: LocalSwarm, model: Counter, **options: Any) -> TrainingLoop:
-    return TrainingLoop(swarm.manifest, model, **{"weight": 5, **swarm.options("alice"), **options})
+    return TrainingLoop(swarm.manifest, model, **{"weight": 50, **swarm.options("alice"), **options})
 
 
 def test_an_interrupted_cell_runs_again_and_ends_with_the_swarms_model(tmp_path: Path, chain_url: str) -> None:
