@@ -22,7 +22,7 @@ from swarmp2p.common.extras import install_command
 from swarmp2p.common.files import require_safe_output_path
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.merge.constant_digests import CONSTANT_DIGESTS_METADATA_KEY
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, CONTROL_VARIATE_SUFFIX
+from swarmp2p.ml.merge.method_tensors import is_method_tensor
 from swarmp2p.ml.merge.tensors import TORCH_PICKLE_SUFFIXES, read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import compare_model_metadata
 from swarmp2p.ml.personal_layers import describe_missing_layers, require_complete_model
@@ -110,11 +110,7 @@ def _load_shared_tensors(model: torch.nn.Module, path: Path) -> None:
     require_complete_model(path, "Load the result of load_weights(HOME) into the module, and pass weights=None.")
     tensors = read_weights(path, "torch")
     metadata = read_schema(path).metadata
-    shared = {
-        name: tensor
-        for name, tensor in tensors.items()
-        if name not in AUTO_TENSORS and not name.endswith(CONTROL_VARIATE_SUFFIX)
-    }
+    shared = {name: tensor for name, tensor in tensors.items() if not is_method_tensor(name)}
     # Which layers are frozen here says nothing about the training, so only the adapter's settings are compared.
     compare_model_metadata(describe_pretrained_model(model, shared), metadata, warns_if_unknown=False)
     TorchModel(model, share=shared.__contains__).set_weights(shared)

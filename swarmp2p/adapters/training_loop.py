@@ -485,7 +485,7 @@ class TrainingLoop:
         timeout: Seconds to wait for a merge, and for the swarm when the block is entered. With `None`, there is no
             limit.
         on_train_end: What happens if this member's loop ends before the swarm does. With the default, `"stop"`, the
-            swarm stops before the model forgets this member's data. The other values let the swarm go on: `"inactive"`
+            swarm stops before the model forgets this member's data. The other values let the swarm continue: `"inactive"`
             contributes nothing, `"active"` submits each merged model at full weight, and `"snapshot"` its final weights.
             With `"leave"`, which needs a `manifest`, the member disconnects and may come back later. A `with` block does
             that by default if there is a `manifest` and the swarm has a pace or no end.
@@ -567,7 +567,7 @@ class TrainingLoop:
         # A project's training script would be restarted if it exited early, and a founder may host the chain.
         if on_train_end == "leave" and manifest is None:
             raise ConfigError(
-                'on_train_end="leave" needs a manifest.', 'Pass "inactive" to let the other members go on.'
+                'on_train_end="leave" needs a manifest.', 'Pass "inactive" to let the other members continue.'
             )
         if after_end not in ("load", None):
             raise ConfigError(f"Invalid value for `after_end`: {after_end!r}.", 'Pass "load" or None.')

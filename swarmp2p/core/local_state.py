@@ -358,7 +358,7 @@ class LocalState:
     end_requests: dict[Address, int] = field(default_factory=dict)
     """The ballot number at which each member whose training loop has ended has last asked to end the training."""
     end_requests_needed: int | None = None
-    """The number of such members that end the training, or None if this swarm goes on without them."""
+    """The number of such members that end the training, or None if this swarm continues without them."""
     masking_partners: frozenset[Address] = frozenset()
     """The owners with whom this site has masked a table's sums, and without whom it masks no others."""
     max_submission_delay: int = 0

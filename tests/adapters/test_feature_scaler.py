@@ -15,6 +15,7 @@ from safetensors.numpy import load_file
 from sklearn.preprocessing import StandardScaler
 
 import swarmp2p
+from swarmp2p import load_weights
 from swarmp2p.adapters.torch_feature_scaler import ScalerLayer
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from tests.long_runs import long_cases
@@ -133,13 +134,13 @@ async def test_bf16_and_elastic_averaging_approximate_the_pooled_statistics(tmp_
 
 
 async def test_exported_model_accepts_unscaled_rows(tmp_path: Path) -> None:
-    learners, head = await run(tmp_path, ScaledTorchLearner, rounds=2)
+    learners, _ = await run(tmp_path, ScaledTorchLearner, rounds=2)
     serving = torch.nn.Sequential(
         swarm_scaler(torch.empty(0, len(OFFSETS)), fill_missing=True), torch.nn.Linear(len(OFFSETS), 1).double()
     )
-    serving.load_state_dict({name: torch.from_numpy(value) for name, value in head.items()})
+    serving.load_state_dict(load_weights(tmp_path / "alice", framework="torch"))
     rows = torch.from_numpy(table("bob"))
-    torch.testing.assert_close(serving.eval()(rows), learners["alice"].model(rows))
+    assert torch.equal(serving.eval()(rows), learners["alice"].model(rows))
 
 
 def merged(*each: Mapping[str, Any]) -> dict[str, Any]:

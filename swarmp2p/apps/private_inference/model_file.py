@@ -22,7 +22,7 @@ from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.content.unixfs import cid_text, hash_file
 from swarmp2p.ml.merge.buffers import parse_json_string_list
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS
+from swarmp2p.ml.merge.method_tensors import is_method_tensor
 from swarmp2p.ml.merge.tensors import read_schema, read_weights
 from swarmp2p.ml.merge.weights_description import CLASS_NAMES_METADATA_KEY, COLUMN_NAMES_METADATA_KEY
 from swarmp2p.ml.tabular.scaling import FloatArray, column_means, compute_standardization_divisors
@@ -121,7 +121,9 @@ def _read_model_file(path: Path) -> tuple[str, dict[str, FloatArray], tuple[str,
     try:
         hashed, metadata = hash_file(path), read_schema(path).metadata
         tensors = {
-            name: np.array(value, np.float64) for name, value in read_weights(path).items() if name not in AUTO_TENSORS
+            name: np.array(value, np.float64)
+            for name, value in read_weights(path).items()
+            if not is_method_tensor(name)
         }
         if hash_file(path).digest != hashed.digest:
             raise ConfigError(

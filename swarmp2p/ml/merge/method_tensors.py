@@ -24,6 +24,11 @@ def uses_auto(schema: ModelFileSchema) -> bool:
     return MOMENTUM_TENSOR in schema.by_name()
 
 
+def is_method_tensor(name: str) -> bool:
+    """Return whether a tensor belongs to a training method, and not to the network."""
+    return name in AUTO_TENSORS or name.endswith(CONTROL_VARIATE_SUFFIX)
+
+
 def require_same_method(own: ModelFileSchema, swarm: ModelFileSchema) -> None:
     """Raise `SchemaMismatch` if the swarm's model has tensors of a training method that a member's weights lack."""
     missing = swarm.by_name().keys() - own.by_name().keys()

@@ -123,7 +123,7 @@ class LocalUpdateTrainer:
         """Decide this before the update exists, because its submission could complete another round."""
         ctx = self._ctx
         me = ctx.view.member(ctx.store.me)
-        # The other members of an inner swarm stand for this site in the outer one, so they go on.
+        # The other members of an inner swarm stand for this site in the outer one, so they continue.
         if ctx.is_nested or me is None or not (me.last_round and ctx.view.merged_rounds):
             return
         learner = ctx.site.learner
