@@ -98,6 +98,7 @@ async def run(tmp_path: Path, kind: type[Any], **settings: Any) -> tuple[dict[st
                 for name in ROWS:
                     nursery.start_soon(run_learner, name)
         swarm.stores["bob"].export(swarm.chain.model.state().head, tmp_path / "head.safetensors")
+        swarm.stores["bob"].export(swarm.chain.model.state().best, tmp_path / "best.safetensors")
     return learners, load_file(tmp_path / "head.safetensors")
 
 
@@ -138,7 +139,7 @@ async def test_exported_model_accepts_unscaled_rows(tmp_path: Path) -> None:
     serving = torch.nn.Sequential(
         swarm_scaler(torch.empty(0, len(OFFSETS)), fill_missing=True), torch.nn.Linear(len(OFFSETS), 1).double()
     )
-    serving.load_state_dict(load_weights(tmp_path / "alice", framework="torch"))
+    serving.load_state_dict(load_weights(tmp_path / "best.safetensors", framework="torch"))
     rows = torch.from_numpy(table("bob"))
     assert torch.equal(serving.eval()(rows), learners["alice"].model(rows))
 
