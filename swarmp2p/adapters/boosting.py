@@ -250,6 +250,7 @@ class BoostingLearner(BoostedModel):
             self._place = plan.place
             self._site.answers = plan.answers
             self._has_forgotten_model = False
+            self._follow_fit()
             is_finished_fit = self.finished and is_fixed_fit(self._model) and not plan.exposure.is_alone
             if is_finished_fit and not self._has_trained_model():
                 self._site.warn_of_finished_model()
@@ -259,14 +260,22 @@ class BoostingLearner(BoostedModel):
             if is_asked_later or context.params.get(VALIDATION_PARAMETER):
                 self._exposure = Exposure("private")
 
+    def _follow_fit(self) -> None:
+        if is_fixed_fit(self._model):
+            self._site.follow_fit(self._is_recorded, has_begun=read_stage(self._model) is not Stage.INITIAL)
+
+    def _is_recorded(self, fingerprint: FloatArray) -> bool:
+        """Return whether the merged model has this fingerprint from the site."""
+        if not is_masked_fit(self._model):
+            return slots.is_marked(self._model, fingerprint)
+        roll = RollCall.read(self._model)
+        return (slot := roll.find(self._site.tag)) is not None and roll.has_fingerprint(slot, fingerprint)
+
     def _has_trained_model(self) -> bool:
         """Return whether a fit of version 4 has the site's present table, as far as the merged model can show that."""
-        site = self._site
-        if is_masked_fit(self._model):
-            roll = RollCall.read(self._model)
-            return (slot := roll.find(site.tag)) is not None and roll.has_fingerprint(slot, site.fingerprint)
-        share = len(site.data.table.inputs) / 10 ** self._model["log_rows"].clip(0, 12)[0]
-        return bool(share < 10 * slots.MIN_SHARE) or slots.is_marked(self._model, site.fingerprint)
+        share = len(self._site.data.table.inputs) / 10 ** self._model["log_rows"].clip(0, 12)[0]
+        is_too_small_to_show = not is_masked_fit(self._model) and share < 10 * slots.MIN_SHARE
+        return bool(is_too_small_to_show) or self._is_recorded(self._site.fingerprint)
 
     def train(self, interval: int) -> None:
         """Compute this member's part of the next step. There is one step per merge, whatever `interval` is.
@@ -276,6 +285,7 @@ class BoostingLearner(BoostedModel):
         """
         if self._update is not None or self.finished:
             return
+        self._follow_fit()
         site = self._site
         exposure = Exposure("private") if self._has_forgotten_model else self._exposure
         if exposure.kind == "masked" and self._schedule.max_trees and read_count(self._model, "round") == 1:

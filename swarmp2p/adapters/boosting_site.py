@@ -4,7 +4,7 @@ import hashlib
 import logging
 import secrets
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -45,6 +45,8 @@ class Site:
         censors: Whether it leaves out its small groups without asking, as in a stored fit before version 3.
     """
 
+    _began_without_consent = False
+
     def __init__(self, data: SiteData, names: Sequence[Any], minimum: SiteMinimum, *, censors: bool) -> None:
         self.data = data
         self.names = names
@@ -63,7 +65,18 @@ class Site:
     @property
     def has_consent(self) -> bool:
         """Whether the site sends sums over any number of patients."""
-        return self.minimum.has_consent or self.has_assumed_consent
+        return (self.minimum.has_consent and not self._began_without_consent) or self.has_assumed_consent
+
+    def follow_fit(self, is_recorded: Callable[[FloatArray], bool], *, has_begun: bool) -> None:
+        """Find out from the site's fingerprint in the model whether the fit began without its consent.
+
+        Later consent waits for the next fit, because the columns were scaled without the values that it would add. Fits
+        that earlier releases began have only the plain fingerprint.
+        """
+        if self.minimum.has_consent:
+            self._began_without_consent = has_begun and is_recorded(self._make_fingerprint("without consent"))
+        else:
+            self._began_without_consent = not is_recorded(self._make_fingerprint())
 
     def accepts(self, risk: str, *, may_stay_out: bool = True) -> bool:
         """Return whether the site trains despite a `risk`, or raise `ConfigError` if its operator has not answered."""
@@ -106,10 +119,12 @@ class Site:
             choice = "stay_out"
         elif choice is None and can_withhold and (question.has_safe_choice or not can_ask):
             choice = "without"
-            self._warn_once(
-                f"This site trains without these values: {question.describe()} With your consent, a later fit can use "
-                f"them. {minimum.consent_hint}"
-            )
+            hint = f"With your consent, a later fit can use them. {minimum.consent_hint}"
+            if minimum.has_consent:
+                hint = "Your consent applies from the next fit on."
+            self._warn_once(f"This site trains without these values: {question.describe()} {hint}")
+        elif choice is None and minimum.has_consent:
+            choice = "consent"
         elif choice is None and self.answers is not None:
             raise DecisionNeededError(question)
         elif choice is None and not minimum.is_simulated:
@@ -243,7 +258,10 @@ class Site:
     @property
     def fingerprint(self) -> FloatArray:
         """Random numbers that change with the table, but not with the order of its rows."""
-        return self.make_rng("table", self.all_rows.checksum).random(slots.TAG_LENGTH)
+        return self._make_fingerprint("without consent") if self._began_without_consent else self._make_fingerprint()
+
+    def _make_fingerprint(self, *facts: str) -> FloatArray:
+        return self.make_rng("table", self.all_rows.checksum, *facts).random(slots.TAG_LENGTH)
 
     @property
     def tag(self) -> FloatArray:

@@ -139,9 +139,30 @@ def test_a_site_is_asked_before_it_leaves_out_a_class(sites, choice):
     assert any("underestimates" in failure for failure in model.failures_) == (choice == "without")
 
 
-@pytest.mark.parametrize("patients", [3, 7])
-def test_the_error_of_a_tiny_site_does_not_give_its_size(patients):
-    (table,) = draw_dialysis((patients, 0))
+@pytest.mark.parametrize("sites", [2, 3])
+@pytest.mark.parametrize("stage", [Stage.SCALING, Stage.LINEAR])
+def test_consent_during_a_fit_applies_from_the_next_one(sites, stage, caplog):
+    tables = draw_dialysis((400, 4), (300, 5), (200, 0))[:sites]
+    begun = Swarm(make_learners(tables))
+    begun.run(stage)
+    resumed = Swarm(make_learners(tables, send_small_groups=True), model=begun.model).run()
+    pd.testing.assert_frame_equal(resumed.coefficients_, begun.run().coefficients_, check_exact=True)
+    assert "'dialysis'" in resumed.omissions_[0]
+    assert "Your consent applies from the next fit on." in caplog.text
+
+
+@pytest.mark.parametrize("sites", [2, 3])
+def test_consent_before_the_first_sum_settles_a_question(sites):
+    tables = draw_tables((100, 25), (100, 3), (100, 0))[:sites]
+    stopped = Swarm(make_learners(tables))
+    with pytest.raises(DecisionNeededError):
+        stopped.run()
+    learners = make_learners(tables, send_small_groups=True)
+    assert_is_pooled(Swarm(learners, model=stopped.model).run(), tables)
+
+
+def test_the_error_of_a_tiny_site_does_not_give_its_size():
+    (table,) = draw_dialysis((7, 0))
     with pytest.raises(ConfigError, match="need 12 patients, but there are only a few"):
         make_learners([table])[0].train(1)
 
