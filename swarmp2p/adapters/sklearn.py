@@ -217,7 +217,7 @@ class SwarmCallback(TrainingLoop):
     Args:
         manifest: The swarm's manifest file. Omit it with `ticket` or `create`, and in a project's training script.
         estimator: An estimator that `SklearnLearner` supports, but not a pipeline. It must have been fitted on one
-            batch, so that it knows its columns.
+            batch, so that it knows its columns. A fit on fewer than ten rows is discarded.
         method: The training method of a new swarm, `"auto"` (the default) or `"fedavg"`. A joining member takes the
             swarm's (see docs/guides/training/non-iid-data.md).
         **options: Arguments of `TrainingLoop`, such as `weight` and `evaluate`, and of `SwarmPeer.open`.
@@ -249,6 +249,8 @@ class SwarmCallback(TrainingLoop):
                 f"This {type(estimator).__name__} has not been fitted, so it has no weights yet.",
                 "Call model.partial_fit(x, y) on one batch first. For a classifier, also pass all class labels as `classes`.",
             )
+        if 0 < _count_fitted_rows(estimator) < RowMinimum(options.get("send_small_groups", False)).site.required:
+            _reset_coefficients(estimator)  # They would become a founder's initial model, which every member reads.
         attributes = {"columns": "feature_names_in_", "classes": "classes_"}
         defaults: dict[str, Any] = {name: getattr(estimator, attribute, None) for name, attribute in attributes.items()}
         super().__init__(manifest, FittedEstimatorAdapter(estimator, method), **defaults | dict[str, Any](options))
@@ -479,6 +481,21 @@ def _already_fitted_error(estimator: Any, before: str, given: str) -> ConfigErro
         f"This {type(estimator).__name__} was already fitted with {before}, but {given}.",
         "Pass an unfitted estimator, such as sklearn.base.clone(model).",
     )
+
+
+def _count_fitted_rows(estimator: Any) -> int:
+    """Return the number of rows that the estimator's calls of `partial_fit` have seen, or 0 if it does not tell."""
+    seen = int(getattr(estimator, "t_", 0))
+    return seen if hasattr(estimator, "coefs_") else seen - 1
+
+
+def _reset_coefficients(estimator: Any) -> None:
+    """Give a fitted estimator coefficients that do not depend on any data."""
+    if not hasattr(estimator, "coefs_"):
+        estimator.coef_[...] = estimator.intercept_[...] = 0
+        return
+    for coefficients, intercepts in zip(estimator.coefs_, estimator.intercepts_, strict=True):
+        coefficients[...], intercepts[...] = estimator._init_coef(*coefficients.shape, coefficients.dtype)
 
 
 def _initialize_coefficients(estimator: Any, x: Any, y: NDArray[Any], fit_arguments: Mapping[str, Any]) -> None:

@@ -9,7 +9,7 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,7 +17,7 @@ import numpy as np
 import trio
 import trio.testing
 
-from swarmp2p import LearnerFailed, PeerSettings, SwarmError
+from swarmp2p import LearnerFailed, PeerSettings, Result, SwarmError
 from swarmp2p.ml.merge.chunk_layout import ChunkedTensorReader, iter_tensor_element_batches, make_bytes_chunk_reader
 from swarmp2p.ml.merge.registry import rule_from_id
 from swarmp2p.ml.merge.tensors import read_schema, read_weights
@@ -53,10 +53,10 @@ def plant(case: str) -> tuple[dict[str, tuple[np.ndarray, np.ndarray]], np.ndarr
 # The learners
 
 
-def make_numpy(x, y):
+def make_numpy(x, y, **options):
     from swarmp2p.adapters.numpy import NumpyLearner
 
-    return NumpyLearner(start_softmax(), lambda weights: step_softmax(weights, x, y), weight=len(y))
+    return NumpyLearner(start_softmax(), lambda weights: step_softmax(weights, x, y), weight=len(y), **options)
 
 
 def start_softmax():
@@ -175,6 +175,8 @@ class View:
 
     models: list[dict]
     updates: list[dict]
+    result: Result | None = None
+    """The reader's result, unless a site has stopped to ask a question."""
 
     @classmethod
     def read(cls, home: Path, rule: str, model: Path) -> "View":
@@ -235,11 +237,13 @@ def _decode(wire, update: Path, head: Path) -> dict:
 
 def watch(learners: dict, **terms) -> View:
     """Train in an in-memory swarm, and return what the member "reader" has afterward, including its exports."""
+    results = []
 
     async def run(swarm, name: str, nursery: trio.Nursery) -> None:
         async with swarm.peer(name, learners[name]) as peer:
-            await peer.run()
+            result = await peer.run()
             if name == "reader":
+                results.append(result)
                 for which in ("best", "latest"):
                     await peer.export(swarm.folder / name / f"{which}.safetensors", which)
                 nursery.cancel_scope.cancel()
@@ -257,7 +261,7 @@ def watch(learners: dict, **terms) -> View:
             shutil.copytree(swarm.stores["reader"]._temporary.name, folder / "reader" / "received")
             files = [*_find_tensor_files(folder / "reader")]
             model = next(file for file in files if read_schema(file).size == swarm.manifest.size)
-            return View.read(folder / "reader", swarm.manifest.rule, model)
+            return replace(View.read(folder / "reader", swarm.manifest.rule, model), result=next(iter(results), None))
 
     with TemporaryDirectory() as folder:
         return trio.run(main, Path(folder), clock=trio.testing.MockClock(autojump_threshold=0))
