@@ -18,6 +18,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:__array__ implementation:Depreca
 
 RELEASE = "116b3d5b"
 CODECS = ["f16", "int8"]
+CALLBACKS = ["torch", "sklearn", "lightning", *long_cases(["numpy", "keras", "jax", "transformers"])]
 RELEASED_LEAKS = [
     *((learner, "tiny site") for learner in LEARNERS if learner != "boosting"),
     *(("numpy", "tiny site", codec) for codec in CODECS),
@@ -45,9 +46,7 @@ def test_the_search_finds_the_rows_of_a_site_that_consents(codec, monkeypatch):
 
 
 @pytest.mark.parametrize(("rows", "role"), [(4, "few_rows"), pytest.param(12, "trains", marks=pytest.mark.long)])
-@pytest.mark.parametrize(
-    "callback", ["torch", "sklearn", "lightning", *long_cases(["numpy", "keras", "jax", "transformers"])]
-)
+@pytest.mark.parametrize("callback", CALLBACKS)
 def test_a_callback_keeps_only_a_tiny_founder_out(callback, rows, role):
     if callback == "jax":
         pytest.importorskip("jax")
