@@ -5,8 +5,9 @@ the choice of the best model, so each run is trained once, and its recorded scor
 `report`. A choice is behind if its accuracy on separate test rows is more than two points below that of the round which
 one party with all validation rows would choose by the same metric.
 
-The command fails if, with either metric, more than 2% of the runs are behind with shared scores, or 5% with votes only.
-The strict rule, which swarms with a robust merge rule use, and the latest model are shown for comparison.
+The command fails if, with either metric, more than 2% of the runs are behind with shared scores, or with the masked
+sum that projects use. Votes only, the strict rule, which swarms with a robust merge rule use, and the latest model
+are shown for comparison.
 
 Each run has 30 rounds. The classes follow a Dirichlet distribution with alpha 0.3, or 0.05 for "nearly disjoint" and 1
 for the loans. With noisy labels, 30% are random, and that task and the loans overfit. A referral center has 95% of the
@@ -50,13 +51,14 @@ REFERRAL_PROBABILITIES = np.array([0.2, 0.95])
 """The probability that a row belongs to the referral center, without and with the outcome."""
 SETTINGS_BY_CHOICE = {
     "Shared scores": {"report": "metric"},
+    "Masked sum": {"report": "sum"},
     "Votes only": {"report": "votes"},
     "Strict rule, scores": {"report": "metric", "rule": "coordinate_median"},
     "Strict rule, votes": {"report": "votes", "rule": "coordinate_median"},
 }
 LATEST = "Latest model"
 MAX_POINTS_BEHIND = 2
-MAX_SHARE_BEHIND = {"Shared scores": 0.02, "Votes only": 0.05}
+MAX_SHARE_BEHIND = {"Shared scores": 0.02, "Masked sum": 0.02}
 
 Gaps = dict[str, dict[str, float]]
 """The points of test accuracy that a run loses against pooled validation, by metric and then by choice."""
@@ -272,7 +274,10 @@ def format_table(results: Mapping[Run, Gaps]) -> str:
         groups.setdefault(run.scenario, []).append(gaps)
     for method in dict.fromkeys(run.method for run in results):
         groups[f"All with `{method}`"] = [gaps for run, gaps in results.items() if run.method == method]
+    groups["Two sites"] = [gaps for run, gaps in results.items() if run.members == 2]
+    groups["Three or more sites"] = [gaps for run, gaps in results.items() if run.members > 2]
     groups["All"] = list(results.values())
+    groups = {label: group for label, group in groups.items() if group}
     choices = [*SETTINGS_BY_CHOICE, LATEST]
     lines = [f"| Task | Metric | Runs | {' | '.join(choices)} |", "|---" * (3 + len(choices)) + "|"]
     for metric, (label, group) in product(METRICS, groups.items()):

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from swarmp2p.core.config import MAX_PEERS_FOR_FULL_MESH
 from swarmp2p.core.round_rules import is_majority
+from swarmp2p.core.types import Bitmap
 
 MemberT = TypeVar("MemberT")
 
@@ -18,6 +19,8 @@ MAX_GAIN = 1e200
 """The largest difference of two scores that counts, so that no weighted sum overflows."""
 MAX_LOSS_RATIO = 30
 """The multiple of every other member's loss, and of 1, beyond which a member's data is taken to be broken."""
+MIN_DISCLOSED_LOSS = 10
+"""The loss from which a swarm that sums its gains shares its order of magnitude, by which `find_outlier` then judges."""
 RECORD_GAIN = 1.0
 BETTER_GAIN = 0.1
 WORSE_GAIN = -0.4
@@ -27,6 +30,13 @@ If members disagree, the later model is usually the better one, so "worse" weigh
 A model that only beats the kept one weighs little, or else a series of lucky scores would carry the choice far into
 overfitting. `make bench-best-model` measures the result.
 """
+
+
+class MaskedGain(NamedTuple):
+    """A member's weighted gain, under masks that cancel in the sum of those of all `members`."""
+
+    members: Bitmap
+    value: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +51,9 @@ class ScoreComparison:
     weight: int
     loss: float | None = None
     """The larger of the two models' losses, if the member shares it. A negative score counts as a negated loss."""
+    mask_key: bytes = b""
+    """The public key with which the member offers to mask its exact gain for a sum (see `core.gain_sums`)."""
+    masked: MaskedGain | None = None
 
 
 def score_gain(score: float, reference: float, *, maximize: bool, min_delta: float = 0.0) -> float:
@@ -80,11 +93,18 @@ class VotingRule:
         is_strict: Whether that many false scores must be unable to choose a worse model. An honest member then cannot
             either, if it alone sees a gain.
         only_votes: Whether members keep their scores to themselves.
+        asks_for_sums: Whether they also add up their gains under masks, unless the rule is strict.
     """
 
     colluders: int
     is_strict: bool
     only_votes: bool = False
+    asks_for_sums: bool = False
+
+    @property
+    def sums_gains(self) -> bool:
+        """Whether a masked sum settles a disagreement. It cannot limit one member's part, as the strict rule must."""
+        return self.asks_for_sums and not self.is_strict
 
     def disclose(self, own: ScoreComparison, *, is_record: bool) -> ScoreComparison:
         """Return what the others learn of a comparison. `is_record` says that the member has never had a better score."""
@@ -95,10 +115,13 @@ class VotingRule:
     def limit(self, comparison: ScoreComparison) -> ScoreComparison:
         """Return a comparison without anything that the members of this swarm do not share."""
         gain = comparison.gain
+        if not self.sums_gains:
+            comparison = replace(comparison, mask_key=b"", masked=None)
         if self.only_votes and self.is_strict:
             return replace(comparison, gain=gain and math.copysign(1, gain), weight=1, loss=None)
         if self.only_votes:
-            return replace(comparison, gain=gain and max(WORSE_GAIN, min(RECORD_GAIN, gain)), loss=None)
+            loss = _order_of_magnitude(comparison.loss or 0.0) if comparison.mask_key else None
+            return replace(comparison, gain=gain and max(WORSE_GAIN, min(RECORD_GAIN, gain)), loss=loss)
         return replace(comparison, loss=None) if self.is_strict else comparison
 
     def follows_own_score(self, own: ScoreComparison) -> bool:
@@ -121,6 +144,10 @@ class VotingRule:
         own = gains.pop(me)
         liars = self.colluders if self.is_strict else 0
         return vote_for_model(own, [*gains.values()], colluders=liars, has_blocked=has_blocked)
+
+
+def _order_of_magnitude(loss: float) -> float:
+    return 10.0 ** math.floor(math.log10(loss)) if loss >= MIN_DISCLOSED_LOSS else 0.0
 
 
 def find_outlier(comparisons: Mapping[MemberT, ScoreComparison]) -> MemberT | None:

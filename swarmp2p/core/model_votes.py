@@ -5,9 +5,10 @@ from dataclasses import replace
 from swarmp2p.core.best_model import ScoreComparison, VotingRule, needs_more_gains, select_score_senders
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.config import Config
+from swarmp2p.core.gain_sums import add_summands
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.round_rules import is_majority
-from swarmp2p.core.types import Address, Phase, ValidationReportFlag
+from swarmp2p.core.types import Address, Bitmap, Phase, ValidationReportFlag
 
 
 def is_current_comparison(view: View, comparison: ScoreComparison) -> bool:
@@ -46,10 +47,9 @@ def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
     Such a member has sent one before, and the round waits for its vote anyway. Once the grace period runs, waiting
     could cost this member its place in the round.
     """
-    is_stopped = view.phase is Phase.STOPPED
-    if not is_vote_open(view, store) or (view.seal_at and not is_stopped):
+    if not _may_wait(view, store):
         return []
-    pending = view.active & ~view.reported if is_stopped else view.wait_for & ~view.submitted
+    pending = pending_voters(view)
     senders = score_senders(view)
 
     def is_awaited(member: Member) -> bool:
@@ -61,6 +61,48 @@ def awaited_comparisons(view: View, store: LocalState) -> list[Address]:
         return bool(pending >> member.index & 1) and last.round < view.head_round and will_send
 
     return [member.address for member in view.members if member.address not in store.offline and is_awaited(member)]
+
+
+def awaited_summands(view: View, store: LocalState) -> list[Address]:
+    """Return the members whose masked gains are all that a sum still lacks, unless it can no longer be completed."""
+    if not _may_wait(view, store):
+        return []
+    for parts in _begun_sums(view, store):
+        missing = [address for address, each in parts.items() if each.masked is None]
+        if all(parts[address].mask_key and address not in store.offline for address in missing):
+            return missing
+    return []
+
+
+def _begun_sums(view: View, store: LocalState) -> list[dict[Address, ScoreComparison]]:
+    """Return the members' comparisons for each sum that one of them has contributed to, and none has contradicted."""
+    known = usable_comparisons(view, store)
+    sums = []
+    for members in sorted({each.masked.members for each in known.values() if each.masked}):
+        addresses = [member.address for member in view.members if members >> member.index & 1]
+        parts = {address: known[address] for address in addresses if address in known}
+        is_agreed = all(each.masked is None or each.masked.members == members for each in parts.values())
+        if is_agreed and len(parts) == members.bit_count() > 1:
+            sums.append(parts)
+    return sums
+
+
+def find_sum_of_gains(view: View, store: LocalState) -> int | None:
+    """Return the sum of the weighted gains of the head in fixed point, if all its parts have arrived and are valid."""
+    for parts in _begun_sums(view, store):
+        values = [each.masked.value for each in parts.values() if each.masked]
+        if len(values) == len(parts):
+            return add_summands(values)
+    return None
+
+
+def pending_voters(view: View) -> Bitmap:
+    """Return the members whose vote on the head the swarm still expects."""
+    return view.active & ~view.reported if view.phase is Phase.STOPPED else view.wait_for & ~view.submitted
+
+
+def _may_wait(view: View, store: LocalState) -> bool:
+    return is_vote_open(view, store) and (view.phase is Phase.STOPPED or not view.seal_at)
 
 
 def is_vote_open(view: View, store: LocalState) -> bool:
@@ -80,6 +122,8 @@ def cast_vote(view: View, store: LocalState, rule: VotingRule, flags: Validation
     store.is_new_to_vote = False
     if store.me not in known:
         return flags
+    if (total := find_sum_of_gains(view, store)) is not None:
+        return flags | ValidationReportFlag.IMPROVED if total > 0 else flags & ~ValidationReportFlag.IMPROVED
     if not rule.is_strict:
         # The member with the most data is often the slowest to validate. Without its comparison of the previous model as
         # an estimate, the quicker members would decide alone in every round.

@@ -90,6 +90,8 @@ class EvaluationDisclosureSettings:
     """The file of a model that the member trained without the swarm."""
     sums_only: bool = False
     """Whether only sums may be disclosed, because of secure aggregation or a privacy budget."""
+    only_votes: bool = False
+    """Whether the member keeps its gains even out of the masked sums that choose the best model."""
 
     @property
     def evaluates_last_update(self) -> bool:
@@ -141,7 +143,8 @@ def resolve_evaluation_disclosure(
             f"{'secure aggregation' if manifest.masked else 'differential privacy'}.",
             "Omit `share_local_model` (--share-local-model).",
         )
-    return EvaluationDisclosureSettings("sums" if level and sums_only else level, share_local_model, None, sums_only)
+    level = "sums" if level and sums_only else level
+    return EvaluationDisclosureSettings(level, share_local_model, None, sums_only, share_results == "votes")
 
 
 class MemberKeywords(TypedDict, total=False):

@@ -17,15 +17,19 @@ from swarmp2p.core.best_model import (
     select_score_senders,
 )
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
+from swarmp2p.core.gain_sums import SummandHistory, add_summands, min_summands, select_summands, to_summand
 from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.peer.files.model_comparison import ModelComparison
 from swarmp2p.peer.metric_choice import with_metric_from
-from swarmp2p.peer.round.best_score import BestScore
+from swarmp2p.peer.round.best_score import BestScore, Finding
 from swarmp2p.peer.status.score_warnings import ScoreMonitor, describe_outlier
 from swarmp2p.simulation.data import weighted_mean_metrics
 from swarmp2p.simulation.members import MemberModelEvaluation
 
 _log = logging.getLogger(__name__)
+
+_MASK_KEY = b"simulated"
+"""The sign that a member offers its gain for a sum. Masks would cancel, so a simulation needs none."""
 
 
 @dataclass
@@ -33,6 +37,7 @@ class _Voter:
     best_score: BestScore
     last_denial: tuple[int, int, int] | None = None
     """The same as `LocalState.last_denial`."""
+    sums: SummandHistory = field(default_factory=SummandHistory)
 
 
 @dataclass
@@ -54,7 +59,8 @@ class BestModelSelector:
         self.members = self.terms.initial_members
         self.patience = self.terms.patience
         self._f = self.terms.f
-        self._rule = VotingRule(self._f, not rule_from_draft(self.terms.rule).OF_THE_MEAN, self.terms.only_votes)
+        is_strict = not rule_from_draft(self.terms.rule).OF_THE_MEAN
+        self._rule = VotingRule(self._f, is_strict, self.terms.only_votes, self.terms.asks_for_sums)
         self._outliers: set[int] = set()
         self._min_reports = max(self.terms.min_updates, math.ceil(round(self.terms.fraction * self.members, 4)))
         self._judged_round = 0
@@ -133,25 +139,37 @@ class BestModelSelector:
         self._check_trend(round_, best, scores, evaluations)
         findings = {index: self._voters[index].best_score.record(model, scores[index], best) for index in scores}
         comparisons = {
-            index: self._rule.disclose(
-                ScoreComparison(round_, self.best_round, finding.gain, evaluations[index].weight, finding.loss),
-                is_record=finding.is_record,
-            )
+            index: self._disclose(round_, finding, evaluations[index])
             for index, finding in findings.items()
             if finding.gain is not None
         }
         senders = (
             select_score_senders({index: each.weight for index, each in enumerate(evaluations)}) & comparisons.keys()
         )
+        self._warn_of_outlier(find_outlier(comparisons))
+        if (total := self._add_gains({index: comparisons[index] for index in senders}, findings)) is not None:
+            return [total > 0 if index in comparisons else finding.is_better for index, finding in findings.items()]
         if needs_more_gains([comparisons[index].gain or 0.0 for index in senders], colluders=self._f):
             senders = {*comparisons}
-        self._warn_of_outlier(find_outlier(comparisons))
         return [
             self._vote(round_, index, {each: comparisons[each] for each in {index, *senders}})
             if index in comparisons
             else finding.is_better
             for index, finding in findings.items()
         ]
+
+    def _disclose(self, round_: int, finding: Finding, evaluation: MemberModelEvaluation) -> ScoreComparison:
+        mask_key = b"" if evaluation.has_privacy_budget else _MASK_KEY
+        own = ScoreComparison(round_, self.best_round, finding.gain, evaluation.weight, finding.loss, mask_key)
+        return self._rule.disclose(own, is_record=finding.is_record)
+
+    def _add_gains(self, comparisons: Mapping[int, ScoreComparison], findings: Mapping[int, Finding]) -> int | None:
+        """Return the sum of the exact gains behind the disclosed `comparisons`, if real members would compute one."""
+        members = select_summands(comparisons, min_summands(self.members, self._f))
+        consents = [self._voters[index].sums.try_add(comparisons[index], members) for index in members]
+        if not members or not all(consents):
+            return None
+        return add_summands(to_summand(findings[index].gain or 0.0, comparisons[index].weight) for index in members)
 
     def _vote(self, round_: int, index: int, known: Mapping[int, ScoreComparison]) -> bool:
         voter = self._voters[index]

@@ -89,6 +89,7 @@ class MemberModelEvaluation:
     """The names that the member's `evaluate` returned, as in `list_metric_names`, even if `metrics` lacks their values."""
     personal_layers: tuple[str, ...] = ()
     """The names of the tensors that the member trains but does not share."""
+    has_privacy_budget: bool = False
 
     def find_score(self, metric: Metric) -> float | None:
         """Return the member's value of the swarm's metric, which a bare number stands for."""
@@ -278,6 +279,7 @@ class SimulatedMember:
             LearnerCapabilities(learner).manages_rounds,
             list_metric_names(local),
             self._find_personal_layers(learner),
+            LearnerCapabilities(learner).privacy_budget is not None,
         )
 
     def keep_scored_personal_weights(self) -> None:

@@ -123,7 +123,7 @@ async def test_a_member_with_a_huge_loss_is_left_out_and_told_once(tmp_path, cap
     assert [each for each in caplog.messages if "does not count" in each and "member 1" not in each] == [
         describe_outlier("this member's validation data", Metric("loss", False, None, 0))
     ]
-    assert caplog.text.count("validation data of member 1 is more than") == 1
+    assert caplog.text.count("validation data of member 1 is many times") == 1
 
 
 @pytest.mark.integration

@@ -26,6 +26,7 @@ from swarmp2p.project.founding.open import _issue_invitation_tickets
 from swarmp2p.project.founding.partner_ticket_server import MAX_SWARM_PURPOSE_FILE_BYTES
 from swarmp2p.project.reviews.approval import ReviewDocumentChangedError
 from swarmp2p.project.reviews.document import warn_of_unapproved_ports_and_paths
+from swarmp2p.project.reviews.model_choice import describe_model_choice
 from swarmp2p.project.reviews.network import NetworkSettings, network_section
 from swarmp2p.project.reviews.party_contacts import MAX_MEMBER_CONTACTS_FILE_BYTES, read_member_contacts
 from swarmp2p.project.reviews.privacy import privacy_guarantees_section, summarize_training_disclosure
@@ -85,6 +86,19 @@ def test_review_says_that_members_learn_the_speed_of_the_site(review):
     (row,) = (line for line in review().splitlines() if "upload rate" in line)
     assert "validates and trains" in row
     assert "All members" in row
+
+
+@pytest.mark.integration
+def test_review_of_a_new_project_tells_two_sites_that_they_learn_each_others_change(review):
+    first_page, _, details = review().partition("\n## Purpose")
+    assert all("With only two sites, each learns the other's change" in text for text in (first_page, details))
+
+
+def test_review_promises_a_sum_of_scores_only_where_the_members_compute_one():
+    terms = replace(DRAFT, metric=replace(DRAFT.metric, report="sum"))
+    assert "only a sum over at least three sites" in describe_model_choice(terms, 3)[0]["Best model"]
+    for other in (DRAFT, replace(terms, epsilon=1.0), replace(terms, rule="coordinate_median/1")):
+        assert describe_model_choice(other, 3) == ({}, [])
 
 
 def test_summary_follows_the_settings_and_bounds_foreign_text():

@@ -54,7 +54,7 @@ def exported_accuracy(tables, metric, report):
     return evaluate(models[selector.best_round], TEST_ROWS)["accuracy"]
 
 
-@pytest.mark.parametrize("report", ["metric", "votes"])
+@pytest.mark.parametrize("report", ["metric", "sum", "votes"])
 @pytest.mark.parametrize("metric", ["accuracy", "loss"])
 @pytest.mark.parametrize("devices", [2, 3])
 def test_none_of_sixty_bad_validation_readings_costs_three_points(devices, metric, report):

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmp2p.common.project_dir import ProjectDir
+from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
@@ -93,6 +94,16 @@ def test_a_study_with_several_masking_groups_cannot_be_approved(tmp_path):
     with pytest.raises(ConfigError, match="secure aggregation in several groups"):
         approve_study(study := masked_in_groups_of(2), YES, dataset=None, sandboxed=True)
     assert not study.is_approved_here
+
+
+@pytest.mark.parametrize(
+    ("counts", "statement"), [([3], "at least three sites."), ([3, 2], "learns the other's change")]
+)
+def test_the_review_describes_the_sum_of_scores_for_the_fewest_sites_of_a_run(store, counts, statement):
+    metric = Metric("loss", False, None, 0.0, "sum")
+    terms = {str(count): settings(count, metric=metric) for count in counts}
+    lines = review_of(receive(store, proposal(terms=terms))).splitlines()
+    assert [statement in line for line in lines if line.startswith("* **Best model:**")] == [True]
 
 
 def test_a_script_that_cannot_be_reviewed_does_not_hide_other_proposals(store, capsys):

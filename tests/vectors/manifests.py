@@ -100,11 +100,11 @@ def agreed_settings(file: dict[str, Any]) -> dict[str, Any]:
     """Return the object whose canonical JSON is hashed, for a `swarm.toml` that states all keys with a default."""
     model, metric, merge = file["model"], file["metric"], file["merge"]
     epsilon = file.get("privacy", {}).get("epsilon")
-    only_votes = metric.get("report", "metric" if epsilon is None else "votes") == "votes"
+    report = metric.get("report", "metric" if epsilon is None else "votes")
     optional = {
         **{key: file[section].get(key) for section, keys in _SAME_NAME.items() for key in keys},
         "program": file.get("program", {}).get("files"),
-        "report": "votes" if only_votes else None,
+        "report": None if report == "metric" else report,
         "named_only": metric.get("named_only"),
         "epsilon": None if epsilon is None else repr(float(epsilon)),
     }

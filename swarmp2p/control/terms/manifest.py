@@ -28,7 +28,7 @@ from swarmp2p.core.swarm_size import is_large_size
 from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
 ModelKind: TypeAlias = Literal["latest", "best"]
-ModelValidationDisclosureMode: TypeAlias = Literal["metric", "votes"]
+ModelValidationDisclosureMode: TypeAlias = Literal["metric", "sum", "votes"]
 WORK_WAIT_LIMIT = SECONDS_PER_DAY
 """The seconds for which a swarm without a deadline waits for a member that is working."""
 
@@ -61,6 +61,7 @@ class Metric:
     report: ModelValidationDisclosureMode | None = None
     """Whether members publish the `"metric"` on the chain or only the resulting `"votes"`.
 
+    `"sum"` is like `"votes"`, but a masked sum of the members' gains settles a disagreement.
     With None, `Manifest.only_votes` decides.
     """
     named_only: bool | None = None
@@ -334,7 +335,7 @@ class Manifest:
             self,
             update_size=self.update_size or self.size,
             update_schema=self.update_schema or self.schema,
-            metric=replace(self.metric, report="votes" if self.only_votes else None),
+            metric=replace(self.metric, report=(self.metric.report or "votes") if self.only_votes else None),
         )
 
     @property
@@ -369,7 +370,12 @@ class Manifest:
 
         This is the default in a swarm with a privacy budget, because the budget does not cover metrics.
         """
-        return (self.metric.report or default_validation_disclosure_mode(self.epsilon)) == "votes"
+        return (self.metric.report or default_validation_disclosure_mode(self.epsilon)) != "metric"
+
+    @property
+    def asks_for_sums(self) -> bool:
+        """Whether the terms let members add up their gains under masks. A privacy budget would not cover the sums."""
+        return self.metric.report == "sum" and self.epsilon is None
 
     def config(self) -> Config:
         """Build the configuration with which the contract is deployed.

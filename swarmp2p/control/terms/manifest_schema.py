@@ -520,9 +520,10 @@ min_delta is the smallest change that counts as an improvement.""",
             signed="target_micro", example="0.95"),
         "min_delta": TomlKeySpec(make_float_value_format(0, 1e12, METRIC_FIXED_POINT_SCALE), "metric.min_delta", 0.0,
             signed="min_delta_micro"),
-        "report": TomlKeySpec(make_choice_value_format("metric", "votes"), "metric.report", None,
+        "report": TomlKeySpec(make_choice_value_format("metric", "sum", "votes"), "metric.report", None,
             """\
 What members record on the blockchain: the value of the "metric", or only "votes" such as whether the model improved.
+With "sum", they record votes, and decide them by a masked sum of the changes in their scores.
 The default is "votes" if the swarm has a privacy budget.""",
             signed=True, omit_default=True, example='"votes"'),
         "named_only": TomlKeySpec(BOOL_FORMAT, "metric.named_only", None,

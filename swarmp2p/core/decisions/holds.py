@@ -18,7 +18,7 @@ from swarmp2p.core.finishing import (
     members_that_end_training,
 )
 from swarmp2p.core.local_state import LocalState, PendingSubmission
-from swarmp2p.core.model_votes import awaited_comparisons, is_vote_open
+from swarmp2p.core.model_votes import awaited_comparisons, awaited_summands, is_vote_open
 from swarmp2p.core.pacing import is_waiting_for_straggler, remaining_patience, training_start_time, working_members
 from swarmp2p.core.presence import has_left, is_online, offline_members, online_signers
 from swarmp2p.core.progress import BUSY_PHASES, FOLLOWER_TIMEOUT, WorkPhase
@@ -193,7 +193,7 @@ def _wait_for_scores(view: View, store: LocalState, config: Config, now: float, 
         until = max(until, start + FOLLOWER_TIMEOUT)
         if (absent := count_awaited_members(view, config)) and now < until:
             return Wait(WaitReason.SCORES, until=until, count=absent)
-    if now >= until or not (senders := awaited_comparisons(view, store)):
+    if now >= until or not (senders := awaited_comparisons(view, store) or awaited_summands(view, store)):
         return None
     awaited = bitmap_of(member.index for member in view.members if member.address in senders)
     return Wait(WaitReason.SCORES, list_awaited(view, store, awaited, now), until)

@@ -7,9 +7,10 @@ from typing import Any, NamedTuple
 
 import cbor2
 
-from swarmp2p.core.best_model import MAX_GAIN, ScoreComparison
+from swarmp2p.core.best_model import MAX_GAIN, MaskedGain, ScoreComparison
 from swarmp2p.core.capacity import MAX_RATE_CLASS, Capacity, CapacityAnnouncement, PlanAdvice
 from swarmp2p.core.errors import MessageRefused
+from swarmp2p.core.gain_sums import SUMMAND_SIZE
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
 from swarmp2p.core.progress import BUSY_PHASES, Progress, WorkPhase
 from swarmp2p.core.types import NO_DIGEST, Digest, UpdateObjectionReason, VoteKind
@@ -92,6 +93,8 @@ _ROUND_NUMBER_CODEC, _TIMESTAMP_CODEC, _BITMAP_CODEC = (
 )
 _WEIGHT_CODEC = _int_field_codec(2**32 - 1, min_value=1)
 _GAIN_FORMAT = struct.Struct(">d")
+_MASK_KEY_CODEC = _bytes_field_codec(32)
+_SUMMAND_CODEC = _bytes_field_codec(SUMMAND_SIZE)
 _ACCOUNT_ADDRESS_CODEC, _DIGEST_CODEC, _SIGNATURE_CODEC = (
     _bytes_field_codec(20),
     _bytes_field_codec(32),
@@ -266,22 +269,34 @@ def decode_model_announcement(data: bytes) -> tuple[int, str]:
 def encode_score_comparison(comparison: ScoreComparison) -> bytes:
     """Encode a member's comparison of a merged model with the best one."""
     gain = b"" if comparison.gain is None else _GAIN_FORMAT.pack(comparison.gain)
-    loss = [] if comparison.loss is None else [_GAIN_FORMAT.pack(comparison.loss)]
-    return encode_cbor_list(["score", comparison.round, comparison.best_round, gain, comparison.weight, *loss])
+    fields = ["score", comparison.round, comparison.best_round, gain, comparison.weight]
+    if comparison.loss is not None:
+        fields.append(_GAIN_FORMAT.pack(comparison.loss))
+    if comparison.mask_key:
+        fields.append(comparison.mask_key)
+    if masked := comparison.masked:
+        fields += [_BITMAP_CODEC.write(masked.members), masked.value.to_bytes(SUMMAND_SIZE, "big")]
+    return encode_cbor_list(fields)
 
 
 def decode_score_comparison(data: bytes) -> ScoreComparison:
     """Decode a member's comparison of a merged model with the best one. Raise `MessageRefused` for any other data."""
     match decode_cbor_list(data):
-        case ["score", round_, best_round, gain, weight, *loss] if len(loss) <= 1:
+        case ["score", round_, best_round, gain, weight, *rest] if len(rest) in (0, 1, 2, 4):
             return ScoreComparison(
                 _ROUND_NUMBER_CODEC.read(round_),
                 _ROUND_NUMBER_CODEC.read(best_round),
                 None if gain == b"" else _decode_score_number(gain, -MAX_GAIN),
                 _WEIGHT_CODEC.read(weight),
-                _decode_score_number(loss[0], 0) if loss else None,
+                _decode_score_number(rest[0], 0) if rest else None,
+                _MASK_KEY_CODEC.read(rest[1]) if rest[1:] else b"",
+                _decode_masked_gain(*rest[2:]) if rest[2:] else None,
             )
     raise MessageRefused("The peer's message is not a valid comparison of validation scores.")
+
+
+def _decode_masked_gain(members: object, value: object) -> MaskedGain:
+    return MaskedGain(_BITMAP_CODEC.read(members), int.from_bytes(_SUMMAND_CODEC.read(value), "big"))
 
 
 def _decode_score_number(packed: object, minimum: float) -> float:

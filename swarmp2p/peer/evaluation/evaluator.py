@@ -18,6 +18,7 @@ from swarmp2p.common.files import write_atomically
 from swarmp2p.common.home import LOCAL_MODEL_FILE, MODEL_TO_CROSS_EVALUATE_DIGEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
+from swarmp2p.core.gain_sums import min_secure_sum_participants
 from swarmp2p.core.pacing import is_waiting_for_straggler
 from swarmp2p.core.round_rules import best_model, round_of_best_model
 from swarmp2p.core.types import Address, Digest, Phase, Status
@@ -500,7 +501,7 @@ class _FinalEvaluation:
         others, is_complete = self._masking_partners(table.share)
         if not is_complete and self._may_keep_waiting():
             return True
-        if len(others) + 1 >= masked_sums.min_secure_sum_participants(ctx.config.f) and await self._has_enough_owners(
+        if len(others) + 1 >= min_secure_sum_participants(ctx.config.f) and await self._has_enough_owners(
             [statement.member for statement in others]
         ):
             table.share = await trio.to_thread.run_sync(
@@ -510,7 +511,7 @@ class _FinalEvaluation:
             _log.warning(
                 "This member's test results were left out of the securely aggregated metrics. Secure "
                 "aggregation needs at least %d members to share results at the same time, all with the same class labels",
-                masked_sums.min_secure_sum_participants(ctx.config.f),
+                min_secure_sum_participants(ctx.config.f),
             )
         return False
 
@@ -556,7 +557,7 @@ class _FinalEvaluation:
         me = owners.get(ctx.store.me, ctx.store.me)
         return len(
             {me, *(owners[account_address] for account_address in others if account_address in owners)}
-        ) >= masked_sums.min_secure_sum_participants(ctx.config.f)
+        ) >= min_secure_sum_participants(ctx.config.f)
 
 
 async def _must_stay_private(model: Path) -> bool:

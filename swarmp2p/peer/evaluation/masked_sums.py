@@ -40,13 +40,6 @@ AUC_BINNING_ERROR_TOLERANCE = 0.01
 _log = logging.getLogger(__name__)
 
 
-def min_secure_sum_participants(colluders: int) -> int:
-    """Return the minimum number of participants in a secure sum, so that the values of two are still mixed after
-    `colluders` colluding members subtract their own.
-    """
-    return max(1, colluders) + 2
-
-
 def predictions_to_count_vector(cases: ClassificationResults) -> NDArray[np.uint64]:
     """Return the vector that a site contributes to the secure sum of test results: for each class, the number of
     correct predictions and histograms of the predicted probabilities, and then the summed Brier score.

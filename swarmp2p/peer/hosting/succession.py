@@ -96,12 +96,15 @@ def waiting_for(terms: Manifest, trainers: int) -> Manifest:
     """Return the terms of a swarm to which this many training members are expected to follow.
 
     The first round has no timeout, so it waits for no more members than before. The masked sums of a table need
-    every site.
+    every site. Members that were promised a sum of three gains do not come to share their gains with one other.
     """
     if hides_only_sums(terms.rule):
         return replace(terms, initial_members=max(trainers, terms.initial_members))
     expected = count_awaited_trainers(trainers, terms.max_rounds)
-    return replace(terms, initial_members=max(min(expected, terms.initial_members), terms.min_updates, terms.q))
+    members = max(min(expected, terms.initial_members), terms.min_updates, terms.q)
+    if terms.asks_for_sums and members <= 2 < terms.initial_members:
+        terms = replace(terms, metric=replace(terms.metric, report="votes"))
+    return replace(terms, initial_members=members)
 
 
 def count_last_trainers(view: View, revoked: Collection[Address]) -> int:

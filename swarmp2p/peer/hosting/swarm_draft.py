@@ -143,6 +143,8 @@ class SwarmDraft:
             key = MANIFEST_SCHEMA[section][name]
             if section == "timing" and setting.value == "auto":  # Another release may have derived another value.
                 continue
+            if name == "report" and wanted.asks_for_sums and stored.only_votes and is_derived:
+                continue  # A handover to two members has ended the sums.
             if section == "rewards" and not (wanted.rewards and stored.rewards):
                 yield f"{setting.label} is set, but the swarm has no rewards"
             elif key.signed and (new := key.value_in(wanted)) != (old := key.value_in(stored)):

@@ -2,21 +2,30 @@
 
 A member sends its comparison as soon as it has validated a merged model, and votes with its next update, so the
 messages travel while it trains (docs/reference/protocol.md, section 9). In a swarm that shares only votes, a message
-says no more than best so far, better, unchanged or worse.
+says no more than best so far, better, unchanged or worse. In one that sums the gains, the member then sends it again
+with its masked gain.
 """
 
 import logging
 import math
+from dataclasses import replace
 
 from swarmp2p import timeouts
 from swarmp2p.core.best_model import ScoreComparison, VotingRule, find_outlier
 from swarmp2p.core.errors import MessageRefused
-from swarmp2p.core.model_votes import cast_vote, is_current_comparison, should_send_comparison, usable_comparisons
+from swarmp2p.core.model_votes import (
+    awaited_summands,
+    cast_vote,
+    is_current_comparison,
+    should_send_comparison,
+    usable_comparisons,
+)
 from swarmp2p.core.progress import SCORE_TIMEOUT
 from swarmp2p.core.types import Address, ValidationReportFlag
 from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.dataplane.network.messages import decode_score_comparison, encode_score_comparison
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.notices.gain_masking import GainMasker
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.status.score_warnings import describe_outlier
 
@@ -36,9 +45,10 @@ class ScoreExchange:
         self._last_sent: ScoreComparison | None = None
         self._resent_at = -math.inf
         self._has_warned = False
-        self._rule = VotingRule(
-            context.config.f, context.was_founded_strict or not context.rule.OF_THE_MEAN, context.manifest.only_votes
-        )
+        terms = context.manifest
+        is_strict = context.was_founded_strict or not context.rule.OF_THE_MEAN
+        self._rule = VotingRule(context.config.f, is_strict, terms.only_votes, terms.asks_for_sums)
+        self._masker = GainMasker(terms.initial_members, context.config.f)
         self._answered_at: dict[Address, float] = {}
         earlier = context.experiment.earlier
         context.store.is_new_to_vote = context.view.merged_rounds > 0 or earlier.initial is not None
@@ -60,7 +70,10 @@ class ScoreExchange:
         if author == store.me:
             return
         comparison = self._rule.limit(decode_score_comparison(data))
-        is_repeated = store.comparisons.get(author) == comparison
+        known = store.comparisons.get(author)
+        if known is not None and replace(known, masked=None) == comparison:  # The later message has overtaken this one.
+            comparison = known
+        is_repeated = known == comparison
         self._record(author, comparison)
         if is_repeated:
             self._answer(author, comparison)
@@ -75,19 +88,35 @@ class ScoreExchange:
             self._answered_at[member] = now
             self._send_again(own, [member])
 
-    def share(self, gain: float | None, loss: float, *, is_record: bool) -> None:
-        """Record this member's `gain` of the head over the best model, and send it if the others need it."""
+    def share(self, gain: float | None, loss: float, *, is_record: bool, is_repeated: bool) -> None:
+        """Record this member's `gain` of the head over the best model, and send it if the others need it.
+
+        `is_repeated` says that an earlier run has scored the head, and so may have contributed to a sum.
+        """
         view = self._ctx.view
         store = self._ctx.store
-        own = ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight), loss)
+        mask_key = self._masker.offer(gain if self._may_contribute() and not is_repeated else None)
+        own = ScoreComparison(view.head_round, view.best_round, gain, max(1, store.weight), loss, mask_key)
         disclosed = self._rule.disclose(own, is_record=is_record)
         store.needs_scores = not self._rule.follows_own_score(disclosed)
         store.wait.score_timeout = timeouts.adapt(SCORE_TIMEOUT)
         self._record(store.me, disclosed)
 
+    def _may_contribute(self) -> bool:
+        """Return whether this member's gain may enter a sum. An inherited model may have had one in its own contract."""
+        ctx = self._ctx
+        site = ctx.site
+        has_budget = site.learner.capabilities.privacy_budget is not None
+        keeps_gain = site.disclosure.only_votes or has_budget or ctx.is_nested
+        return self._rule.sums_gains and not keeps_gain and ctx.view.head_round > 0
+
     def _record(self, author: Address, comparison: ScoreComparison) -> None:
+        self._ctx.store.comparisons[author] = comparison
+        self._send_news()
+
+    def _send_news(self) -> None:
         store = self._ctx.store
-        store.comparisons[author] = comparison
+        self._masker.contribute(self._ctx.view, store)
         if store.comparisons.get(store.me) != self._last_sent:
             self._send()
 
@@ -100,6 +129,8 @@ class ScoreExchange:
 
     def refresh(self) -> None:
         """Send this member's comparison again if its vote has been waiting for those of the others."""
+        if self._rule.sums_gains:  # The last member that a sum was waiting for may have gone.
+            self._send_news()
         pending = self._ctx.store.submission
         if pending is None or pending.hold is None or pending.hold.reason is not WaitReason.SCORES:
             return
@@ -110,9 +141,10 @@ class ScoreExchange:
             self._ask_again([member.address for member in pending.hold.members])
 
     def _ask_again(self, members: list[Address]) -> None:
-        """Repeat this member's comparison to those from which it has had none since its start, so that they answer."""
+        """Repeat this member's comparison to those whose message it may have missed, so that they answer."""
         store = self._ctx.store
-        unheard = [member for member in members if member not in store.comparisons]
+        summands = awaited_summands(self._ctx.view, store)
+        unheard = [member for member in members if member not in store.comparisons or member in summands]
         if unheard and (own := store.comparisons.get(store.me)) is not None:
             self._send_again(own, unheard)
 

@@ -477,7 +477,7 @@ class ModelLoader:
             # Until a first model is judged, the head counts as the best. Denying it would make the contract name its
             # parent instead, which nobody has chosen or kept.
             improved = finding.is_better or (view.best == head and view.head_round > 1 and not view.judged_round)
-            self._scores.share(finding.gain, finding.loss, is_record=finding.is_record)
+            self._scores.share(finding.gain, finding.loss, is_record=finding.is_record, is_repeated=stored is not None)
             comparison = line.best_score.compare(head, view.best, is_final=self._may_be_last(head))
             await self._save_comparison(comparison)
         reached = ctx.manifest.metric.has_reached_target(metric)

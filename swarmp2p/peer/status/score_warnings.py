@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.control.terms.metric_direction import describe_reversed_direction
-from swarmp2p.core.best_model import MAX_LOSS_RATIO, score_gain
+from swarmp2p.core.best_model import score_gain
 
 _log = logging.getLogger(__name__)
 
@@ -129,8 +129,8 @@ class ScoreMonitor:
 def describe_outlier(subject: str, metric: Metric) -> str:
     """Return the warning for a member that `find_outlier` has named. `subject` names its validation data."""
     return (
-        f"The {metric.name} on {subject} is more than {MAX_LOSS_RATIO} times as bad as at any other member, so it does not "
-        "count toward the best model while that lasts. Check that data for an extreme value or another unit."
+        f"The {metric.name} on {subject} is many times as bad as at any other member, so it does not count "
+        "toward the best model while that lasts. Check that data for an extreme value or another unit."
     )
 
 

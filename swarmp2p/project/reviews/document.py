@@ -31,6 +31,7 @@ from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.reviews.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
+from swarmp2p.project.reviews.model_choice import describe_model_choice
 from swarmp2p.project.reviews.network import (
     LOOPBACK_ONLY,
     NODE_PORT_PURPOSE,
@@ -134,6 +135,7 @@ def build_membership_review(
             is_founder=membership.inviter is None,
             uses_auto=uses_auto(read_schema(membership.model)),
         )
+        + describe_model_choice(terms, terms.initial_members)[1]
         + describe_boosting_disclosure(membership.fit_version, terms)[1],
         **small_training_groups_section(runner.folder, program, terms, model=membership.model),
         "Enforced and unenforced guarantees": privacy_guarantees_section(
@@ -287,6 +289,7 @@ def _summary_section(
     disclosure = kind_of(membership.program).summarize_disclosure(
         terms, network.settings.sharing(terms), has_statistics=model_contains_feature_scaler(membership.model)
     )
+    disclosure |= describe_model_choice(terms, terms.initial_members)[0]
     disclosure |= describe_boosting_disclosure(membership.fit_version, terms)[0]
     parties = sorted(membership.names.get(address, "unnamed") for address in {*terms.founders, *membership.names})
     scope = f"Membership for {membership.days:g} days, with the data in `data/`. More members can be invited later."

@@ -16,6 +16,7 @@ from swarmp2p.project.reviews import program_kinds
 from swarmp2p.project.reviews.approval import ReviewDocument
 from swarmp2p.project.reviews.document import approval_section, join_lines, render_document, source_code_appendix
 from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
+from swarmp2p.project.reviews.model_choice import describe_model_choice
 from swarmp2p.project.reviews.privacy import (
     data_disclosure_section,
     describe_boosting_disclosure,
@@ -164,9 +165,12 @@ def _describe_disclosure(
         replace(terms, size=plan.max_model_size),
     )
     trees_topic, trees_lines = describe_boosting_disclosure(find_fit_version(program, terms), terms)
+    choice_topic, choice_lines = describe_model_choice(terms, min(study.terms.by_site_count))
+    topics = program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True)
+    lines = data_disclosure_section(largest, sharing, has_statistics=True, is_founder=True, in_study=True)
     return (
-        program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True) | trees_topic,
-        data_disclosure_section(largest, sharing, has_statistics=True, is_founder=True, in_study=True) + trees_lines,
+        topics | choice_topic | trees_topic,
+        lines + choice_lines + trees_lines,
         privacy_guarantees_section(terms, sandboxed=sandboxed, max_weight=NodeSettings().max_weight, in_study=True),
     )
 

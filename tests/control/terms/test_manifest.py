@@ -467,7 +467,7 @@ def test_deployed_manifest_round_trips(
         ('file = "genesis.safetensors"', "", "`file` in the [model] section is missing"),
         ("[timing]", "[network]\nbootstrap = ['nonsense']\n[timing]", "multiaddr"),
         ("[timing]", "[metric]\ndirection = 'up'\n[timing]", "maximize, minimize"),
-        ("[timing]", "[metric]\nreport = 'nothing'\n[timing]", "metric, votes"),
+        ("[timing]", "[metric]\nreport = 'nothing'\n[timing]", "metric, sum, votes"),
         ("[timing]", "[privacy]\nepsilon = 0\n[timing]", "number from 0.01 to 1000"),
         ("[timing]", "[local]\nlinger = 'long'\n[timing]", "number from"),
         ("[timing]", "[local]\nspeculative = 1\n[timing]", "true or false"),

@@ -13,7 +13,7 @@ import cbor2
 
 from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.json_rpc import to_hex
-from swarmp2p.core.best_model import ScoreComparison
+from swarmp2p.core.best_model import MaskedGain, ScoreComparison
 from swarmp2p.core.capacity import Capacity, CapacityAnnouncement
 from swarmp2p.core.errors import MessageRefused
 from swarmp2p.core.messages import Attestation, Claim, Hint, Invite, Objection, Receipt, RoundMessage, Vote
@@ -69,6 +69,8 @@ SCORES = {
     "score": ScoreComparison(7, 5, 0.1, 300),
     "score of a worse model": ScoreComparison(2**32 - 1, 0, -1e200, 2**32 - 1),
     "score with a loss": ScoreComparison(7, 5, 0.1, 300, 0.75),
+    "score with a key for masks": ScoreComparison(7, 5, 0.1, 300, 0.0, DIGEST),
+    "score with a masked gain": ScoreComparison(7, 5, -0.4, 300, 100.0, DIGEST, MaskedGain(0b1011, 2**1023 + 5)),
     "score without a gain": ScoreComparison(1, 0, None, 1),
 }
 CAPACITIES = {
