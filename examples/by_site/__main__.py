@@ -1,7 +1,7 @@
 """An evaluation of a swarm's model at each of four hospitals: `python -m examples.by_site`.
 
 Each hospital is a `swarmp2p run` process, and a statistician observes. The example prints the commands that people
-would type.
+would type. The hospitals share exact counts with each other, because one has few healthy patients. The report hides those.
 """
 
 import json
@@ -98,7 +98,7 @@ def run_study(folder: Path | None = None, purpose: str = PURPOSE) -> Iterator[Lo
         run_arguments = (
             "examples.by_site.hospital:learner",
             "--share-results",
-            "table",
+            "exact",
             "--share-local-model",
             "--local-model",
         )

@@ -6,19 +6,19 @@ from functools import reduce
 from operator import add
 from typing import Any, TypeAlias
 
-import numpy as np
-
 from swarmp2p.ml import small_counts
-from swarmp2p.ml.calibration import CalibrationTotals, fit_calibration_slope
+from swarmp2p.ml.calibration import CalibrationTotals
 from swarmp2p.ml.detailed_results import (
-    ROC_BIN_EDGES,
+    DetailedResults,
     RiskDistribution,
     ScoreMoments,
     SiteResults,
     SubgroupResults,
     ThresholdCounts,
+    estimate_calibration_slope,
 )
 from swarmp2p.ml.metrics import ClassifierTestResults, EstimateWithConfidenceInterval, pooled_site_metrics
+from swarmp2p.ml.result_redaction import merge_risk_bins
 
 JsonRow: TypeAlias = dict[str, Any]
 Sites: TypeAlias = Sequence[SiteResults]
@@ -27,7 +27,6 @@ OBSERVED_OVER_EXPECTED = "observed/expected"
 CALIBRATION_SLOPE = "calibration slope"
 PUBLISHED_METRIC_DECIMALS = 2
 """The number of decimal places to which published figures are rounded."""
-_MIN_BINS_FOR_SLOPE = 4
 
 
 def summarize_details(sites: Sites, *, public: bool = False, absent: Sequence[str] = ()) -> dict[str, list[JsonRow]]:
@@ -117,7 +116,10 @@ class _DetailSummary:
             "events": sum(totals.events),
             "expected": self._round(sum(totals.risks)),
             "metrics": self._figures(
-                {OBSERVED_OVER_EXPECTED: totals.observed_over_expected(), CALIBRATION_SLOPE: _estimate_slope(parts)}
+                {
+                    OBSERVED_OVER_EXPECTED: totals.observed_over_expected(),
+                    CALIBRATION_SLOPE: estimate_calibration_slope(parts),
+                }
             ),
             "warning": totals.warning(),
             "curve": [],
@@ -125,17 +127,7 @@ class _DetailSummary:
         }
         if not with_curves or len({len(part.events) for part in parts}) > 1:
             return row
-        events, non_events = (
-            tuple(map(sum, zip(*columns, strict=True)))
-            for columns in ([part.events for part in parts], [part.non_events for part in parts])
-        )
-        cuts = sorted({*small_counts.list_cuts(events, non_events)})
-        if self._public:
-            decision = _combine_decisions([site.details.decision for site in sites], same_threshold=False)
-            is_published = decision is not None and small_counts.is_publishable_decision(decision, _scores(sites))
-            totals, cuts = small_counts.coarsen_curves(
-                RiskDistribution(totals, events, non_events), _scores(sites), decision if is_published else None
-            )
+        totals, cuts = self._combine_curves(sites, parts)
         row["curve"] = [
             point._asdict() | {"predicted": self._round(point.predicted)} | self._figures({"observed": point.observed})
             for point in totals.curve()
@@ -146,6 +138,28 @@ class _DetailSummary:
             for missed, rejected in (cuts if positives and negatives else ())
         ]
         return row
+
+    def _combine_curves(
+        self, sites: Sites, parts: Sequence[RiskDistribution]
+    ) -> tuple[CalibrationTotals, list[small_counts.Cut]]:
+        """Return the bins of the sites' calibration curve, and the cuts of their ROC curve in ascending order."""
+        has_merged_bins = any(part.merged for part in parts)
+        if has_merged_bins and self._public:  # Some of the sites may share exact counts.
+            parts = [*map(_merge_bins, sites)]
+        totals: CalibrationTotals = reduce(add, (part.calibration for part in parts))
+        events, non_events = (
+            tuple(map(sum, zip(*columns, strict=True)))
+            for columns in ([part.events for part in parts], [part.non_events for part in parts])
+        )
+        if self._public and not has_merged_bins:
+            decision = _combine_decisions([site.details.decision for site in sites], same_threshold=False)
+            is_published = decision is not None and small_counts.is_publishable_decision(decision, _scores(sites))
+            return small_counts.coarsen_curves(
+                RiskDistribution(totals, events, non_events), _scores(sites), decision if is_published else None
+            )
+        cuts = small_counts.list_cuts(events, non_events)
+        exact = set(range(len(cuts))).intersection(*(part.merged.edges for part in parts if part.merged))
+        return totals, sorted({cuts[index] for index in exact})
 
     def threshold_rows(self) -> Iterator[JsonRow]:
         """Yield the rows with the metrics at the decision threshold. Only sites with the same threshold are combined."""
@@ -226,7 +240,7 @@ class _DetailSummary:
                 metrics |= {
                     f"{key} at {at_threshold.threshold:g}": item for key, item in at_threshold.estimates().items()
                 }
-            yield self._label(sites) | {
+            yield self._label([site for site in sites if _covers_group(site.details, variable, name)]) | {
                 "variable": variable,
                 "group": name,
                 "cases": sum(counts),
@@ -252,16 +266,17 @@ class _DetailSummary:
                     yield self._label(rows) | {"score": name, "cases": score.cases, "metrics": metrics}
 
 
-def _estimate_slope(parts: Sequence[RiskDistribution]) -> EstimateWithConfidenceInterval | None:
-    """Estimate the calibration slope from the counts that sites share, with each case at the middle of its bin."""
-    if any(len(part.events) != len(ROC_BIN_EDGES) + 1 for part in parts):
-        return None
-    edges = np.array([1e-4, *ROC_BIN_EDGES, 1 - 1e-4])
-    log_odds = np.log(edges / (1 - edges))
-    events, non_events = np.sum([(part.events, part.non_events) for part in parts], axis=0)
-    if np.count_nonzero(events + non_events) < _MIN_BINS_FOR_SLOPE:
-        return None
-    return fit_calibration_slope((log_odds[:-1] + log_odds[1:]) / 2, events, non_events)
+def _merge_bins(site: SiteResults) -> RiskDistribution:
+    """Return a site's risks as it would have shared them by default."""
+    assert site.details.risks is not None
+    assert site.scores is not None
+    return merge_risk_bins(site.details.risks, site.scores, site.details.decision)
+
+
+def _covers_group(details: DetailedResults, variable: str, group: str) -> bool:
+    """Return whether a site's results have all of its cases in a subgroup, of which it may have none."""
+    is_listed = any((item.variable, item.group) == (variable, group) for item in details.subgroups)
+    return is_listed or not details.omits_subgroups
 
 
 def _scores(sites: Sites) -> list[ClassifierTestResults]:

@@ -4,6 +4,7 @@ The classes validate their values, because they are also parsed from other membe
 """
 
 import math
+import operator
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -11,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from swarmp2p.ml.calibration import RISK_BIN_EDGES, CalibrationTotals
+from swarmp2p.ml.calibration import RISK_BIN_EDGES, CalibrationTotals, fit_calibration_slope
 from swarmp2p.ml.metrics import (
     Z_SCORE_95_PERCENT_CONFIDENCE,
     ClassifierTestResults,
@@ -29,6 +30,9 @@ MAX_SCORE_MAGNITUDE = 1e50
 """The largest per-case score whose moments can be combined without overflow."""
 MAX_CASES_PER_SITE = 2**28
 """The largest test set whose counts can be added to those of all other sites without exceeding the limit for counts."""
+
+
+_MIN_BINS_FOR_SLOPE = 4
 
 
 def _require_counts(*counts: int) -> None:
@@ -89,6 +93,20 @@ def estimate_decision_metrics(
 
 
 @dataclass(frozen=True, slots=True)
+class MergedBins:
+    """What remains of a site's finer bins after it has merged them to hide small counts."""
+
+    edges: tuple[int, ...]
+    """The indices of the bins' edges up to which the counts are exact, including the first and the last."""
+    slope: tuple[float, float] | None
+    """The calibration slope and its standard error, which the merged bins no longer give."""
+
+    def __post_init__(self) -> None:
+        if self.slope is not None and not (abs(self.slope[0]) < 1e50 and 1e-50 < self.slope[1] < 1e50):
+            raise ValueError("the risk distribution has an invalid slope")
+
+
+@dataclass(frozen=True, slots=True)
 class RiskDistribution:
     """A binary classifier's predicted risks, counted in coarse bins for calibration and in finer bins for the ROC curve."""
 
@@ -96,11 +114,50 @@ class RiskDistribution:
     events: tuple[int, ...]
     """The number of positive cases in each of the finer bins, from the lowest risk to the highest."""
     non_events: tuple[int, ...]
+    merged: MergedBins | None = None
 
     def __post_init__(self) -> None:
         _require_counts(*self.events, *self.non_events)
         if self.calibration.edges != RISK_BIN_EDGES or len(self.events) != len(self.non_events):
             raise ValueError("the risk distribution has invalid bins")
+        bins = len(ROC_BIN_EDGES) + 1
+        if self.merged is not None and not (len(self.events) == bins and {0, bins} <= {*self.merged.edges}):
+            raise ValueError("the risk distribution has invalid merged bins")
+
+
+def estimate_calibration_slope(parts: Sequence[RiskDistribution]) -> EstimateWithConfidenceInterval | None:
+    """Estimate the calibration slope from the counts that sites share, with each case at the middle of its bin.
+
+    If a site has merged its bins, the sites' own slopes are averaged with the inverses of their variances as weights.
+    """
+    if any(part.merged for part in parts):
+        return _average_slopes(parts)
+    if any(len(part.events) != len(ROC_BIN_EDGES) + 1 for part in parts):
+        return None
+    edges = np.array([1e-4, *ROC_BIN_EDGES, 1 - 1e-4])
+    log_odds = np.log(edges / (1 - edges))
+    events, non_events = np.sum([(part.events, part.non_events) for part in parts], axis=0)
+    if np.count_nonzero(events + non_events) < _MIN_BINS_FOR_SLOPE:
+        return None
+    return fit_calibration_slope((log_odds[:-1] + log_odds[1:]) / 2, events, non_events)
+
+
+def read_slope_and_error(risks: RiskDistribution) -> tuple[float, float] | None:
+    """Return one site's calibration slope and its standard error, or None if it has no finite slope."""
+    if risks.merged is not None:
+        return risks.merged.slope
+    slope = estimate_calibration_slope([risks])
+    return slope and (slope.value, (slope.high - slope.value) / Z_SCORE_95_PERCENT_CONFIDENCE)
+
+
+def _average_slopes(parts: Sequence[RiskDistribution]) -> EstimateWithConfidenceInterval | None:
+    slopes = [*filter(None, map(read_slope_and_error, parts))]
+    if len(slopes) < len(parts):
+        return None
+    precision = sum(error**-2 for _, error in slopes)
+    value = sum(slope * error**-2 for slope, error in slopes) / precision
+    margin = Z_SCORE_95_PERCENT_CONFIDENCE / math.sqrt(precision)
+    return EstimateWithConfidenceInterval(value, value - margin, value + margin)
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +272,8 @@ class DetailedResults:
     decision: ThresholdCounts | None = None
     subgroups: tuple[SubgroupResults, ...] = ()
     case_scores: tuple[ScoreMoments, ...] = ()
+    omits_subgroups: bool = False
+    """Whether the site has left out small subgroups, so that the others need not add up to all cases."""
 
     def __post_init__(self) -> None:
         groups, names = (
@@ -236,7 +295,9 @@ class DetailedResults:
             return False
         for variable in {item.variable for item in self.subgroups}:
             counts = (item.scores.cases for item in self.subgroups if item.variable == variable)
-            if tuple(map(sum, zip(*counts, strict=False))) != cases:
+            totals = tuple(map(sum, zip(*counts, strict=False)))
+            is_part = self.omits_subgroups and all(map(operator.le, totals, cases or ()))
+            if totals != cases and not is_part:
                 return False
         if self.risks is not None:
             events, total = sum(self.risks.calibration.events), sum(self.risks.calibration.cases)

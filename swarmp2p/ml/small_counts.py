@@ -4,7 +4,7 @@ Sensitivity, specificity and every point of a curve each reveal how many positiv
 below some value. This module calls that pair of counts a *cut*. The difference between any two published cuts is a count too.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import TypeAlias, TypeVar
 
@@ -38,6 +38,21 @@ def select_publishable_parts(
 def has_only_large_classes(parts: Sequence[ClassifierTestResults]) -> bool:
     """Return whether the test sets together have enough cases of every class to publish their numbers."""
     return min(map(sum, zip(*(part.cases for part in parts), strict=True))) >= MIN_CLASS_SIZE_TO_DISCLOSE
+
+
+def can_publish_total(scores: ClassifierTestResults) -> bool:
+    """Return whether the size of a test set leaves every count from 0 to 9 possible for each of its small classes."""
+    minimum = MIN_CLASS_SIZE_TO_DISCLOSE
+    needed = sum(minimum - 1 if cases < minimum else minimum for cases in scores.cases)
+    return max(scores.cases) >= minimum and scores.total >= needed
+
+
+def can_publish_overall_metrics(scores: ClassifierTestResults) -> bool:
+    """Return whether a merged model's accuracy and Brier score hide the size of a small class.
+
+    The accuracy of a model that always predicts one class is that class's share.
+    """
+    return can_publish_total(scores) and sum(map(bool, scores.right)) > 1
 
 
 def can_publish_together(parts: Sequence[ClassifierTestResults]) -> bool:
@@ -84,9 +99,7 @@ def coarsen_curves(
     Returns:
         The merged calibration bins, and the cuts of the ROC curve in ascending order.
     """
-    totals, known = risks.calibration, [_most_probable_class_cut(parts)]
-    if decision is not None:
-        known.append((decision.threshold, (decision.false_negatives, decision.true_negatives)))
+    totals, known = risks.calibration, _list_known_cuts(parts, decision)
     coarse = list_cuts(
         totals.events, [cases - events for cases, events in zip(totals.cases, totals.events, strict=True)]
     )
@@ -104,9 +117,40 @@ def coarsen_curves(
     return totals.merge_bins([*indices, len(coarse) - 1]), sorted(kept)
 
 
+def select_safe_cuts(
+    cuts: Sequence[Cut],
+    candidates: Mapping[int, float],
+    parts: Sequence[ClassifierTestResults],
+    decision: ThresholdCounts | None,
+) -> list[int]:
+    """Return the ascending indices of the cuts that may be published together, including the first and the last.
+
+    Args:
+        cuts: The result of `list_cuts`.
+        candidates: The risk at each inner cut by its index, in the order of preference.
+        parts: The basic results of the same test sets.
+        decision: The counts at the decision threshold, if they are published.
+    """
+    known = _list_known_cuts(parts, decision)
+    kept = [0, len(cuts) - 1]
+    for index, risk in candidates.items():
+        if _is_safe_beside(risk, cuts[index], known) and all(_are_far_apart(cuts[index], cuts[i]) for i in kept):
+            kept.append(index)
+    return sorted(kept)
+
+
 def list_cuts(events: Iterable[int], non_events: Iterable[int]) -> list[Cut]:
     """Return the cut at each edge of the bins that have the given counts."""
     return [*zip(accumulate(events, initial=0), accumulate(non_events, initial=0), strict=True)]
+
+
+def _list_known_cuts(
+    parts: Sequence[ClassifierTestResults], decision: ThresholdCounts | None
+) -> list[tuple[float, Cut]]:
+    known = [_most_probable_class_cut(parts)]
+    if decision is not None:
+        known.append((decision.threshold, (decision.false_negatives, decision.true_negatives)))
+    return known
 
 
 def _most_probable_class_cut(parts: Sequence[ClassifierTestResults]) -> tuple[float, Cut]:

@@ -92,6 +92,8 @@ class EvaluationDisclosureSettings:
     """Whether only sums may be disclosed, because of secure aggregation or a privacy budget."""
     only_votes: bool = False
     """Whether the member keeps its gains even out of the masked sums that choose the best model."""
+    is_exact: bool = False
+    """Whether the level "table" includes the counts below ten, which otherwise stay at the site."""
 
     @property
     def evaluates_last_update(self) -> bool:
@@ -109,7 +111,7 @@ def resolve_evaluation_disclosure(
 
     Args:
         manifest: The swarm's manifest.
-        share_results: The evaluation results to disclose: None or "nothing", "votes", "numbers" or "table".
+        share_results: The evaluation results to disclose: None or "nothing", "votes", "numbers", "table" or "exact".
         share_local_model: Whether to share the local model for evaluation by other members.
         trains: Whether the member has a learner. Without one, it discloses nothing.
         has_budget: Whether the learner has a privacy budget, which limits it to masked sums.
@@ -117,10 +119,10 @@ def resolve_evaluation_disclosure(
     Raises:
         ConfigError: If the options are invalid or conflict with the swarm's terms.
     """
-    if share_results not in (None, "nothing", "votes", "numbers", "table"):
+    if share_results not in (None, "nothing", "votes", "numbers", "table", "exact"):
         raise ConfigError(
             f"Invalid value for `share_results`: {share_results!r:.60}.",
-            'Pass "votes", "numbers" or "table" to choose how much of this site\'s evaluation results the other members see.',
+            'Pass "votes", "numbers", "table" or "exact" to choose which test results the other members see.',
         )
     if share_results == "votes" and not manifest.only_votes:
         raise ConfigError(
@@ -144,7 +146,10 @@ def resolve_evaluation_disclosure(
             "Omit `share_local_model` (--share-local-model).",
         )
     level = "sums" if level and sums_only else level
-    return EvaluationDisclosureSettings(level, share_local_model, None, sums_only, share_results == "votes")
+    is_exact = level == "exact"
+    return EvaluationDisclosureSettings(
+        "table" if is_exact else level, share_local_model, None, sums_only, share_results == "votes", is_exact
+    )
 
 
 class MemberKeywords(TypedDict, total=False):
@@ -159,7 +164,7 @@ class MemberKeywords(TypedDict, total=False):
     on_step: StepHook | None
     content: ContentStore | OpenStore | None
     max_ipfs_peers: int
-    share_results: Literal["nothing", "votes", "numbers", "table"] | None
+    share_results: Literal["nothing", "votes", "numbers", "table", "exact"] | None
     share_local_model: bool
     local_model: str | Path | None
     ipfs: str | None
@@ -214,7 +219,7 @@ class PeerOptions:
     content: ContentStore | OpenStore | None = None
     network: OpenHost | None = None
     max_ipfs_peers: int = 0
-    share_results: Literal["nothing", "votes", "numbers", "table"] | None = None
+    share_results: Literal["nothing", "votes", "numbers", "table", "exact"] | None = None
     share_local_model: bool = False
     local_model: str | Path | None = None
     ipfs: str | None = field(default=None, repr=False)  # A URL can hold a password.

@@ -1,6 +1,6 @@
 """Evaluation results by site, combined from the members' signed test results and checked against the chain.
 
-The version for members has everything that the sites disclosed. The public version has nothing from which a small count
+The version for members has everything that each site disclosed. The public version has nothing from which a small count
 can be derived.
 """
 
@@ -22,7 +22,12 @@ from swarmp2p.ml.metrics import (
     paired_differences_from_baseline,
     pooled_site_metrics,
 )
-from swarmp2p.ml.small_counts import can_publish_together, is_publishable_score
+from swarmp2p.ml.small_counts import (
+    can_publish_overall_metrics,
+    can_publish_together,
+    can_publish_total,
+    is_publishable_score,
+)
 from swarmp2p.peer.evaluation.masked_sums import aggregate_masked_site_scores, estimate_summed_risk_distribution
 from swarmp2p.peer.evaluation.signed_results import (
     RECENT_ROUNDS_IN_RESULTS_TABLE,
@@ -83,8 +88,10 @@ def has_class_too_small_to_publish(scores: ClassifierTestResults) -> bool:
 def reveals_small_count(result: EvaluationResult, metric: str) -> bool:
     """Return whether a result has a rare class, or its `metric` is a per-case score from which a small count follows."""
     scores = result.details.case_scores if result.details else ()
-    return (result.scores is not None and has_class_too_small_to_publish(result.scores)) or any(
-        score.name == metric and not is_publishable_score(score) for score in scores
+    return (
+        result.is_redacted
+        or (result.scores is not None and has_class_too_small_to_publish(result.scores))
+        or any(score.name == metric and not is_publishable_score(score) for score in scores)
     )
 
 
@@ -129,17 +136,16 @@ def _publishable_scores(scores: ClassifierTestResults, *, merged: bool) -> _Publ
         name: REDACTED_SMALL_COUNT_LABEL if cases < MIN_CLASS_SIZE_TO_DISCLOSE else REDACTED_LARGE_COUNT_LABEL
         for name, cases in zip(scores.classes, scores.cases, strict=True)
     }
-    if max(scores.cases) < MIN_CLASS_SIZE_TO_DISCLOSE or scores.total < sum(
-        MIN_CLASS_SIZE_TO_DISCLOSE - 1 if cases < MIN_CLASS_SIZE_TO_DISCLOSE else MIN_CLASS_SIZE_TO_DISCLOSE
-        for cases in scores.cases
-    ):
+    if not can_publish_total(scores):
         return _PublishableTestScores(
             REDACTED_SMALL_COUNT_LABEL if scores.total < MIN_CLASS_SIZE_TO_DISCLOSE else WITHHELD_VALUE_LABEL,
             classes,
             (),
         )
     return _PublishableTestScores(
-        scores.total, classes, METRICS_NOT_REVEALING_CLASS_SIZES if merged and sum(map(bool, scores.right)) > 1 else ()
+        scores.total,
+        classes,
+        METRICS_NOT_REVEALING_CLASS_SIZES if merged and can_publish_overall_metrics(scores) else (),
     )
 
 
@@ -177,16 +183,16 @@ class ResultFormatter:
         """Return a site's counts and metrics, and the gain of `best` over them. `is_redacted` withholds plain numbers."""
         scores, metric = result.scores, self._metric
         # Any number other than the swarm's metric may be a count.
-        numbers = {
-            name: item
-            for name, item in result.numbers.items()
-            if not self._public or (name == metric and not is_redacted)
-        }
+        public_names: tuple[str, ...] = () if is_redacted else (metric,)
+        if result.is_redacted:  # The site has applied the report's rules to these.
+            public_names = METRICS_NOT_REVEALING_CLASS_SIZES
+        numbers = {name: item for name, item in result.numbers.items() if not self._public or name in public_names}
         point_values = {
             name: {"value": self._round_if_public(value), "low": None, "high": None} for name, value in numbers.items()
         }
         if scores is None:
-            return {"cases": None, "classes": None, "metrics": point_values, "recalls": {}, "gain": {}}
+            columns: JsonObject = {"cases": None, "classes": None, "metrics": point_values, "recalls": {}, "gain": {}}
+            return columns | {"is_redacted": result.is_redacted}
         disclosure = self._select_disclosure(scores, result)
         row = self._score_columns(disclosure, scores.estimates(), scores.recalls())
         row["metrics"] |= {
@@ -199,7 +205,7 @@ class ResultFormatter:
             if best is None or best.scores is None
             else paired_differences_from_baseline(best.scores, scores, result.correlations)
         )
-        return row | {"gain": self._estimates_json(gain_estimates, disclosure)}
+        return row | {"gain": self._estimates_json(gain_estimates, disclosure), "is_redacted": False}
 
     def _select_disclosure(self, scores: ClassifierTestResults, tested: EvaluatedModel) -> _PublishableTestScores:
         return (
@@ -324,14 +330,17 @@ class _SiteResultsBuilder(ResultFormatter):
                 absent.append(name)
             else:
                 sites.append(SiteResults(name, result.scores, result.details, (cid,), owner not in self._observers))
+        summed = []  # No site could take the small counts out of a masked sum, so it is always shown as in a report.
         if (masked_sum := aggregate_masked_site_scores([*self._tables.values()], tested.model)) is not None:
             scores, tables = masked_sum
             details, cids = (
                 DetailedResults(estimate_summed_risk_distribution(tables)),
                 tuple(table.cid for table in tables),
             )
-            sites.append(SiteResults(f"sum of {len(tables)} sites", scores, details, cids, is_pooled=False))
-        return summarize_details(sites, public=self._public, absent=absent)
+            total = SiteResults(f"sum of {len(tables)} sites", scores, details, cids, is_pooled=False)
+            summed = summarize_details([total], public=True)["calibration"]
+        summary = summarize_details(sites, public=self._public, absent=absent)
+        return summary | {"calibration": summary["calibration"] + summed}
 
     def _site_row(self, owner: Address, result: EvaluationResult, best: EvaluationResult | None) -> JsonObject:
         row: JsonObject = {
@@ -392,7 +401,9 @@ class _SiteResultsBuilder(ResultFormatter):
         masked_sum = aggregate_masked_site_scores([*self._tables.values()], tested.model)
         if masked_sum is not None:
             scores, tables = masked_sum
-            columns = self._score_columns(self._select_disclosure(scores, tested), scores.estimates(), scores.recalls())
+            columns = self._score_columns(
+                _publishable_scores(scores, merged=True), scores.estimates(), scores.recalls()
+            )
             yield self._group_row(f"sum of {len(tables)} sites", tables) | columns | {"summed": True}
 
     def _group_row(self, name: str, tables: Sequence[Statement[ResultsTable]]) -> JsonObject:

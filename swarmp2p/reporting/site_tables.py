@@ -110,6 +110,10 @@ class _TableFormatter:
         note = "Each site evaluates on its own test data. Each value is shown with its 95% confidence interval."
         if any(not row["summed"] and "AUC" in row["metrics"] for row in model["together"]):
             note += " The combined AUC only compares cases from the same site."
+        if any(row["is_redacted"] for row in model["sites"]):
+            note += (
+                " A site with fewer than ten cases of a class withholds its counts, and shares a few rounded metrics."
+            )
         return DisplayTable(
             f"{'Best' if _is_judged_best(model) else 'Latest'} model ({describe_round(model['training_round'])}) by site",
             note,
@@ -264,6 +268,6 @@ def _label_cell(row: JsonObject, key: str) -> TableCell:
 
 def _test_sample_count_cell(row: JsonObject) -> TableCell:
     if row["cases"] is None:
-        return EMPTY_CELL
+        return ("withheld", "") if row["is_redacted"] else EMPTY_CELL
     classes = row["classes"] if len(row["classes"]) <= MAX_INLINE_CLASS_COUNTS else {}
     return str(row["cases"]), ", ".join(f"{name}: {cases}" for name, cases in classes.items())

@@ -253,7 +253,7 @@ class Study(Body):
     validation_sites: tuple[SiteId, ...] = Field(default=(), max_length=MAX_SITES)
     """Those of `sites` that train in no run, and only evaluate each run's best model."""
     dataset: Name
-    tell: Literal["numbers", "table"] | None
+    tell: Literal["numbers", "table", "exact"] | None
     lend: bool
     terms: dict[Annotated[str, Field(pattern=r"^[1-9][0-9]?$")], str]
     """A complete draft manifest for each number of sites with which a run may train. Use it through `StudyTerms`."""

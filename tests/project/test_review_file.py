@@ -77,7 +77,7 @@ def test_review_opens_with_one_page_and_ends_with_the_technical_lists(review):
     body, appendix = review().split("\n# Appendix")
     first_page = body.partition("\n## Purpose")[0]
     assert len(first_page.split()) < 400
-    assert all(text in first_page for text in ("sued", "exact sample counts", "secure aggregation is off"))
+    assert all(text in first_page for text in ("sued", "unless a count is below ten", "secure aggregation is off"))
     assert all(text in appendix and text not in body for text in ("`ptrace`", "| `/usr` |", "Listening ports"))
 
 
@@ -318,11 +318,12 @@ def test_a_usage_error_of_accept_has_no_traceback(inviter, tmp_path, capsys):
 @pytest.mark.integration
 def test_disclosure_choices_are_reviewed_and_remembered(inviter, review, tmp_path):
     site = tmp_path / "sued"
-    assert "by class (also by predicted risk and subgroup, if the script asks for that), and its package" in review()
+    assert "if the script asks for that), unless a count is below ten, and its package" in review()
     assert "and its package versions | During and after training." in review()
     for choice, stored in [
         ({"share_local_model": True}, ("table", True)),
         ({}, ("table", True)),
+        ({"share_results": "exact"}, ("exact", True)),
         ({"share_results": "nothing"}, (None, False)),
     ]:
         with pytest.raises((ReviewDocumentChangedError, Declined)):

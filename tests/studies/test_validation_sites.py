@@ -55,7 +55,7 @@ def test_each_review_describes_its_own_sites_role(sites):
     )
     for text in ("weights after local training", "only as part of a sum"):
         assert (text in north, text in west) == (True, False)
-    assert "exact sample counts by class" in west
+    assert "unless a count is below ten" in west
     assert "validation only" in north
 
 
@@ -70,7 +70,7 @@ def test_metrics_beyond_the_limit_are_left_out(evaluate):
 
 
 def test_oversized_details_are_left_out_with_a_warning(evaluate, caplog):
-    _, result = evaluate(subgroups={name * 40: np.arange(200) % 50 for name in "abcdefgh"})
+    _, result = evaluate(subgroups={name * 40: np.arange(200) % 50 for name in "abcdefgh"}, tell="exact")
     assert (result.scores.cases, result.details) == ((160, 40), None)
     assert "details are not sent" in caplog.text
 
@@ -84,8 +84,16 @@ def test_a_result_for_another_model_is_not_reported(evaluate):
     assert "not the best one" in note
 
 
+@pytest.mark.parametrize("tell", ["numbers", "table"])
+def test_a_small_class_stays_at_a_validation_site(evaluate, tell):
+    run, result = evaluate(events=7, tell=tell)
+    assert (result.scores, result.details, result.numbers["accuracy"]) == (None, None, 0.54)
+    assert [evaluation.metric for evaluation in run.evaluations.values()] == [0.54]
+    assert "sensitivity" not in result.numbers
+
+
 def test_the_public_report_withholds_a_small_count(evaluate):
-    validation = ExternalValidation({"west": evaluate(events=7)[1]})
+    validation = ExternalValidation({"west": evaluate(events=7, tell="exact")[1]})
     (table,) = build_validation_tables(validation.as_json("accuracy", public=True))
     assert table.rows[0][1] == ("200", "0: ≥10, 1: <10")
     assert "sensitivity" not in table.head

@@ -28,7 +28,7 @@ from swarmp2p.ml.auto_method.model_files import add_method_tensors
 from swarmp2p.ml.boosting.omissions import must_stay_private
 from swarmp2p.ml.boosting.slots import has_training_site
 from swarmp2p.ml.cases import ClassificationResults
-from swarmp2p.ml.detailed_results import DetailedResults
+from swarmp2p.ml.detailed_results import DetailedResults, ScoreMoments
 from swarmp2p.ml.merge.apply_rules import mixes_local_weights_into_merged, parse_model_adoption_rule
 from swarmp2p.ml.merge.tensors import (
     FRAMEWORK_METADATA_KEY,
@@ -50,7 +50,13 @@ from swarmp2p.peer.evaluation.signed_results import (
     statements_of_kind,
 )
 from swarmp2p.peer.evaluation.statement_sync import EVALUATION_SYNC_POLL_INTERVAL, EvaluationResultsExchange
-from swarmp2p.peer.learner import Learner, extract_shared_details, extract_test_predictions, parse_metrics
+from swarmp2p.peer.learner import (
+    Learner,
+    extract_case_scores,
+    extract_shared_details,
+    extract_test_predictions,
+    parse_metrics,
+)
 from swarmp2p.peer.method_choice import take_swarm_method
 from swarmp2p.peer.state.model_files import (
     ScratchFiles,
@@ -87,9 +93,8 @@ class Evaluator:
         """Record this member's validation metrics for the latest merged model (the head), which it has just loaded."""
         learner = self._ctx.site.learner
         if round_ and learner.metrics:
-            self._table.record(
-                EvaluatedModel(model=self._ctx.cid(merged), round=round_), learner.metrics, learner.cases
-            )
+            tested = EvaluatedModel(model=self._ctx.cid(merged), round=round_)
+            self._table.record(tested, learner.metrics, learner.cases, case_scores=learner.case_scores)
 
     def is_done(self) -> bool:
         """Return whether the swarm has stopped and nothing is left to evaluate or wait for."""
@@ -364,9 +369,9 @@ class _FinalEvaluation:
 
         def evaluate_in_thread(
             learner: Learner,
-        ) -> tuple[Mapping[str, float], ClassificationResults | None, DetailedResults | None]:
+        ) -> tuple[Mapping[str, float], ClassificationResults | None, DetailedResults | None, tuple[ScoreMoments, ...]]:
             if not self.is_current():
-                return {}, None, None
+                return {}, None, None, ()
             with ScratchFiles(ctx.content.scratch) as scratch:
                 require_matching_learner(ctx.site.learner, schema)
                 previous_weights = ctx.content.path(ctx.site.learner.state.final_model or self._view.head)
@@ -387,13 +392,15 @@ class _FinalEvaluation:
                 parse_metrics(returned, ctx.manifest.metric.name, ctx.site.learner.warn),
                 extract_test_predictions(returned),
                 extract_shared_details(returned) if tested.trained_by is None else None,
+                extract_case_scores(returned),
             )
 
-        numbers, cases, details = await ctx.site.learner.call(evaluate_in_thread)
+        numbers, cases, details, case_scores = await ctx.site.learner.call(evaluate_in_thread)
         if merged is not None:  # The best model comes before all local ones.
             self._is_analysis = ctx.site.learner.capabilities.shares_statistics and not numbers
         if numbers:
-            self._table.record(tested, numbers, cases, self._best_cases if tested.trained_by else None, details)
+            best_cases = self._best_cases if tested.trained_by else None
+            self._table.record(tested, numbers, cases, best_cases, details, case_scores)
         if cases is not None and not ctx.site.disclosure.sums_only and not self._table.keeps_shared_results:
             await trio.to_thread.run_sync(
                 predictions.save_predictions, self._statement_sync.statement_store, tested, cases

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import trio
 
@@ -11,8 +11,10 @@ from swarmp2p.core.config import large_swarm_extra_peer_delay_factor
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Digest, Phase
 from swarmp2p.ml.cases import ClassificationResults
-from swarmp2p.ml.detailed_results import DetailedResults
+from swarmp2p.ml.detailed_results import DetailedResults, ScoreMoments
+from swarmp2p.ml.result_redaction import MAX_ROUNDING_ERROR
 from swarmp2p.peer.context import Context
+from swarmp2p.peer.evaluation.redaction import redact_result
 from swarmp2p.peer.evaluation.signed_results import (
     RECENT_ROUNDS_IN_RESULTS_TABLE,
     EvaluatedModel,
@@ -107,8 +109,9 @@ class LocalEvaluationResults:
         cases: ClassificationResults | None,
         best: ClassificationResults | None = None,
         details: DetailedResults | None = None,
+        case_scores: Sequence[ScoreMoments] = (),
     ) -> None:
-        """Record the result of evaluating a model.
+        """Record the result of evaluating a model, without its small counts unless the member shares exact ones.
 
         Args:
             tested: The model that was evaluated.
@@ -116,12 +119,10 @@ class LocalEvaluationResults:
             cases: Its predictions for each case, if they are available.
             best: The best merged model's predictions for the same cases, from which correlations are computed.
             details: Its detailed results. If they are omitted, those that were recorded for the same model are kept.
+            case_scores: The per-case scores whose means are among `numbers`.
         """
         if self.keeps_shared_results:
             return
-        earlier = self.results.get(tested.trained_by or tested.round)
-        if details is None and earlier is not None and earlier.model == tested.model:
-            details = earlier.details
         result = EvaluationResult(
             **tested.model_dump(),
             numbers=select_reportable_metrics(numbers),
@@ -129,6 +130,11 @@ class LocalEvaluationResults:
             correlations={} if cases is None or best is None else best.correlations(cases),
             details=details,
         )
+        if not self._ctx.site.disclosure.is_exact:
+            result = redact_result(result, self._ctx.manifest.metric.name, case_scores)
+        earlier = self.results.get(tested.trained_by or tested.round)
+        if details is None and earlier is not None and earlier.model == tested.model and not result.is_redacted:
+            result = result.model_copy(update={"details": earlier.details})
         self.results[tested.trained_by or tested.round] = result
         self._compare_with_shared(result)
         for round_ in sorted(key for key in self.results if isinstance(key, int))[:-RECENT_ROUNDS_IN_RESULTS_TABLE]:
@@ -181,5 +187,8 @@ def _are_different(shared: EvaluationResult, new: EvaluationResult, metric: str)
     """Return whether two results for one model differ in their cases, or by more than a rounding error in `metric`."""
     if shared.scores is not None and new.scores is not None and shared.scores.cases != new.scores.cases:
         return True
+    if shared.is_redacted and new.is_redacted:
+        return shared.numbers != new.numbers
     values = [result.numbers[metric] for result in (shared, new) if metric in result.numbers]
-    return len(values) == 2 and not math.isclose(values[0], values[1], rel_tol=1e-4)
+    rounding_error = MAX_ROUNDING_ERROR if shared.is_redacted or new.is_redacted else 0
+    return len(values) == 2 and not math.isclose(values[0], values[1], rel_tol=1e-4, abs_tol=rounding_error)

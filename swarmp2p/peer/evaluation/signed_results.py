@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, TypeAlias, TypeVar
 
 from coincurve import PublicKey
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer
 
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.common.home import shared_evaluations_folder
@@ -97,6 +97,18 @@ class EvaluationResult(EvaluatedModel):
     """The correlation of this model's errors with those of the best merged model, by metric."""
     details: DetailedResults | None = None
     """Calibration, subgroups and per-case scores, for the best merged model only. Earlier releases ignore this key."""
+    is_redacted: bool = False
+    """Whether the member has withheld its counts and some metrics, because they would reveal a small count."""
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_keys(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out the keys that an exact result does not use. A study's signed documents must serialize as stored."""
+        fields: dict[str, Any] = serialize(self)
+        details = fields.get("details") or {}
+        for owner, key in ((fields, "is_redacted"), (details, "omits_subgroups"), (details.get("risks"), "merged")):
+            if owner and not owner.get(key):
+                owner.pop(key, None)
+        return fields
 
 
 def select_reportable_metrics(numbers: Mapping[str, float]) -> dict[str, float]:

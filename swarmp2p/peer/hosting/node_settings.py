@@ -59,7 +59,7 @@ class NodeSettings:
     default_port: int = 0
     """The port on which the node listens unless an address names one. It is chosen early, for the review to state."""
     tell: str | None = None
-    """The level at which this site discloses test results to the other members: "numbers", "table" or "sums".
+    """The level at which this site discloses test results to the other members: "numbers", "table" or "exact".
 
     With None, the site discloses only the reports that it sends to the chain.
     """
@@ -125,7 +125,7 @@ class NodeSettings:
             else share_results
         )
         if share_local_model is None:
-            share_local_model = self.lend and stored in ("numbers", "table")
+            share_local_model = self.lend and stored in ("numbers", "table", "exact")
         return replace(self, tell=stored, lend=share_local_model)
 
     def sharing(self, terms: Manifest) -> EvaluationDisclosureSettings:

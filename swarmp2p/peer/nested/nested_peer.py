@@ -99,7 +99,7 @@ class NestedPeer(SwarmPeer):
         report = arguments.pop("on_message", None)
         peer_options = PeerOptions(**arguments)
         if (
-            peer_options.share_results in ("numbers", "table")
+            peer_options.share_results in ("numbers", "table", "exact")
             or peer_options.share_local_model
             or peer_options.local_model
         ):

@@ -32,7 +32,13 @@ from swarmp2p.ml.merge.apply_rules import (
 from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.model_comparison import ModelComparison, save_comparison
-from swarmp2p.peer.learner import Learner, extract_test_predictions, has_finished_training, parse_metrics
+from swarmp2p.peer.learner import (
+    Learner,
+    extract_case_scores,
+    extract_test_predictions,
+    has_finished_training,
+    parse_metrics,
+)
 from swarmp2p.peer.method_choice import take_swarm_method
 from swarmp2p.peer.metric_choice import preview_evaluation, require_named_result
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
@@ -398,6 +404,7 @@ class ModelLoader:
                 require_named_result(preview_evaluation(learner) if is_first else returned, self._ctx.manifest.metric)
             state.metrics = parse_metrics(returned, reported, state.warn)
             state.cases = extract_test_predictions(returned)
+            state.case_scores = extract_case_scores(returned)
             if validate and not self._ctx.is_nested:  # The others may choose it, even if this member has no metric.
                 view = self._ctx.view
                 personal.record(model, state.capabilities, (digest, view.head, view.best))

@@ -13,8 +13,10 @@ _ENFORCED_GUARANTEE_LABEL, _UNENFORCED_GUARANTEE_LABEL = "Enforced", "**Agreed, 
 _ON_CHAIN_DATA_VISIBILITY_TEXTS = "Anyone with access to the blockchain", "The blockchain, permanently"
 RESULT_SHARING_DESCRIPTIONS = {
     "numbers": "this site's test metrics, without sample counts",
-    "table": "this site's test metrics with exact sample counts by class "
-    "(also by predicted risk and subgroup, if the script asks for that)",
+    "table": "this site's test metrics with sample counts by class "
+    "(also by predicted risk and subgroup, if the script asks for that), unless a count is below ten",
+    "exact": "this site's test metrics with exact sample counts by class "
+    "(also by predicted risk and subgroup, if the script asks for that), however small",
     "sums": "this site's test counts, but only as part of a sum over at least three sites",
 }
 _RECIPIENT_DATA_RETENTION_TEXT = "Each recipient, for as long as it chooses"
@@ -26,6 +28,10 @@ _SPEED_ROW = (
 )
 
 
+def _name_level(sharing: EvaluationDisclosureSettings) -> str:
+    return "exact" if sharing.is_exact else sharing.level or ""
+
+
 def describe_test_result_sharing(sharing: EvaluationDisclosureSettings) -> str:
     """Describe in one line which test results a site shares, and how to change that."""
     if sharing.level is None:
@@ -35,7 +41,7 @@ def describe_test_result_sharing(sharing: EvaluationDisclosureSettings) -> str:
         )
     lent = " They can also evaluate this site's local model." * sharing.shares_model
     return (
-        f"The other members receive {RESULT_SHARING_DESCRIPTIONS[sharing.level]}.{lent} To "
+        f"The other members receive {RESULT_SHARING_DESCRIPTIONS[_name_level(sharing)]}.{lent} To "
         f"share no results, pass `--share-results nothing`."
     )
 
@@ -46,7 +52,7 @@ def summarize_training_disclosure(
     """Condense `data_disclosure_section` and `privacy_guarantees_section` for the review's summary, by topic."""
     sent = ["model weights in every round"]
     sent += ["each scaled column's mean, spread and share of missing values"] * has_statistics
-    sent += [RESULT_SHARING_DESCRIPTIONS[sharing.level]] if sharing.level else []
+    sent += [RESULT_SHARING_DESCRIPTIONS[_name_level(sharing)]] if sharing.level else []
     sent += ["this site's local model"] * sharing.shares_model
     model_readers = {True: "is public", False: "is meant for the members only", None: "may be passed on by any member"}
     return {
@@ -253,7 +259,7 @@ def _test_result_rows(
     terms: Manifest, sharing: EvaluationDisclosureSettings, in_study: bool
 ) -> Iterator[tuple[str, ...]]:
     recipients = "Members and observers", _RECIPIENT_DATA_RETENTION_TEXT
-    results = RESULT_SHARING_DESCRIPTIONS[sharing.level or ("sums" if terms.sums_only else "table")].capitalize()
+    results = RESULT_SHARING_DESCRIPTIONS[_name_level(sharing) or ("sums" if terms.sums_only else "table")].capitalize()
     when = (
         "During and after training. Disable with `--share-results nothing`"
         if sharing.level

@@ -86,7 +86,7 @@ class StudySettings(StrictModel):
     sites: tuple[str, ...] | Literal["all"] = "all"
     validation_sites: tuple[str, ...] = ()
     dataset: Name = DEFAULT_DATASET
-    share_results: Literal["nothing", "numbers", "table"] = Field(
+    share_results: Literal["nothing", "numbers", "table", "exact"] = Field(
         "table", validation_alias=AliasChoices("share_results", "tell")
     )
     share_local_model: bool = Field(False, validation_alias=AliasChoices("share_local_model", "lend"))

@@ -98,8 +98,8 @@ def render_comparison_files(comparison: Comparison) -> dict[str, str]:
         f'<meta name="viewport" content="width=device-width, initial-scale=1"><title>{title}</title>'
         f"<style>{_PAGE_STYLE}</style></head><body><main><h1>{title}</h1>"
         f"{render_comparison_html(comparison)}"
-        '<p class="quiet">This comparison is meant for the sites of the study. It does not withhold the results of '
-        "sites with few cases.</p></main></body></html>\n"
+        '<p class="quiet">This comparison is meant for the sites of the study. It has every result that they '
+        "have shared.</p></main></body></html>\n"
     )
     files = {COMPARISON_PAGE_FILE: page, "comparison.csv": format_csv(setting_rows), "runs.csv": format_csv(run_rows)}
     return files | ({"validation.csv": _validation_csv(comparison)} if comparison.external_validation else {})

@@ -120,6 +120,9 @@ def _measure_from_tables(
     missing = sorted(names[site] for key, site in sites.items() if key not in signers)
     notes = (f"no evaluation table from {join_with_and(missing)}",) if missing else ()
     best: dict[str, Any] = next((model for model in results["models"] if model["best"]), {"sites": [], "together": []})
+    redacted_keys = {row["member"] for row in best["sites"] if row["is_redacted"]}
+    if redacted := sorted(names[site] for key, site in sites.items() if key in redacted_keys):
+        notes = (*notes, f"the results of {join_with_and(redacted)} are withheld or rounded to hide a count below ten")
     rows = {row["member"]: row for row in best["sites"] if metric in row["metrics"]}
     values = {key: row["metrics"][metric]["value"] for key, row in rows.items()}
     if pooled := [row for row in best["together"] if metric in row["metrics"]]:
@@ -152,8 +155,8 @@ def _with_held_out_result(result: RunResult, run: RunState, site: SiteId, names:
     """Replace the training sites' measurements, which say nothing about an unseen site, with the held-out site's."""
     if problem := _objection_to(run.held_out_evaluation, result.best_model):
         return replace(result, measurements={}, notes=(f"{names[site]} {problem}",))
-    metric = run.evaluations[site].metric
-    assert metric is not None
+    if (metric := run.evaluations[site].metric) is None:
+        return replace(result, measurements={}, notes=(f"{names[site]} {_NO_RESULT}",))
     return replace(result, measurements={"held_out": Measurement(metric, {site: metric})}, notes=())
 
 
@@ -162,7 +165,7 @@ def _objection_to(evaluation: Evaluation | None, best_model: str | None) -> str:
         return "has not evaluated the model yet"
     if evaluation.model != best_model:
         return "evaluated a model that is not the best one in the record"
-    return _NO_RESULT if evaluation.metric is None else ""
+    return ""
 
 
 def _read_validation(

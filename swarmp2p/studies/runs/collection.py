@@ -12,13 +12,14 @@ from swarmp2p.control.terms.signed_json import canonical_json
 from swarmp2p.core.errors import ContentUnavailable, QuotaExceeded, SwarmError
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.messages import MAX_SIGNED_EVALUATION_REPORT_BYTES
+from swarmp2p.peer.evaluation.redaction import redact_result
 from swarmp2p.peer.evaluation.signed_results import (
     EvaluationResult,
     EvaluationStatementStore,
     parse_and_verify_signed_statement,
     select_reportable_metrics,
 )
-from swarmp2p.peer.learner import extract_shared_details, extract_test_predictions, parse_metrics
+from swarmp2p.peer.learner import extract_case_scores, extract_shared_details, extract_test_predictions, parse_metrics
 from swarmp2p.project.statistics_site import read_site_warnings
 from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import MAX_DOCUMENT_BYTES, Closure, Completion, Evaluation, SiteId
@@ -149,17 +150,25 @@ def _measure(run: RunState, blank: Evaluation) -> Evaluation:
     """Evaluate a run's best model, and fill in the results that the study discloses."""
     plan, name, model = run.study.plan, run.study.terms.full.metric.name, run.directory / BEST_MODEL_FILE
     returned = evaluate_model(run, model)
-    numbers, result = parse_metrics(returned, name), None
-    if numbers and plan.validation_sites:
-        cases = extract_test_predictions(returned) if plan.tell == "table" else None
-        result = EvaluationResult(
-            model=cid_text(bytes.fromhex(blank.model), model.stat().st_size),
-            numbers=select_reportable_metrics(numbers),
-            scores=None if cases is None else cases.scores,
-            details=extract_shared_details(returned) if plan.tell == "table" else None,
-        )
-        for key in ("details", "scores"):
-            if len(canonical_json(result.model_dump(mode="json"))) > _MAX_RESULT_BYTES:
-                _log.warning("%s: The validation results are too large, so their %s are not sent", run.title, key)
-                result = result.model_copy(update={key: None})
-    return blank.model_copy(update={"metric": numbers.get(name), "result": result})
+    if not (numbers := parse_metrics(returned, name)):
+        return blank
+    cases = extract_test_predictions(returned)
+    result = EvaluationResult(
+        model=cid_text(bytes.fromhex(blank.model), model.stat().st_size),
+        numbers=select_reportable_metrics(numbers),
+        scores=None if cases is None else cases.scores,
+        details=extract_shared_details(returned),
+    )
+    metric = numbers.get(name)
+    if plan.tell != "exact":
+        result = redact_result(result, name, extract_case_scores(returned))
+        metric = result.numbers.get(name) if result.is_redacted else metric
+    if not plan.validation_sites:
+        return blank.model_copy(update={"metric": metric})
+    if plan.tell == "numbers":
+        result = result.model_copy(update={"scores": None, "details": None})
+    for key in ("details", "scores"):
+        if len(canonical_json(result.model_dump(mode="json"))) > _MAX_RESULT_BYTES:
+            _log.warning("%s: The validation results are too large, so their %s are not sent", run.title, key)
+            result = result.model_copy(update={key: None})
+    return blank.model_copy(update={"metric": metric, "result": result})

@@ -40,6 +40,7 @@ pytestmark = pytest.mark.integration
 NAMES = ("alice", "bob", "carol", "dave")
 FIRST = {"mean": np.zeros(3, np.float32)}
 TABLE = {"share_results": "table"}
+EXACT = {"share_results": "exact"}
 QUICK = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=2.0)
 
 
@@ -96,8 +97,8 @@ async def test_members_share_results_according_to_their_tell_and_lend_options(tm
         await run(
             swarm,
             learners,
-            alice=TABLE | lends | {"local_model": own},
-            bob=TABLE,
+            alice=EXACT | lends | {"local_model": own},
+            bob=EXACT,
             carol={"share_results": "numbers"} | lends,
         )
 
@@ -128,6 +129,26 @@ async def test_members_share_results_according_to_their_tell_and_lend_options(tm
             each.round
             for each in predictions.load_predictions(EvaluationStatementStore(tmp_path / "dave", swarm.manifest))
         ] == [state.best_round]
+
+
+async def test_small_counts_stay_in_the_home_also_after_a_restart(tmp_path, caplog):
+    class FewFailures(Average):
+        def evaluate(self):
+            return SampleScores({"failed": np.arange(40) < 3}, metrics={swarm.manifest.metric.name: 0.5})
+
+    async with open_quick_swarm(FIRST, NAMES[:3], rounds=2, folder=tmp_path) as swarm:
+        learners = {"alice": Site(1), "bob": Site(2), "carol": FewFailures(3)}
+        assert all(min(learners[name].evaluate().scores.cases) < 10 for name in ("alice", "bob"))
+        for _ in range(2):
+            await run(swarm, learners, alice={"share_results": "numbers"}, bob=TABLE, carol=TABLE)
+            found = tables(swarm, "carol")
+            for result in (*found["alice"].results, *found["bob"].results):
+                assert (result.is_redacted, result.scores, result.details) == (True, None, None)
+                assert result.numbers == {name: round(value, 2) for name, value in result.numbers.items()}
+                assert {"AUC"} <= result.numbers.keys() <= {"AUC", "accuracy", "Brier", "loss"}
+            assert [len(table.results) for table in found.values()] == [3] * 3
+            assert "failed" not in found["carol"].model_dump_json()
+    assert "no longer gives the test results" not in caplog.text
 
 
 async def test_per_case_scores_reach_the_other_members(tmp_path, caplog):
@@ -390,7 +411,7 @@ async def test_statements_from_non_members_are_discarded(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("terms", "options", "said"),
     [
-        ({}, {"share_results": "all"}, 'Pass "votes", "numbers" or "table"'),
+        ({}, {"share_results": "all"}, 'Pass "votes", "numbers", "table" or "exact"'),
         ({}, {"share_results": "votes"}, "record that value on the blockchain"),
         ({}, {"share_local_model": True}, "Only a member that trains and shares its test results"),
         ({}, {"local_model": "nowhere.safetensors"}, r"The model file .*nowhere\.safetensors does not exist"),
