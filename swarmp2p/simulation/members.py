@@ -33,6 +33,7 @@ from swarmp2p.ml.merge.training_methods import TrainingMethod, require_general_m
 from swarmp2p.ml.merge.validate import validate_model_update_file
 from swarmp2p.ml.oversized_updates import OversizedUpdateLog
 from swarmp2p.ml.personal_layers import list_personal_layers
+from swarmp2p.ml.privacy.trial import Spending, Trial, list_spending
 from swarmp2p.ml.rng import IsolatedRng
 from swarmp2p.ml.unchanged_training import UnchangedTrainingDetector
 from swarmp2p.ml.update_guard import MeasuredUpdate, UpdateGuard, UpdateMagnitude
@@ -51,6 +52,7 @@ from swarmp2p.peer.metric_choice import list_metric_names
 from swarmp2p.peer.options import parse_integer_option
 from swarmp2p.peer.round.weight_files import write_validated_weights
 from swarmp2p.peer.state.model_files import detect_weights_form
+from swarmp2p.peer.training.agreed_epsilon import require_private_learner, require_spending_within
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities, TensorChecksums, TrainingPlan
 from swarmp2p.peer.training.model_ownership import SHARED_MODEL_WARNING, LocalStateOwners, may_hide_shared_model
 from swarmp2p.peer.training.shared_weights import checksum_tensors
@@ -144,6 +146,7 @@ class SimulatedMember:
         self.name, self.warn = name, warn or make_deduplicating_warner()
         self._make, self._samples, self._keep = make, samples, keep
         self._rng = IsolatedRng(seed)
+        self._trial = Trial()
         self._learner: Learner | None = None
         self._later_plan: TrainingPlan | None = None
         self._personal_layers: tuple[str, ...] | None = None
@@ -170,6 +173,8 @@ class SimulatedMember:
         """The norms of an update that awaits `release`, and the model and the terms for which it was trained."""
         self.swarm_schema: ModelFileSchema | None = None
         """The schema of the swarm's model, whose training method the member takes."""
+        self.epsilon: float | None = None
+        """The privacy budget on which the swarm has agreed, if any."""
         self._update_count = 0
         self._largest_weight = 0
         self._has_loaded = False
@@ -184,7 +189,7 @@ class SimulatedMember:
 
         With `is_needed_again`, even a learner that is not kept lasts until the next use, which follows at once.
         """
-        with nullcontext() if is_subprocess_learner(self._learner) else self._rng.activate():
+        with nullcontext() if is_subprocess_learner(self._learner) else self._rng.activate(), self._trial.activate():
             if self._learner is None:
                 self._learner = self._make()
                 validate_learner(self._learner, "The value returned by `make_learner`")
@@ -360,7 +365,8 @@ class SimulatedMember:
         remaining, self._overlap_batches = batches - self._overlap_batches, 0
         self._trained, trains = False, not has_finished_training(learner)
         if trains:
-            name = self.name
+            name, epsilon = self.name, self.epsilon
+            self._call_with_owners(learner, lambda _, own: require_private_learner(own, epsilon))
             self._call_with_owners(learner, lambda owners, own: owners.train(name, remaining, own))
             if self._find_personal_layers(learner):
                 self._call_with_owners(learner, lambda owners, own: owners.claim_personal_layers(name, own))
@@ -373,7 +379,8 @@ class SimulatedMember:
         if trains and remaining:
             tensors = LearnerCapabilities(learner).trained_tensors
             self._unchanged_training.review(memory_map_model_file(self._weights), self._update_count, tensors)
-        update = SimulatedModelUpdate(self._weights, weight, trains, has_ended_loop=has_ended_loop)
+        spending = self._call_with_owners(learner, partial(_check_spending, self.epsilon if trains else None))
+        update = SimulatedModelUpdate(self._weights, weight, trains, has_ended_loop=has_ended_loop, spending=spending)
         if trains and LearnerCapabilities(learner).should_change_weights and terms.limits_updates:
             measured = measure_update(memory_map_model_file(self._weights), memory_map_model_file(head))
             update = replace(update, magnitude=UpdateMagnitude.of(measured), is_held=self._guard.is_unusual(measured))
@@ -438,6 +445,12 @@ class SimulatedMember:
     def _call_with_owners(self, learner: Learner, function: Callable[[LocalStateOwners, Learner], Any]) -> Any:
         """Call `function` with the owners' record and the user's learner, in the process in which that learner lives."""
         return function(self.state_owners, learner)
+
+
+def _check_spending(epsilon: float | None, _: LocalStateOwners, learner: Learner) -> tuple[Spending, ...]:
+    """Return what a learner has spent under named privacy budgets, once its own account is known to be within `epsilon`."""
+    require_spending_within(LearnerCapabilities(learner), epsilon)
+    return list_spending()
 
 
 def _reset_training_state(_: LocalStateOwners, learner: Learner) -> None:

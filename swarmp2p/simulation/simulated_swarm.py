@@ -119,7 +119,7 @@ def create_swarm(
     apply_rule = effective_apply_rule(apply_rule, rule, schema, interval=manifest.sync_interval, is_nested=is_nested)
     terms = ModelMergeSettings(rule, apply_rule, manifest.max_abs, schema, limits)
     for member in members:
-        member.swarm_schema = schema
+        member.swarm_schema, member.epsilon = schema, manifest.epsilon
     swarm = SimulatedSwarm(
         members, factory.fresh_member, manifest, terms, genesis, evaluator, out_of_process, method=method
     )
