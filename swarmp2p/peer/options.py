@@ -429,6 +429,11 @@ class AggregationWeightProvider:
         self.is_read_first |= weight == 0
         return weight
 
+    @property
+    def known_weight(self) -> int:
+        """The weight of the next update if it is known before the training, or else 0."""
+        return self._before_training if callable(self._option) else self._option
+
     def has_new_data(self) -> bool:
         """Read the weight for the next update, and return whether it is positive. Call this in the learner's thread."""
         self._before_training = self._read()

@@ -20,12 +20,14 @@ from swarmp2p.ml.auto_method.drift import correct_drift, corrects_drift
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.detailed_results import SiteResults
 from swarmp2p.ml.disclosure.exposure import Exposure
+from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.apply_rules import LocalTrainingDeltaRebaser, mixes_local_weights_into_merged
 from swarmp2p.ml.merge.step_ahead import STEP_AHEAD_ENCODER, add_residual_share, uses_step_ahead
 from swarmp2p.ml.merge.tensors import (
     ArrayFramework,
     load_model_as_arrays_or_file,
     memory_map_model_file,
+    read_weights,
     require_weights_match_schema,
     write_weights,
 )
@@ -175,6 +177,10 @@ class SimulatedMember:
         """The schema of the swarm's model, whose training method the member takes."""
         self.epsilon: float | None = None
         """The privacy budget on which the swarm has agreed, if any."""
+        self._first_base: tuple[Path, ModelMergeSettings] | None = None
+        """The model and the terms of the first update, which the other members' weights can still withhold."""
+        self._is_weighted_by_rows = False
+        self._sit_out_reason = ""
         self._update_count = 0
         self._largest_weight = 0
         self._has_loaded = False
@@ -347,7 +353,14 @@ class SimulatedMember:
         return self._weights
 
     def train(
-        self, learner: Learner, head: Path, terms: ModelMergeSettings, batches: int, overlap_batches: int = 0
+        self,
+        learner: Learner,
+        head: Path,
+        terms: ModelMergeSettings,
+        batches: int,
+        overlap_batches: int = 0,
+        *,
+        has_readers: bool = True,
     ) -> SimulatedModelUpdate:
         """Train for one interval (the local batches between two merges), unless the learner has finished, and return
         the model update.
@@ -358,20 +371,30 @@ class SimulatedMember:
             terms: The swarm's merge settings.
             batches: The length of the interval in batches.
             overlap_batches: The batches of the next interval to train afterward, as if the round took some time.
+            has_readers: Whether there are other members, from whom a few rows must be kept.
 
         Raises:
             InvalidUpdate: If the update could not be merged.
         """
         remaining, self._overlap_batches = batches - self._overlap_batches, 0
         self._trained, trains = False, not has_finished_training(learner)
+        report = LearnerCapabilities(learner).read_row_report() if has_readers and not terms.rule.wire.masked else None
+        if report is not None and (reason := report.explain_small_site()):
+            return self._sit_out(reason, head, terms, learner.get_weights() if report.encodes_updates else None)
         if trains:
             name, epsilon = self.name, self.epsilon
             self._call_with_owners(learner, lambda _, own: require_private_learner(own, epsilon))
             self._call_with_owners(learner, lambda owners, own: owners.train(name, remaining, own))
+            report = report and _complete_round(learner)
             if self._find_personal_layers(learner):
                 self._call_with_owners(learner, lambda owners, own: owners.claim_personal_layers(name, own))
         # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
         weight = self.weight(learner)
+        if report is not None and (trains or report.rows is not None):
+            small_site = report.explain_small_site(weight, is_weighted_by_rows=self._is_weighted_by_rows)
+            self._sit_out_reason = small_site or report.explain_short_round()
+        if self._sit_out_reason:
+            return self._sit_out(self._sit_out_reason, head, terms)
         has_ended_loop = LearnerCapabilities(learner).has_ended_loop
         self._largest_weight = max(weight, self._largest_weight)
         write_validated_weights(learner.get_weights(), self._weights, terms.weights_schema, terms.max_abs, hashed=False)
@@ -381,6 +404,9 @@ class SimulatedMember:
             self._unchanged_training.review(memory_map_model_file(self._weights), self._update_count, tensors)
         spending = self._call_with_owners(learner, partial(_check_spending, self.epsilon if trains else None))
         update = SimulatedModelUpdate(self._weights, weight, trains, has_ended_loop=has_ended_loop, spending=spending)
+        if trains and report is not None and self._update_count == 1 and report.depends_on_other_weights(weight):
+            self._first_base = head, terms
+            update = replace(update, unit_weight_report=report)
         if trains and LearnerCapabilities(learner).should_change_weights and terms.limits_updates:
             measured = measure_update(memory_map_model_file(self._weights), memory_map_model_file(head))
             update = replace(update, magnitude=UpdateMagnitude.of(measured), is_held=self._guard.is_unusual(measured))
@@ -399,6 +425,22 @@ class SimulatedMember:
             self.state_owners.first_trained_values |= trained - self._untrained_checksums
             self._untrained_checksums = None
         return update
+
+    def withhold_first_update(self, report: RowReport) -> SimulatedModelUpdate:
+        """Replace the first update with the unchanged model, because its weight of 1 has turned out to be one row."""
+        assert self._first_base is not None
+        self._is_weighted_by_rows = True
+        self._sit_out_reason = report.explain_small_site(1, is_weighted_by_rows=True)
+        self._overlap_batches = 0
+        self._residual.unlink(missing_ok=True)
+        return self._sit_out(self._sit_out_reason, *self._first_base)
+
+    def _sit_out(self, reason: str, head: Path, terms: ModelMergeSettings, weights: Any = None) -> SimulatedModelUpdate:
+        """Return an update that passes on the model `head`, or the learner's own encoding of it in `weights`."""
+        if weights is None:
+            weights = read_weights(head, names=terms.weights_schema.by_name())
+        write_validated_weights(weights, self._weights, terms.weights_schema, terms.max_abs, hashed=False)
+        return self._encode(SimulatedModelUpdate(self._weights, 1, trained=False, sit_out_reason=reason), head, terms)
 
     def release(
         self, update: SimulatedModelUpdate, others: Sequence[UpdateMagnitude], metric: Metric
@@ -451,6 +493,18 @@ def _check_spending(epsilon: float | None, _: LocalStateOwners, learner: Learner
     """Return what a learner has spent under named privacy budgets, once its own account is known to be within `epsilon`."""
     require_spending_within(LearnerCapabilities(learner), epsilon)
     return list_spending()
+
+
+def _complete_round(learner: Learner) -> RowReport | None:
+    """Train until the round has drawn enough rows, as a peer does, and return the learner's last report."""
+    read_report = LearnerCapabilities(learner).read_row_report
+    batches = 0
+    while (report := read_report()) and report.has_short_round and batches < report.max_extra_batches:
+        if has_finished_training(learner):
+            break
+        learner.train(1)
+        batches += 1
+    return report
 
 
 def _reset_training_state(_: LocalStateOwners, learner: Learner) -> None:

@@ -207,7 +207,7 @@ def run_member_round(
             head = inner[index // swarm.nesting.size]
             terms = swarm.nesting.terms
         with _discarding_invalid_update(member):
-            return evaluation, member.train(learner, head, terms, batches, ahead)
+            return evaluation, member.train(learner, head, terms, batches, ahead, has_readers=len(swarm.members) > 1)
         return evaluation, None
 
 

@@ -54,7 +54,7 @@ class FewRowsCheck:
     async def allows_training(self) -> bool:
         """Check the rows before the training, which could use them up."""
         report = await self._read_report()
-        weight = 0
+        weight = 0 if self._has_finished else self._ctx.site.weight.known_weight
         if report is None:
             self._record("")
         elif report.rows is None and not weight:  # The last verdict stands until the next weight is known.
