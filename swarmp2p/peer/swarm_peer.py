@@ -172,7 +172,7 @@ class SwarmPeer:
                 (docs/guides/results/site-evaluation.md). With "votes", they get only this member's votes on whether a
                 model improved, which the swarm's agreed settings must allow. With "numbers", they also get all metrics
                 that `evaluate` returns, and with "table" also the sample counts by class and the confidence intervals.
-                With "nothing" or None, they learn only what is reported on the chain.
+                With "nothing" or None, they learn only what the swarm needs to choose the best model.
             share_local_model: Whether to share this member's local model at the end, so that the members that disclose
                 results can evaluate it. This requires `share_results="numbers"` or `share_results="table"`.
             local_model: The file of the local model that is evaluated at the end. Defaults to the last update. A

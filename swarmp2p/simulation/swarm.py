@@ -123,7 +123,8 @@ def simulate(
             needs this argument.
         maximize: Whether higher values of the metric are better. It is needed only if the metric's name does not tell.
         patience: The number of merged models without improvement after which to stop early. By default, all rounds run.
-        report: What the members share, as under `[metric]` in `swarm.toml`: their "metric", or only "votes".
+        report: What the members share, as under `[metric]` in `swarm.toml`: their "metric", a masked "sum" of
+            its changes, or only "votes".
         colluders: The tolerated number of dishonest members, which limits the influence of single members' scores. By
             default, that of a real swarm of this size.
         on_start: A function that is called with the number of members whose learners exist and the number of all
