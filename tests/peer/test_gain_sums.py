@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from safetensors.numpy import load_file
 
 from swarmp2p import simulate
 from swarmp2p.control.terms.manifest import WORK_WAIT_LIMIT, Metric
@@ -24,9 +25,10 @@ from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.round.apply import ModelLoader
 from swarmp2p.testing.memory_network import MemoryHost
 from swarmp2p.testing.memory_swarm import run_all
+from tests.cli.in_process import swarmp2p
 from tests.peer.memory_swarm_support import PATIENT
 from tests.peer.swarm_support import START
-from tests.peer.test_score_exchange import ROBUST, Scripted, choose
+from tests.peer.test_score_exchange import ROBUST, Scripted, choose, train
 from tests.quick_swarm import WEIGHT, open_quick_swarm
 
 ARCHIVE = Path(__file__).parents[2] / "interop/released/gain_sums/1"
@@ -287,3 +289,37 @@ def test_a_comparison_keeps_its_key_and_its_masked_gain(masked):
 def test_an_invalid_masked_gain_is_refused(fields):
     with pytest.raises(MessageRefused):
         decode_score_comparison(encode_cbor_list(["score", 7, 3, bytes(8), 1, bytes(8), *fields]))
+
+
+@pytest.mark.integration
+async def test_real_peers_choose_by_the_sum(tmp_path):
+    async with open_swarm(tmp_path, SITES, real_layers=True, settings=None) as (swarm, learners):
+        best, latest = await train(swarm, learners)
+    assert (round(float(best["mean"][0])), round(float(latest["mean"][0]))) == (2, 3)
+
+
+SCRIPT = f"""
+import numpy as np
+from swarmp2p import partition_indices
+from swarmp2p.adapters.numpy import SwarmCallback
+
+(site,) = partition_indices(np.zeros(3, int))
+weights = {{"batches": np.zeros(1)}}
+
+def evaluate():
+    return {{"loss": {SITES}[site][round(weights["batches"][0] / 20) - 1]}}
+
+with SwarmCallback(weights=weights, weight=10, evaluate=evaluate) as callback:
+    while not callback.stopped:
+        weights["batches"] += 1
+        callback.on_batch_end()
+"""
+
+
+@pytest.mark.integration
+def test_the_simulation_of_a_new_project_chooses_by_the_sum(tmp_path):
+    assert swarmp2p(tmp_path, "new", "project", "--for", "numpy") == 0
+    (tmp_path / "project/program/train.py").write_text(SCRIPT)
+    options = ("--members=3", "--rounds=3", "--no-sandbox", "--export-best=best.safetensors")
+    assert swarmp2p(tmp_path / "project", "simulate", *options) == 0
+    assert load_file(tmp_path / "project/best.safetensors")["batches"] == pytest.approx([40])
