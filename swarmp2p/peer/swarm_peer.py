@@ -122,7 +122,7 @@ class SwarmPeer:
         network: OpenHost | None = None,
         max_ipfs_peers: int = 0,
         announce: Sequence[str] = (),
-        share_results: Literal["nothing", "votes", "numbers", "table"] | None = None,
+        share_results: Literal["nothing", "votes", "numbers", "table", "exact"] | None = None,
         share_local_model: bool = False,
         local_model: str | Path | None = None,
         ipfs: str | None = None,
@@ -172,9 +172,10 @@ class SwarmPeer:
                 (docs/guides/results/site-evaluation.md). With "votes", they get only this member's votes on whether a
                 model improved, which the swarm's agreed settings must allow. With "numbers", they also get all metrics
                 that `evaluate` returns, and with "table" also the sample counts by class and the confidence intervals.
+                Both withhold whatever would reveal a count below ten, which "exact" shares too.
                 With "nothing" or None, they learn only what the swarm needs to choose the best model.
             share_local_model: Whether to share this member's local model at the end, so that the members that disclose
-                results can evaluate it. This requires `share_results="numbers"` or `share_results="table"`.
+                results can evaluate it. This requires `share_results="numbers"`, `"table"` or `"exact"`.
             local_model: The file of the local model that is evaluated at the end. Defaults to the last update. A
                 `BoostingLearner` trains one alone instead.
             ipfs: The API address of a Kubo node to which a public swarm's merged models are published, such as
