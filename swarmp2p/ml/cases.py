@@ -172,9 +172,8 @@ class ClassificationResults(Mapping[str, float]):
         counts = [np.bincount(bins[self.y_true == outcome], minlength=len(ROC_BIN_EDGES) + 1) for outcome in (1, 0)]
         calibration = sum_calibration(cases, self.y_true, risks, ROC_BIN_EDGES, keeps_total=_is_large(cases))
         sent = _release({"calibration": calibration, "bins": sums.declare_counts(counts)})
-        return RiskDistribution(
-            CalibrationTotals.from_vector(sent["calibration"]), *map(tuple, _to_integers(sent["bins"]))
-        )
+        events, non_events = map(tuple, _to_integers(sent["bins"]))
+        return RiskDistribution(CalibrationTotals.from_vector(sent["calibration"]), events, non_events)
 
     def _count_decisions(self) -> ThresholdCounts | None:
         if self.threshold is None:

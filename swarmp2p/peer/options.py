@@ -145,11 +145,12 @@ def resolve_evaluation_disclosure(
             f"{'secure aggregation' if manifest.masked else 'differential privacy'}.",
             "Omit `share_local_model` (--share-local-model).",
         )
-    level = "sums" if level and sums_only else level
-    is_exact = level == "exact"
-    return EvaluationDisclosureSettings(
-        "table" if is_exact else level, share_local_model, None, sums_only, share_results == "votes", is_exact
-    )
+    is_exact = level == "exact" and not sums_only
+    if level and sums_only:
+        level = "sums"
+    elif is_exact:
+        level = "table"
+    return EvaluationDisclosureSettings(level, share_local_model, None, sums_only, share_results == "votes", is_exact)
 
 
 class MemberKeywords(TypedDict, total=False):

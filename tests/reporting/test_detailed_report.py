@@ -173,8 +173,8 @@ def test_per_case_scores_of_few_cases_are_left_out_of_every_public_row():
     assert details_of(board_with(*sites))["case_scores"][3]["cases"] == 86
 
 
-def test_a_secure_sum_gives_calibration_and_an_roc_curve(tmp_path):
-    board, sites = board_with(site(50, 0)), [site(300, seed, scale=0.6) for seed in range(3)]
+def board_with_sum(sites, tmp_path):
+    board = board_with(site(50, 0))
     (result,) = board.statements[0].says.results
     shares = [
         SecureSumContribution(model=result.model, round=result.round, classes=("0", "1"), nonce=f"{index:032x}")
@@ -191,6 +191,21 @@ def test_a_secure_sum_gives_calibration_and_an_roc_curve(tmp_path):
         )
         board.statements.append(replace(table, says=ResultsTable(tells="sums", share=share)))
         board.past.people[table.member] = board.past.people[SWARM.address(index)]
+    return board
+
+
+def test_members_do_not_see_the_small_class_of_a_secure_sum(tmp_path):
+    cases = ClassificationResults(np.arange(40) < 3, np.linspace(0.9, 0.1, 40))
+    (model,) = results_by_site(board_with_sum([cases] * 3, tmp_path))["models"]
+    (row,) = model["together"]
+    assert (row["classes"], [*row["metrics"]]) == ({"0": "≥10", "1": "<10"}, ["accuracy", "Brier"])
+    assert model["details"]["calibration"] == []
+
+
+def test_a_secure_sum_gives_calibration_and_an_roc_curve(tmp_path):
+    sites = [site(300, seed, scale=0.6) for seed in range(3)]
+    board = board_with_sum(sites, tmp_path)
+    assert details_of(board) == details_of(board, public=True)
     (row,) = details_of(board, public=True)["calibration"]
     assert row["events"] == sum(cases.y_true.sum() for cases in sites)
     assert row["expected"] == pytest.approx(sum(cases.probabilities[:, 1].sum() for cases in sites), rel=0.005)
