@@ -379,7 +379,7 @@ class SimulatedMember:
         remaining, self._overlap_batches = batches - self._overlap_batches, 0
         self._trained, trains = False, not has_finished_training(learner)
         report = LearnerCapabilities(learner).read_row_report() if has_readers and not terms.rule.wire.masked else None
-        if report is not None and (reason := report.explain_small_site()):
+        if report is not None and (reason := self._explain_small_site(learner, report)):
             return self._sit_out(reason, head, terms, learner.get_weights() if report.encodes_updates else None)
         if trains:
             name, epsilon = self.name, self.epsilon
@@ -425,6 +425,11 @@ class SimulatedMember:
             self.state_owners.first_trained_values |= trained - self._untrained_checksums
             self._untrained_checksums = None
         return update
+
+    def _explain_small_site(self, learner: Learner, report: RowReport) -> str:
+        """Return why the member must not train. As in a peer, a finished learner's weight no longer tells its rows."""
+        weight = self.weight(learner) if report.rows is None and not has_finished_training(learner) else 0
+        return report.explain_small_site(weight, is_weighted_by_rows=self._is_weighted_by_rows)
 
     def withhold_first_update(self, report: RowReport) -> SimulatedModelUpdate:
         """Replace the first update with the unchanged model, because its weight of 1 has turned out to be one row."""

@@ -91,7 +91,9 @@ def torch_learner(site):
     from swarmp2p import TorchLearner
 
     model, _, loader, _, step = lora_model(site)
-    return TorchLearner(model, loader, step, share="trainable", **site.names("columns", "vocabulary"))
+    return TorchLearner(
+        model, loader, step, share="trainable", send_small_groups=True, **site.names("columns", "vocabulary")
+    )
 
 
 def torch_callback(site, **options):

@@ -52,7 +52,7 @@ def train_in_simulation(weights, options, terms):
         ([1, 1, 1], {}, {}, [True] * 3),
         ([None, None, 200], {}, {}, [True] * 3),
         ([200, 1, 9], {"send_small_groups": True}, {}, [True] * 3),
-        ([20, 1, 9], {}, {"secure_aggregation": True}, [True] * 3),
+        ([20, 1, 9], {}, {"rule": "weighted_mean;wire=masked"}, [True] * 3),
     ],
     ids=["boundary", "two sites", "one row", "int8", "unweighted", "no weight", "consent", "masks"],
 )

@@ -110,7 +110,7 @@ def test_released_labels_and_lookups_are_compared(caplog):
 
 
 def test_weights_from_a_home_keep_their_description_through_a_plain_pytorch_checkpoint(folders, tmp_path):
-    run_memory_swarm({"north": learner(folders(*CLASSES))}, folder=tmp_path, rounds=1)
+    run_memory_swarm({"north": learner(folders(*CLASSES), send_small_groups=True)}, folder=tmp_path, rounds=1)
     torch.save(load_weights(tmp_path / "north"), tmp_path / "model.pt")
     weights = torch.load(tmp_path / "model.pt", weights_only=True)
     other = learner(folders("cat", "fox"))

@@ -63,6 +63,7 @@ def test_a_frozen_backbone_keeps_its_statistics_in_a_swarm(method: str, caplog: 
             optimizer.step()
 
         options: dict[str, Any] = {"share": "trainable", "optimizer": optimizer, "method": method}
+        options["send_small_groups"] = True
         return TorchLearner(model, [INPUTS + member], step, weight=8, evaluate=lambda: model(INPUTS).mean(), **options)
 
     final = simulate(make, members=2, rounds=2, sync_interval=2, metric="accuracy").final

@@ -76,7 +76,7 @@ def learner_of(
     model, (x, y) = make(), data_of(member)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=momentum)
     options = {"weight": len(x), "optimizer": optimizer, "evaluate": lambda: {"loss": mse_loss(model(x), y)}} | options
-    return TorchLearner(model, batches_of(member, size), step_of(model, optimizer), **options)
+    return TorchLearner(model, batches_of(member, size), step_of(model, optimizer), send_small_groups=True, **options)
 
 
 def simulated(

@@ -195,7 +195,7 @@ def test_a_callback_restores_and_saves_each_model_with_the_layers_that_were_scor
     model = evaluate.learner().model
     optimizer = torch.optim.SGD(model[3].parameters(), 0.05)
     create = {"invite": [], "rounds": 3, "sync_interval": 1, "metric": "loss", "listen": "127.0.0.1:0"}
-    options = {"share": ["!3.*"], "weight": 8, "evaluate": evaluate, "restore_best_weights": True}
+    options = {"share": ["!3.*"], "weight": 80, "evaluate": evaluate, "restore_best_weights": True}
     with SwarmCallback(model=model, home=tmp_path / "home", create=create, **options) as callback:
         while not callback.stopped:
             model(BATCHES[0]).square().mean().backward()
@@ -216,7 +216,7 @@ def test_the_loop_of_a_trainer_saves_a_complete_state_dict(tmp_path):
     model = evaluate.learner().model
     optimizer = torch.optim.SGD(model[3].parameters(), 0.05)
     create = {"invite": [], "rounds": 2, "sync_interval": 1, "metric": "loss", "listen": "127.0.0.1:0"}
-    options = {"home": tmp_path / "home", "create": create, "weight": 8, "evaluate": evaluate}
+    options = {"home": tmp_path / "home", "create": create, "weight": 80, "evaluate": evaluate}
     callback = BaseTrainerSwarmCallback(None, None, ["!3.*"], options, "fedavg")
     stopped = callback._join_swarm(model, [optimizer], None, None, lambda: None)
     while not stopped:

@@ -102,7 +102,7 @@ def with_torch(swarm: LocalSwarm, name: str, member: int) -> Any:
     x, y = map(torch.from_numpy, samples(member))
     model = torch.nn.Linear(3, 1, dtype=torch.float64)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
-    with SwarmCallback(swarm.manifest, model, weight=member + 1, **swarm.options(name)) as callback:
+    with SwarmCallback(swarm.manifest, model, weight=10 * (member + 1), **swarm.options(name)) as callback:
         for inputs, targets in zip(x, y, strict=True):
             optimizer.zero_grad()
             torch.nn.functional.mse_loss(model(inputs)[:, 0], targets).backward()
@@ -122,7 +122,9 @@ def with_numpy(swarm: LocalSwarm, name: str, member: int) -> Any:
         weights["bias"] -= RATE * off.sum()
 
     learner = NumpyLearner({"weight": np.zeros((1, 3)), "bias": np.zeros(1)}, step)
-    with BlockingSwarmPeer.open(swarm.manifest, learner=learner, weight=member + 1, **swarm.options(name)) as peer:
+    with BlockingSwarmPeer.open(
+        swarm.manifest, learner=learner, weight=10 * (member + 1), **swarm.options(name)
+    ) as peer:
         peer.run()
     return learner.get_weights()
 
@@ -167,7 +169,9 @@ def fine_tuner(x: torch.Tensor) -> TorchLearner:
         (net(batch) - 1).square().mean().backward()
         optimizer.step()
 
-    return TorchLearner(net, [x], step, weight=len(x), evaluate=lambda: net(SHIFTED).mean(), share="trainable")
+    return TorchLearner(
+        net, [x], step, weight=len(x), evaluate=lambda: net(SHIFTED).mean(), share="trainable", send_small_groups=True
+    )
 
 
 SHIFTED = torch.linspace(5, 9, 40).reshape(20, 2)

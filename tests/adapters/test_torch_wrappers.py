@@ -28,7 +28,7 @@ def make_learner(model, optimizer, **options):
         model(x).square().mean().backward()
         optimizer.step()
 
-    return TorchLearner(model, [X], step, weight=8, optimizer=optimizer, **options)
+    return TorchLearner(model, [X], step, weight=8, optimizer=optimizer, send_small_groups=True, **options)
 
 
 def wrap_with_opacus(model, optimizer):

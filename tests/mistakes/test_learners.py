@@ -157,7 +157,7 @@ def callback(place: Place, model: Any = None) -> None:
 
     model = torch.nn.Linear(3, 1) if model is None else model
     listen = [place.words["listen"].split()[1]]
-    with SwarmCallback("solo.toml", model, weight=3, home="alice", listen=listen):
+    with SwarmCallback("solo.toml", model, weight=30, home="alice", listen=listen):
         pass
 
 

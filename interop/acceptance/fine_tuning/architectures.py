@@ -99,7 +99,7 @@ def make_learner(architecture, kind, size, folder, seed):
         (compute_logits(model, architecture, size) - seed).square().mean().backward()
         optimizer.step()
 
-    return TorchLearner(model, [0], step, weight=seed, share="trainable" if kind == "lora" else None)
+    return TorchLearner(model, [0], step, weight=10 * seed, share="trainable" if kind == "lora" else None)
 
 
 def export(architecture, kind, size, folder):
