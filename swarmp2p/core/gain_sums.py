@@ -25,7 +25,7 @@ MemberT = TypeVar("MemberT")
 
 SUMMAND_SIZE = 128
 """The bytes of a masked gain. An honest sum needs at most 106 of them, so masks that do not cancel are noticed."""
-MODULUS = 256**SUMMAND_SIZE
+MODULUS = 1 << 8 * SUMMAND_SIZE
 FIXED_POINT_SCALE = 2**128
 MAX_SUM = int(MAX_GAIN) * FIXED_POINT_SCALE * 2**32 * 256
 """The magnitude that a sum has if 256 members with the largest weight have the largest gain."""

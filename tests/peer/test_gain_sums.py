@@ -90,6 +90,14 @@ async def test_a_large_change_at_one_site_outweighs_small_ones(tmp_path, sites, 
     assert await choose(tmp_path, sites, name="loss", report=report, **settings) == [best, 3]
 
 
+@pytest.mark.parametrize(("weight", "best"), [(200, 2), (400, 3)])
+async def test_a_gain_counts_by_the_samples_of_its_site(tmp_path, weight, best):
+    sites = [[0.9, 0.3, 0.6], [0.3, 0.2, 0.19], [0.3, 0.2, 0.199]]
+    async with open_swarm(tmp_path, sites) as (swarm, learners):
+        await run_members(swarm, learners, site1={"weight": weight})
+        assert swarm.chain.model.best_round == best
+
+
 async def test_only_the_sum_reaches_another_member(tmp_path, sent, monkeypatch):
     traffic = []
     publish = MemoryHost.publish

@@ -36,7 +36,7 @@ def describe_test_result_sharing(sharing: EvaluationDisclosureSettings) -> str:
     """Describe in one line which test results a site shares, and how to change that."""
     if sharing.level is None:
         return (
-            "This site shares no test results beyond the per-round reports on the blockchain. To share them "
+            "This site shares no test results beyond those that choose the best model. To share them "
             "with the other members, pass `--share-results table`."
         )
     lent = " They can also evaluate this site's local model." * sharing.shares_model
