@@ -87,7 +87,8 @@ def test_an_unusual_dose_beside_the_arm_is_refused_even_with_consent(patients, t
     rows = simulate_symptoms()
     rows["dose mg"] = (100 * rows.treated).mask(rows.treated.cumsum().le(patients) & (rows.treated == 1), 50)
     (refusal,) = judge(rows, '[regression]\nfamily = "linear"\nformula = "age ~ treated + `dose mg`"', tmp_path).refused
-    assert f"a combination of 'dose mg', 'treated' ({patients})" in refusal
+    assert "a combination of 'dose mg', 'treated'." in refusal
+    assert str(patients) not in refusal
 
 
 @pytest.mark.parametrize(("answer", "event"), [(None, "low"), ("not low", "not low")])

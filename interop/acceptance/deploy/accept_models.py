@@ -41,7 +41,7 @@ def open_swarm(north: Site, rounds: int) -> tuple[Command, str]:
     edit(north.folder / "draft.toml", "max_rounds = 20", f"max_rounds = {rounds}")
     edit(north.folder / "draft.toml", "timing.interval = 10", "timing.interval = 120")
     edit(north.folder / "draft.toml", "Trying out swarmp2p, on made-up data.", "Run the example.")
-    opened = north.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
+    opened = north.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", "--share-results", "exact")
     return opened, *tickets_of(opened, "south")
 
 
@@ -71,7 +71,7 @@ def test_two_hospitals_segment_lesions(sites, tmp_path):
         for name in ("imagesTr", "labelsTr"):
             (folder / "data" / name).symlink_to(scans / site / name)
     opened, ticket = open_swarm(north, 4)
-    south("accept", ticket, "--folder", "lesions", "--yes")
+    south("accept", ticket, "--folder", "lesions", "--yes", "--share-results", "exact")
     assert "runs in a bubblewrap sandbox" in (south.cd("lesions") / "REVIEW.md").read_text()
     results = train(north, south, opened, 4)
 
