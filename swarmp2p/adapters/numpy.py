@@ -140,6 +140,10 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         ```
     """
 
+    # Pickles of earlier releases lack these attributes.
+    _is_unweighted = True
+    _row_minimum = RowMinimum()
+
     def __init__(
         self,
         weights: MutableMapping[str, Any],

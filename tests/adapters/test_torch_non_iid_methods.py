@@ -282,6 +282,7 @@ def test_callback_produces_the_same_models_as_a_simulation(tmp_path: Path, chain
 
     def train(member: int) -> list[str]:
         model, options = normed(), swarm.options(names[member]) | {"weight": SIZES[member], "on_round": repr}
+        options["send_small_groups"] = True
         optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
         with SwarmCallback(swarm.manifest, model, method=method, optimizer=optimizer, **options) as callback:
             for batch in cycle(batches_of(member)):

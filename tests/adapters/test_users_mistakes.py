@@ -138,7 +138,7 @@ def test_training_another_model(tmp_path, caplog, initial_model, request, adapte
         assert_outcome(caplog, lambda: run_memory_swarm({"north": program(site)}, **terms), "optimizer", "warned")
         return
     with local_swarm(initial_model(adapter), ["north"], rpc=request.getfixturevalue("chain_url"), **terms) as swarm:
-        options = {"manifest": swarm.manifest, "weight": 1, **swarm.options("north")}
+        options = {"manifest": swarm.manifest, "weight": 1, "send_small_groups": True, **swarm.options("north")}
         assert_outcome(caplog, lambda: program(site, **options), "optimizer", "warned")
 
 

@@ -396,3 +396,27 @@ def test_a_model_of_release_0_3_is_refused_or_trained_as_it_is(tmp_path: Path, m
     rows = table_of(*range(30, 36), physical=False)
     released_prediction = (rows[:, :-1] @ model["weight"] + model["bias"]).argmax(axis=1)
     assert (released_prediction == rows[:, -1]).mean() == accuracy(model, rows) > 0.91
+
+
+def test_a_node_with_a_few_readings_sits_out_unless_it_consents(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths = [write_table(tmp_path / f"{rows}.csv", table_of(0)[:rows]) for rows in (300, 9)]
+
+    def sat_out() -> Mapping[str, str]:
+        return (
+            simulate(lambda member: MachineState(paths[member]), members=["press", "lathe"], rounds=1).rounds[0].sat_out
+        )
+
+    assert [*sat_out()] == ["lathe"]
+    assert "SEND_SMALL_GROUPS=yes" in sat_out()["lathe"]
+    monkeypatch.setenv("SEND_SMALL_GROUPS", "yes")
+    assert not sat_out()
+
+
+@pytest.mark.parametrize("rows", [1, 9, 30, 300])
+def test_the_scaling_holds_no_reading(rows: int) -> None:
+    sample = np.random.default_rng(0).normal(size=(rows, 7))
+    model = learner.initial_model(sample)
+    for offset in (-2, 0, 2):
+        assert np.abs(sample[:, :-1] - model["center"] - offset * model["scale"]).min() > 1e-6

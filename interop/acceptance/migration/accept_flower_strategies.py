@@ -30,7 +30,7 @@ value = lambda arrays: arrays.to_numpy_ndarrays()[0].item()
 @client.train()
 def train(message, context):
     arrays = ArrayRecord([np.array([value(message.content["arrays"]) + message.content["config"]["step"]])])
-    return Message(RecordDict({"arrays": arrays, "m": MetricRecord({"num-examples": 5})}), reply_to=message)
+    return Message(RecordDict({"arrays": arrays, "m": MetricRecord({"num-examples": 50})}), reply_to=message)
 
 @client.evaluate()
 def evaluate(message, context):
@@ -91,7 +91,7 @@ class Client(NumPyClient):
         return [np.zeros(1)]
 
     def fit(self, parameters, config):
-        return [parameters[0] + 1], 5, {}
+        return [parameters[0] + 1], 50, {}
 
     def evaluate(self, parameters, config):
         loss = parameters[0].item()
