@@ -384,7 +384,7 @@ class LocalState:
     has_unit_weight: bool = False
     """Whether the other members should be told that this one has the weight 1."""
     role_senders: set[Address] = field(default_factory=set)
-    """The owners of the other members that have sent a role notice."""
+    """The owners of the other members that have announced an update with a role notice."""
     comparisons: dict[Address, ScoreComparison] = field(default_factory=dict)
     """Each member's latest comparison of a merged model with the best one, including this member's."""
     paused_until: float = 0.0

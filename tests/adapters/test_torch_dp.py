@@ -243,7 +243,7 @@ def test_a_loop_that_is_not_private_is_refused(tmp_path: Path, chain_url: str) -
     model = network()
     optimizer, data = torch.optim.SGD(model.parameters()), DataLoader(torch.zeros(4, 2), batch_size=2)
     with local_swarm(model.state_dict(), ["alice"], folder=tmp_path, rpc=chain_url) as swarm:
-        options = swarm.options("alice") | {"weight": 4}
+        options = swarm.options("alice") | {"weight": 40}
         budget = PrivacyBudget("ward-3", 8, noise_multiplier=1.0, folder=tmp_path)
         with SwarmCallback(swarm.manifest, model, privacy=budget, **options) as callback:
             with pytest.raises(

@@ -114,7 +114,7 @@ class RoleExchange:
         if (member := self._ctx.view.member(author)) is None:
             return
         notice = decode_role_notice(data)
-        if member.owner not in self._ctx.store.role_senders:
+        if member.owner not in self._ctx.store.role_senders and notice.role not in ("observes", "no_data"):
             self._ctx.store.role_senders.add(member.owner)
             self._ctx.notify_change()
         old = self.known.notices.get(member.owner)

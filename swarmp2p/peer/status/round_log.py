@@ -219,7 +219,7 @@ def _explain_update_exclusion(
 def _explain_skipped_submission(view: View, store: LocalState) -> str:
     """Explain why this member deliberately submits no update, or return "" if it submits."""
     if store.sits_out_until is not None:
-        return "this member has no new data"
+        return "this member has too few rows" if store.sit_out_reason else "this member has no new data"
     me = view.member(store.me)
     if me is not None and view.out >> me.index & 1:
         return "this member is suspended for a few rounds because secure aggregation failed in an earlier round"
