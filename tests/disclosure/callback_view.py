@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
+from swarmp2p import PeerSettings
 from tests.disclosure import learner_view as view
 
 BATCHES = 100
@@ -136,7 +137,7 @@ def find_callback_leaks(kind: str, rows: int = 4) -> tuple[list[str], list[str]]
     }
     with TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
         home = Path(folder, "reader")
-        options = {"listen": "127.0.0.1:0", "settings": view.KEEPING}
+        options = {"listen": "127.0.0.1:0", "settings": PeerSettings(keep_rounds=100)}
         founding = options | {"home": Path(folder, "victim"), "create": create}
         victim = pool.submit(CALLBACKS[kind], secret, labels, founding)
         victim.add_done_callback(lambda done: ticket.done() or ticket.set_exception(done.exception()))

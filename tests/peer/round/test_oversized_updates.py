@@ -192,7 +192,7 @@ def test_a_simulation_names_the_member(caplog):
 
 @pytest.mark.integration
 async def test_naive_bayes_gets_the_exact_means_of_large_values(tmp_path, caplog):
-    x, y = np.random.default_rng(0).normal(1450, 50, size=(2, 10, 3)), np.arange(10) % 2
+    x, y = np.random.default_rng(0).normal(1450, 50, size=(2, 20, 3)), np.arange(20) % 2
     learners = {name: GaussianNBLearner(GaussianNB(), x[n], y, classes=[0, 1]) for n, name in enumerate("ab")}
     async with open_quick_swarm(learners["a"].get_weights(), "ab", rounds=1, folder=tmp_path) as swarm:
         await run_all(swarm, learners)
