@@ -53,7 +53,10 @@ def send(learner, rounds=7):
 @pytest.mark.parametrize("rows", [100, 3000])
 def test_an_ordinary_table_loses_nothing(rows, caplog):
     site = simulate_site(rows)
-    np.testing.assert_equal(send(make_learner(*site)), send(make_learner(*site, send_small_groups=True)))
+    sent = [send(make_learner(*site, send_small_groups=consents)) for consents in (False, True)]
+    for model in (*sent[0], *sent[1]):
+        del model["sums.sites"], model["fit.sites"]  # The site's random fingerprint changes with its consent.
+    np.testing.assert_equal(*sent)
     assert not caplog.records
 
 
