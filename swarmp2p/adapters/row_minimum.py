@@ -7,6 +7,8 @@ from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.sandbox.site_minimum import SiteMinimum, find_site_minimum
 
+__all__ = ["RowMinimum", "RowReport", "rows_in_weight"]
+
 
 class RowMinimum:
     """A learner's source of `RowReport` objects (see `swarmp2p.ml.disclosure.update_rows`).

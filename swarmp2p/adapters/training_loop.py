@@ -434,9 +434,8 @@ class TrainingThreadProxyLearner:
 
     def report_rows(self) -> RowReport:
         """Return the rows behind the next update."""
-        if report_rows := LearnerCapabilities(self._model).report_rows:  # A `TreeLearner` knows its own rows.
-            return report_rows()
-        return self.row_minimum.report(self.site_rows)
+        report_own = LearnerCapabilities(self._model).report_rows  # A `TreeLearner` knows its own rows.
+        return (report_own() if report_own else None) or self.row_minimum.report(self.site_rows)
 
     def pop_new_weights_flag(self) -> bool:
         """Return whether weights were loaded since the last call, and reset the flag."""
