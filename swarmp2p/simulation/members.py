@@ -385,7 +385,7 @@ class SimulatedMember:
             name, epsilon = self.name, self.epsilon
             self._call_with_owners(learner, lambda _, own: require_private_learner(own, epsilon))
             self._call_with_owners(learner, lambda owners, own: owners.train(name, remaining, own))
-            report = report and _complete_round(learner)
+            report = report and _complete_round(learner, report)
             if self._find_personal_layers(learner):
                 self._call_with_owners(learner, lambda owners, own: owners.claim_personal_layers(name, own))
         # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
@@ -429,6 +429,7 @@ class SimulatedMember:
     def _explain_small_site(self, learner: Learner, report: RowReport) -> str:
         """Return why the member must not train. As in a peer, a finished learner's weight no longer tells its rows."""
         weight = self.weight(learner) if report.rows is None and not has_finished_training(learner) else 0
+        self._is_weighted_by_rows |= max(weight, report.rows or 0) > 1
         return report.explain_small_site(weight, is_weighted_by_rows=self._is_weighted_by_rows)
 
     def withhold_first_update(self, report: RowReport) -> SimulatedModelUpdate:
@@ -500,7 +501,7 @@ def _check_spending(epsilon: float | None, _: LocalStateOwners, learner: Learner
     return list_spending()
 
 
-def _complete_round(learner: Learner) -> RowReport | None:
+def _complete_round(learner: Learner, first_report: RowReport) -> RowReport | None:
     """Train until the round has drawn enough rows, as a peer does, and return the learner's last report."""
     read_report = LearnerCapabilities(learner).read_row_report
     batches = 0
@@ -509,7 +510,7 @@ def _complete_round(learner: Learner) -> RowReport | None:
             break
         learner.train(1)
         batches += 1
-    return report
+    return report and report.with_rows_of(first_report)
 
 
 def _reset_training_state(_: LocalStateOwners, learner: Learner) -> None:

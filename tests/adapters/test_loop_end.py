@@ -221,10 +221,12 @@ def test_context_exit_without_training_warns_that_others_are_waiting(
 def test_snapshot_without_training_warns_that_it_contributes_little(
     tmp_path: Path, chain_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with local_swarm(Counter().weights, ["alice"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm:
-        with loop_of(swarm, Counter(), on_train_end="snapshot") as loop:
-            pass
-        assert loop.stopped
+    with (
+        local_swarm(Counter().weights, ["alice"], rounds=2, folder=tmp_path, rpc=chain_url) as swarm,
+        pytest.raises(ConfigError, match="no trained model"),
+        loop_of(swarm, Counter(), on_train_end="snapshot"),
+    ):
+        pass
     assert "has not trained on any batch, so it contributes almost nothing" in caplog.text
 
 

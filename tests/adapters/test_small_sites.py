@@ -145,6 +145,37 @@ async def test_a_device_keeps_its_new_readings_until_it_has_ten(autojump_clock, 
     assert min(device.trained) >= 10
 
 
+def test_a_weight_of_1_is_one_row_once_it_has_been_larger():
+    class Shrinking(NumpyLearner):
+        def train(self, interval):
+            super().train(interval)
+            self.weight = 1
+
+    def make(member):
+        if member == 0:
+            return make_marker(0, 1)
+        return Shrinking({"marks": np.zeros(3, np.float32)}, lambda weights: None, weight=50)
+
+    history = simulate(make, members=2, rounds=2, sync_interval=1)
+    assert [[*round_.sat_out] for round_ in history.rounds] == [[], ["1"]]
+
+
+def test_rows_that_the_training_uses_up_still_count():
+    def make():
+        rows = [torch.ones(1)] * 20
+
+        def step(inputs):
+            model.weight.data += 1
+            del rows[3:]
+
+        model = torch.nn.Linear(1, 1)
+        return TorchLearner(model, DataLoader(rows, 20), step)
+
+    assert not simulate(make, members=2, rounds=1, sync_interval=1).rounds[0].sat_out
+    result = run_memory_swarm({"north": make(), "south": make()}, rounds=1, sync_interval=1)
+    assert [each.role for each in result.contributions] == ["trains", "trains"]
+
+
 def make_recording_torch_learner(rows, batch_size, rounds):
     """Return a learner that adds a list of its batches' sizes to `rounds` for each model that it loads."""
 

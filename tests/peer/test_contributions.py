@@ -144,6 +144,6 @@ def test_a_simulation_also_says_whether_its_best_model_was_judged(validating):
 def test_a_notice_with_an_unknown_role_or_impossible_round_is_refused():
     notice = RoleNotice("evaluates", 2, 7)
     assert decode_role_notice(encode_role_notice(notice)) == notice
-    for body in (b"\x07" + (1).to_bytes(31), b"\x01" + (8).to_bytes(31), bytes(32)):
+    for body in (b"\x08" + (1).to_bytes(31), b"\x01" + (8).to_bytes(31), bytes(32)):
         with pytest.raises(MessageRefused):
             decode_role_notice(encode_change_notification(Hint(7, body)))

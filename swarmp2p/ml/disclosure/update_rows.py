@@ -8,7 +8,7 @@ states what it knows in a `RowReport`. The peer or the simulation then does one 
 * If masks or differential privacy protect the update, or the site has consented, it sends the update as it is.
 
 A learner that cannot see its data is judged by its weight. A weight of 1 also means that a swarm is unweighted, so it
-counts as one row only if another member's weight is large enough to be a number of rows.
+counts as one row only if another member's weight is large enough to be a number of rows, or its own has been larger.
 """
 
 from collections.abc import Iterable
@@ -40,6 +40,12 @@ class RowReport(NamedTuple):
     def has_short_round(self) -> bool:
         """Whether the learner has trained, but on too few rows so far."""
         return self.trained_rows is not None and 0 < self.trained_rows < self.minimum
+
+    def with_rows_of(self, earlier: "RowReport | None") -> "RowReport":
+        """Return this report with the rows from before the training, if the training has used some of them up."""
+        if earlier is None or earlier.rows is None or self.rows is None:
+            return self
+        return self._replace(rows=max(earlier.rows, self.rows))
 
     def depends_on_other_weights(self, weight: int) -> bool:
         """Return whether only the other members' weights can tell if `weight` is a number of rows."""

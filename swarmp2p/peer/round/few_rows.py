@@ -30,6 +30,7 @@ class FewRowsCheck:
         self._has_had_enough = False
         self._has_finished = False
         self._has_warned = False
+        self._first_report: RowReport | None = None
         self.report: RowReport | None = None
         """The learner's latest report, or None if its updates need no minimum."""
 
@@ -53,7 +54,7 @@ class FewRowsCheck:
 
     async def allows_training(self) -> bool:
         """Check the rows before the training, which could use them up."""
-        report = await self._read_report()
+        report = self._first_report = await self._read_report()
         weight = 0 if self._has_finished else self._ctx.site.weight.known_weight
         if report is None:
             self._record("")
@@ -75,7 +76,8 @@ class FewRowsCheck:
 
     async def allows_update(self, weight: int) -> bool:
         """Check the trained weights, whose update would have `weight`. Call this after `complete_round`."""
-        if (report := self.report) is not None:
+        if self.report is not None:
+            report = self.report.with_rows_of(self._first_report)
             if self._is_weighted_by_rows is None and report.depends_on_other_weights(weight):
                 self._is_weighted_by_rows = await self._compare_weights(report)
             self._record(self._explain_small_site(report, weight) or report.explain_short_round())
@@ -92,6 +94,8 @@ class FewRowsCheck:
         return self.report
 
     def _explain_small_site(self, report: RowReport, weight: int) -> str:
+        if max(weight, report.rows or 0) > 1:  # A weight that varies is a count, also when it is 1.
+            self._is_weighted_by_rows = True
         return report.explain_small_site(weight, is_weighted_by_rows=self._is_weighted_by_rows is True)
 
     def _record(self, reason: str) -> None:
