@@ -97,11 +97,12 @@ class SwarmLightningCallback(BaseTrainerSwarmCallback, Callback):
         self._reachable_rows = _count_reachable_rows(trainer)
 
     @simplify_user_facing_errors()
-    def on_train_batch_end(self, trainer: Trainer, pl_module: Any, outputs: Any, batch: Any, *_: Any) -> None:
+    def on_train_batch_end(self, trainer: Trainer, *arguments: Any) -> None:
         """Count an optimizer step, and merge with the swarm if the sync interval is complete."""
         if self._last_global_step is None:
             return
         self._warn_if_new_rows_are_ignored(trainer)
+        _, _, batch, *_ = arguments
         self._count_trained_rows(count_batch_rows(trainer.train_dataloader, batch))
         has_stepped = trainer.global_step != self._last_global_step  # Gradients may still be accumulating.
         self._last_global_step = trainer.global_step
