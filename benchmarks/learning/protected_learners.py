@@ -67,7 +67,7 @@ def score_xgboost(sites: list[Rows], test: Rows, *, consents: bool) -> float:
         params |= {"objective": "multi:softmax", "num_class": y.max() + 1}
     elif not is_regression:
         params["objective"] = "binary:logistic"
-    options = {"members": len(sites), "trees": ROUNDS, "send_small_groups": consents}
+    options: dict[str, Any] = {"members": len(sites), "trees": ROUNDS, "send_small_groups": consents}
     learners = [TreeLearner(params, xgboost.DMatrix(*rows), **options) for rows in sites]
     simulate(lambda member: learners[member], members=len(sites), rounds=ROUNDS, sync_interval=1)
     predictions = learners[0].booster.predict(xgboost.DMatrix(x))
