@@ -180,6 +180,7 @@ class SimulatedMember:
         self._first_base: tuple[Path, ModelMergeSettings] | None = None
         """The model and the terms of the first update, which the other members' weights can still withhold."""
         self._is_weighted_by_rows = False
+        self._rows_before_training = 0
         self._sit_out_reason = ""
         self._update_count = 0
         self._largest_weight = 0
@@ -391,7 +392,8 @@ class SimulatedMember:
         # As in a real peer, read the weight first, because it may drop once the last weights are submitted.
         weight = self.weight(learner)
         if report is not None and (trains or report.rows is not None):
-            small_site = report.explain_small_site(weight, is_weighted_by_rows=self._is_weighted_by_rows)
+            rows = max(weight, self._rows_before_training)  # The training may have emptied a buffer.
+            small_site = report.explain_small_site(rows, is_weighted_by_rows=self._is_weighted_by_rows)
             self._sit_out_reason = small_site or report.explain_short_round()
         if self._sit_out_reason:
             return self._sit_out(self._sit_out_reason, head, terms)
@@ -429,7 +431,8 @@ class SimulatedMember:
     def _explain_small_site(self, learner: Learner, report: RowReport) -> str:
         """Return why the member must not train. As in a peer, a finished learner's weight no longer tells its rows."""
         weight = self.weight(learner) if report.rows is None and not has_finished_training(learner) else 0
-        self._is_weighted_by_rows |= max(weight, report.rows or 0) > 1
+        self._rows_before_training = max(weight, report.rows or 0)
+        self._is_weighted_by_rows |= self._rows_before_training > 1
         return report.explain_small_site(weight, is_weighted_by_rows=self._is_weighted_by_rows)
 
     def withhold_first_update(self, report: RowReport) -> SimulatedModelUpdate:
