@@ -131,7 +131,7 @@ def private_learner(folder: Path) -> TorchLearner:
 def test_restart_without_the_privacy_ledger_is_rejected(tmp_path: Path, chain_url: str) -> None:
     """This happens in a container without a volume."""
     first = {"weight": torch.zeros(1, 2), "bias": torch.zeros(1)}
-    with local_swarm(first, ["a"], rounds=6, sync_interval=2, epsilon=3, rpc=chain_url) as swarm:
+    with local_swarm(first, ["a"], rounds=6, sync_interval=2, epsilon=3, folder=tmp_path, rpc=chain_url) as swarm:
 
         def run_learner(rounds: int) -> None:
             learner = private_learner(tmp_path)
