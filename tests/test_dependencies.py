@@ -22,7 +22,7 @@ EXTRAS = {
     "flower": "swarmp2p/adapters/flower/",
     "nvflare": "swarmp2p/adapters/nvflare/",
     "sklearn": "swarmp2p/(adapters/(sklearn|boosting|boosted_model)|ml/boosting/trees|simulation/standard_models)",
-    "xgboost": "swarmp2p/adapters/xgboost.py",
+    "xgboost": "swarmp2p/adapters/xgboost",
     "gpus": "swarmp2p/simulation/(gpu_workers|remote_members|worker).py",
     "ray": "swarmp2p/simulation/ray_workers.py",
     "chain": "swarmp2p/control/devchain/embedded/",

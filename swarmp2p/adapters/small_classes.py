@@ -44,7 +44,8 @@ def select_usable_rows(labels: NDArray[Any], classes: int, minimum: SiteMinimum)
     if classes == 2 or small_share > 1 / 2:
         return np.zeros_like(is_usable)
     _log.warning(
-        "This site trains without its rows of these classes, of which it has fewer than %d: %s. %s",
+        "This site trains without its rows of these classes, of which it has fewer than %d: %s. The model will "
+        "predict them only if another site has enough. %s",
         minimum.required,
         listed,
         minimum.consent_hint,

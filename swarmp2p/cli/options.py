@@ -485,7 +485,7 @@ result_sharing_options = combine_options(
         type=click.Choice(["nothing", "votes", "numbers", "table", "exact"]),
         help="Which evaluation results to share with other members, in addition to those on the blockchain. `nothing` "
         "shares none, `votes` shares only whether a model improved, `numbers` shares all metrics, and `table` "
-        "adds confidence intervals and class counts. Both withhold whatever would reveal a count below ten, which `exact` "
+        "adds confidence intervals and class counts. Both withhold classes and groups below ten, which `exact` "
         "shares too. The choice is saved in the project folder.  [default: "
         "`table` for new projects set up by `swarmp2p open` or `swarmp2p accept`, otherwise `nothing`]",
     ),

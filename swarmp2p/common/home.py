@@ -30,6 +30,7 @@ PERSONAL_WEIGHTS_FOLDER = "personal"
 """The directory with the tensors that the member trains, but does not share."""
 EQUIVOCATION_EVIDENCE_FOLDER = "evidence"
 """The directory for proofs of contradictory signatures, with one file per member and round."""
+JOURNAL_FILE = "journal.sqlite"
 INVITATIONS_AND_BALLOTS_FOLDER = "papers"
 """The directory for invitations and ballots. Other processes may add to it while a peer runs."""
 RECORD_FOLDER = "record"
@@ -139,7 +140,7 @@ class Home:
         self.key = key
         self.content = path / CONTENT_STORE_FOLDER
         self.papers = path / INVITATIONS_AND_BALLOTS_FOLDER
-        self.journal = CrashRecoveryJournal(path / "journal.sqlite")
+        self.journal = CrashRecoveryJournal(path / JOURNAL_FILE)
         self._lock: int | None = lock
 
     @classmethod

@@ -22,7 +22,7 @@ def nobody_trained_error(sit_out_reason: str = "") -> ConfigError:
     """
     problem = "There is no trained model, because too few members could train in the first round."
     if sit_out_reason:
-        return ConfigError(problem, f"A member sat out, because {sit_out_reason}")
+        return ConfigError(problem, f"A member sat out, because {sit_out_reason} Then start a new swarm or experiment.")
     return ConfigError(
         problem,
         "Each member's log gives its reason, such as a spent privacy budget, too few rows, or a loop without batches. "

@@ -115,7 +115,7 @@ class Participation:
     def _require_trained_model(self) -> None:
         """Fail if the members have stopped without a model because they could not train, rather than by someone's order."""
         is_trained = self.models.is_trained(self.models.current("latest"))
-        if self.main_loop.completion.has_seen_finished_member and not is_trained:
+        if self.main_loop.completion.has_finished_member and not is_trained:
             raise nobody_trained_error(self.context.store.sit_out_reason)
 
     async def _save_results(self) -> None:

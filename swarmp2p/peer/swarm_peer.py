@@ -172,7 +172,7 @@ class SwarmPeer:
                 (docs/guides/results/site-evaluation.md). With "votes", they get only this member's votes on whether a
                 model improved, which the swarm's agreed settings must allow. With "numbers", they also get all metrics
                 that `evaluate` returns, and with "table" also the sample counts by class and the confidence intervals.
-                Both withhold whatever would reveal a count below ten, which "exact" shares too.
+                Both withhold classes and groups below ten, which "exact" shares too.
                 With "nothing" or None, they learn only what the swarm needs to choose the best model.
             share_local_model: Whether to share this member's local model at the end, so that the members that disclose
                 results can evaluate it. This requires `share_results="numbers"`, `"table"` or `"exact"`.

@@ -5,7 +5,6 @@ messages, partition the network or close a peer at any chosen moment, and a roun
 """
 
 import shutil
-import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -22,7 +21,14 @@ import trio
 from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.files import expand_user
-from swarmp2p.common.home import KEY_FILE, PERSONAL_WEIGHTS_FOLDER, Home
+from swarmp2p.common.home import (
+    INVITATIONS_AND_BALLOTS_FOLDER,
+    JOURNAL_FILE,
+    KEY_FILE,
+    PERSONAL_WEIGHTS_FOLDER,
+    RECORD_FOLDER,
+    Home,
+)
 from swarmp2p.common.identity import Key, save_key
 from swarmp2p.common.project_dir import INITIAL_MODEL_FILE
 from swarmp2p.common.tracebacks import simplify_user_facing_errors, unwrapped
@@ -361,15 +367,18 @@ async def open_memory_swarm(
 
 
 def _forget_earlier_swarm(path: Path, key: Key) -> None:
-    """Remove an earlier in-memory swarm's signatures and personal layers from a home, if it has the test's key.
+    """Remove what an earlier in-memory swarm has left of its rounds and votes in a home that has the test's key.
 
     All these swarms have the same contract address. After the same updates, the members would finalize a round with their
-    old attestations, and never compute its model.
+    old attestations, and never compute its model. An old ballot would stop the new swarm.
     """
     with Home.open(path) as home:
-        if home.key.address == key.address:
-            home.journal.forget_before(sys.maxsize)
-            shutil.rmtree(path / PERSONAL_WEIGHTS_FOLDER, ignore_errors=True)
+        if home.key.address != key.address:
+            return
+    for folder in (INVITATIONS_AND_BALLOTS_FOLDER, PERSONAL_WEIGHTS_FOLDER):
+        shutil.rmtree(path / folder, ignore_errors=True)
+    for file in (*path.glob(f"{JOURNAL_FILE}*"), *(path / RECORD_FOLDER).glob("*.roles.json")):
+        file.unlink()
 
 
 def _close_stores(stores: Mapping[str, ContentStore]) -> None:

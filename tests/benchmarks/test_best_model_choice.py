@@ -16,7 +16,7 @@ def test_a_referral_center_has_nearly_all_cases():
     assert labels[parts[0]].sum() > 0.9 * labels.sum()
 
 
-@pytest.mark.parametrize(("choice", "allowed"), [("Shared scores", 2), ("Votes only", 5)])
+@pytest.mark.parametrize(("choice", "allowed"), [("Shared scores", 2), ("Masked sum", 2)])
 def test_an_aim_is_missed_by_one_run_too_many(choice, allowed):
     at_the_limit = dict.fromkeys(best_model.SETTINGS_BY_CHOICE, 2.0)
     good = {"accuracy": at_the_limit, "loss": at_the_limit}

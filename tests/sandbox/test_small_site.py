@@ -3,6 +3,7 @@
 from contextlib import ExitStack
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from interop.support.cli_runner import Site, complete_draft, tickets_of
@@ -40,3 +41,21 @@ def test_a_site_below_its_own_minimum_sits_out_whatever_the_script_says(tmp_path
         assert "fewer than 31 rows" in south("run")
         node.until("south sits out")
     assert (np.load(south.folder / "results/marks.npy") > 0).tolist() == [True, False]
+
+
+@pytest.mark.long
+@pytest.mark.needs("sandbox")
+def test_the_generated_numpy_script_for_a_table_sits_out_with_seven_patients(tmp_path):
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame({"age": rng.normal(60, 10, 207).round(1), "ill": rng.choice(["no", "yes"], 207)})
+    table[:200].to_csv(tmp_path / "north.csv", index=False)
+    table[200:].to_csv(tmp_path / "south.csv", index=False)
+    with ExitStack() as stack:
+        north, south = (Site(stack, tmp_path / name) for name in ("north", "south"))
+        north("new", "project", "--for", "numpy", "--data", tmp_path / "north.csv", "--label", "ill")
+        complete_draft(north.cd("project"), rounds=2)
+        node = north.start("open", "south", "--listen", "127.0.0.1:0")
+        south("accept", *tickets_of(node, "south"), "--data", tmp_path / "south.csv", "--yes")
+        south.cd("project")
+        assert "fewer than 10 rows" in south("run")
+        node.until("south sits out")

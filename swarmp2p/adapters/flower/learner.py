@@ -17,8 +17,7 @@ from swarmp2p.adapters.flower.state import StateSnapshots
 from swarmp2p.adapters.flower.strategies import describe_differences
 from swarmp2p.adapters.migration.arrays import Arrays, ModelLayout
 from swarmp2p.adapters.migration.settings import select_metrics
-from swarmp2p.adapters.row_minimum import RowMinimum
-from swarmp2p.ml.disclosure.update_rows import RowReport
+from swarmp2p.adapters.row_minimum import RowMinimum, RowReport
 
 _log = logging.getLogger(__name__)
 

@@ -126,6 +126,6 @@ def resolve_privacy_budget(local_budget: PrivacyBudget | None, epsilon: float | 
     if local_budget.epsilon > epsilon:
         raise ConfigError(
             f"Your privacy budget has epsilon={local_budget.epsilon:g}, but this swarm allows at most {epsilon:g}.",
-            "Lower `epsilon` in PrivacyBudget(…), or omit it to use the swarm's value.",
+            f"Set epsilon={epsilon:g} or less in PrivacyBudget(…).",
         )
     return local_budget

@@ -280,6 +280,8 @@ def load_weights(
                 home, "Pass this site's home directory, which has them, or shared_only=True for the shared part."
             )
         return read_model(home, rule_from_id(DEFAULT_RULE_ID), framework)
+    if home.suffix == ".safetensors" and not home.exists():
+        raise ContentUnavailable(f"The model file {home} does not exist.", "Check the path.")
     if which is None:
         kind = read_default_model(home, experiment)
     tried = None

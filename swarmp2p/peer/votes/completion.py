@@ -51,8 +51,13 @@ class TrainingCompletionTracker:
         self._has_final_model_since = math.inf
         """The trio time at which this member first announced that it has the final model."""
         self._signed_ballot_ids: set[str] = set()
-        self.has_seen_finished_member = False
-        """Whether any member, including this one, has announced to this peer that it trains no more."""
+        self._has_seen_finished_member = False
+
+    @property
+    def has_finished_member(self) -> bool:
+        """Whether any member, including this one, is known to train no more. The stored roles outlast a restart."""
+        roles = {notice.role for notice in self._roles.known.notices.values()}
+        return self._has_seen_finished_member or bool(roles & {"finished", "few_rows"})
 
     async def run(self) -> None:
         """Exchange messages about which members have finished training, and vote to stop the swarm once all have, until
@@ -80,7 +85,7 @@ class TrainingCompletionTracker:
         if hint.digest != NO_DIGEST and member is not None and member.last_round and not member.is_observer:
             self._ctx.store.end_requests[author] = int.from_bytes(hint.digest) - 1
         if self._finished_rounds[author] == self._ctx.view.round:  # The next round can also mean the final model.
-            self.has_seen_finished_member = True
+            self._has_seen_finished_member = True
             self._roles.note_finished(author)
         self._ctx.notify_change()
 
@@ -91,7 +96,7 @@ class TrainingCompletionTracker:
         while True:
             changed, pause = ctx.next_change_event(), FINISHED_MESSAGE_RESEND_INTERVAL
             if self._has_finished():
-                self.has_seen_finished_member = True
+                self._has_seen_finished_member = True
                 self._announce_finished(ctx.view.round)
             if self._is_training_over():
                 await self._vote_to_stop()

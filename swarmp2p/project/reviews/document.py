@@ -135,7 +135,7 @@ def build_membership_review(
             is_founder=membership.inviter is None,
             uses_auto=uses_auto(read_schema(membership.model)),
         )
-        + describe_model_choice(terms, terms.initial_members)[1]
+        + _describe_model_choice(membership)[1]
         + describe_boosting_disclosure(membership.fit_version, terms)[1],
         **small_training_groups_section(runner.folder, program, terms, model=membership.model),
         "Enforced and unenforced guarantees": privacy_guarantees_section(
@@ -282,6 +282,12 @@ def render_document(
     return "".join(map(join_lines, parts)).removesuffix("\n")
 
 
+def _describe_model_choice(membership: MembershipConditions) -> tuple[dict[str, str], list[str]]:
+    if membership.fit_version:  # The default model for tables selects itself.
+        return {}, []
+    return describe_model_choice(membership.terms, membership.terms.initial_members)
+
+
 def _summary_section(
     runner: TrainingScriptRunner, membership: MembershipConditions, network: NetworkSettings
 ) -> list[str]:
@@ -289,7 +295,7 @@ def _summary_section(
     disclosure = kind_of(membership.program).summarize_disclosure(
         terms, network.settings.sharing(terms), has_statistics=model_contains_feature_scaler(membership.model)
     )
-    disclosure |= describe_model_choice(terms, terms.initial_members)[0]
+    disclosure |= _describe_model_choice(membership)[0]
     disclosure |= describe_boosting_disclosure(membership.fit_version, terms)[0]
     parties = sorted(membership.names.get(address, "unnamed") for address in {*terms.founders, *membership.names})
     scope = f"Membership for {membership.days:g} days, with the data in `data/`. More members can be invited later."

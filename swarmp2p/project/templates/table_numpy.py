@@ -8,6 +8,7 @@ import pandas as pd
 
 # This script needs a later swarmp2p than 0.3.0.
 from swarmp2p import ClassificationResults, read_table, run_config, run_learner, split_patients, swarm_scaler
+from swarmp2p.adapters.row_minimum import RowMinimum, RowReport
 
 # YOUR DATA: the table in data/, as defined by data.toml. The label's type selects classification or regression.
 patients = read_table(by_patient=True)
@@ -35,10 +36,15 @@ class Model:
 
     def __init__(self) -> None:
         self.arrays = {"weight": np.zeros((x.shape[1], y.shape[1])), "bias": np.zeros(y.shape[1])}
+        self.minimum = RowMinimum()
         # Scalers use the mean and standard deviation of all members' data. Gaps get the mean, and outliers are clipped.
         self.scalers = {"x.": swarm_scaler(x.iloc[train_rows], fill_missing=True, robust=True)}
         if not classes:
             self.scalers["y."] = swarm_scaler(y[train_rows])
+
+    def report_rows(self) -> RowReport:
+        """Make a site with too few patients sit out, because its update could reveal them."""
+        return self.minimum.report(len(train_rows))
 
     def forward(self, inputs: Any) -> Any:
         outputs = inputs @ self.arrays["weight"] + self.arrays["bias"]

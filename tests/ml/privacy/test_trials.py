@@ -12,7 +12,7 @@ from swarmp2p.adapters.numpy import NumpyLearner
 from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.ml.privacy.ledger import Ledger, LedgerEntry
 from swarmp2p.ml.privacy.run_share import spent_epsilon
-from swarmp2p.testing.memory_swarm import run_memory_swarm
+from swarmp2p.testing.memory_swarm import open_memory_swarm, run_memory_swarm
 
 pytestmark = pytest.mark.usefixtures("coarse_accounting")
 
@@ -161,3 +161,27 @@ def test_a_swarm_of_finished_learners_fails(train):
         learner.finished = True
     with pytest.raises(ConfigError, match="There is no trained model"):
         train(learners)
+
+
+def test_the_same_homes_train_once_the_cause_is_gone(tmp_path):
+    learners = [numpy_learner(), numpy_learner()]
+    for learner in learners:
+        learner.finished = True
+    with pytest.raises(ConfigError, match="There is no trained model"):
+        in_memory(learners, folder=tmp_path)
+    for folder in (tmp_path, tmp_path / "fresh"):
+        assert in_memory([numpy_learner(), numpy_learner()], folder=folder) == 2
+    np.testing.assert_array_equal(*(load_weights(tmp_path / home)["w"] for home in ("north", "fresh/north")))
+
+
+async def test_a_restarted_member_of_a_swarm_without_a_model_fails_again(autojump_clock):
+    async def run(swarm):
+        learner = numpy_learner()
+        learner.finished = True
+        with pytest.raises(ConfigError, match="There is no trained model"):
+            async with swarm.peer("north", learner) as peer:
+                await peer.run()
+
+    async with open_memory_swarm(numpy_learner(), ["north"], **TERMS) as swarm:
+        await run(swarm)
+        await run(swarm)
