@@ -28,8 +28,6 @@ if sys.version_info < (3, 11):  # noqa: UP036  # A source checkout can be run wi
         + sys.executable
     )
 
-from swarmp2p import old_paths
-from swarmp2p.core.aliases import NAMES as _OLD_NAMES
 from swarmp2p.core.version import VERSION as _VERSION
 
 if TYPE_CHECKING:
@@ -71,18 +69,6 @@ if TYPE_CHECKING:
     from swarmp2p.sandbox.script_info import SwarmInfo, swarm_info
     from swarmp2p.simulation import simulate
     from swarmp2p.statistics.analyses.program import run_statistics
-
-    # Programs that use the earlier names still pass a type check.
-    Budget = PrivacyBudget
-    CaseScores = SampleScores
-    Cases = ClassificationResults
-    Knobs = PeerSettings
-    keep_state: Any
-    params = run_config
-    part = partition_indices
-    save_first_model = save_initial_model
-    table = read_table
-    take_part: Any
 
 __version__ = _VERSION
 
@@ -178,19 +164,16 @@ _REQUIRED_EXTRA_BY_EXPORTED_NAME = {
 } | dict.fromkeys(("SwarmCallback", "TorchLearner", "save_initial_model"), ("PyTorch", "torch"))
 """The framework that each of these exports needs, and the name of both its package and the extra that installs it."""
 
-old_paths.redirect(old_paths.MODULES)
-
 
 def __dir__() -> list[str]:
     # `help` and `inspect` read every listed name, so those of missing frameworks are left out.
     missing = {name for name, (_, package) in _REQUIRED_EXTRA_BY_EXPORTED_NAME.items() if not find_spec(package)}
-    return [*({*__all__} - missing - {*_OLD_NAMES}), *(name for name in globals() if name.startswith("__"))]
+    return [*({*__all__} - missing), *(name for name in globals() if name.startswith("__"))]
 
 
 def _import_export(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module 'swarmp2p' has no attribute {name!r}")
-    name = _OLD_NAMES.get(name, name)
     try:
         return getattr(importlib.import_module(_MODULE_BY_EXPORTED_NAME.get(name, "swarmp2p.core.errors")), name)
     except ModuleNotFoundError as error:
@@ -208,4 +191,3 @@ def _import_export(name: str) -> Any:
 
 if not TYPE_CHECKING:  # A type checker that saw this would accept any name.
     __getattr__ = _import_export
-    vars()["__all__"] += _OLD_NAMES  # `import *` has always provided them. The docs tools must not see this.

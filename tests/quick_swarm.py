@@ -6,7 +6,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import pytest
 import trio
 import trio.testing
 
@@ -25,8 +24,6 @@ QUICK_TERMS = {
     "merge_timeout": 60,
 }
 WEIGHT = 10
-without_grace = pytest.mark.filterwarnings("ignore:An in-memory swarm with a setting that `create` refuses")
-"""The mark of a test with `grace=0`, which saves a second per round, but which no real swarm can have."""
 REAL_TIME_TERMS = {"grace": 300, "collect_timeout": 600, "merge_timeout": 600}
 REAL_TIME_SETTINGS = replace(LOCAL_SETTINGS, leader_timeout=120.0, fetch_timeout=120.0, linger=120.0)
 """The defaults in real time, with which nobody gives up on a member that is only short of CPU time."""

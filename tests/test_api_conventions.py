@@ -17,7 +17,6 @@ from swarmp2p.common import Home, Key, load_key, save_key
 from swarmp2p.control.admin import found, invite, join
 from swarmp2p.control.chain import RpcClient
 from swarmp2p.control.terms.invitation import Invitation
-from swarmp2p.core.aliases import NAMES
 from swarmp2p.ml.merge import write_weights
 from swarmp2p.testing.local_swarm import local_swarm
 
@@ -96,4 +95,4 @@ def test_a_swarm_is_founded_from_asyncio_as_the_hint_says_with_strings_as_paths(
 
 
 def test_dir_lists_the_public_names():
-    assert {"SwarmPeer", "load_weights", *swarmp2p.__all__} - {*NAMES} <= set(dir(swarmp2p))
+    assert {"SwarmPeer", "load_weights", *swarmp2p.__all__} <= set(dir(swarmp2p))

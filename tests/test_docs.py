@@ -11,10 +11,8 @@ from pathlib import Path
 import pytest
 
 import swarmp2p
-from swarmp2p import old_paths
 from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, MANIFEST_SCHEMA
 from swarmp2p.core import eip712
-from swarmp2p.core.aliases import NAMES
 from swarmp2p.core.config import PeerSettings
 from tests.docs_support import ON_EACH_CHANGE, blocks_to_follow, follow, rows, supported
 from tests.long_runs import long_cases
@@ -119,12 +117,6 @@ def headings(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_pages_use_no_old_import_paths(page: Path) -> None:
-    text = page.read_text(encoding="utf-8")
-    assert [old for old in old_paths.MODULES if old in text and re.search(rf"{re.escape(old)}\b", text)] == []
-
-
 @pytest.mark.integration
 def test_troubleshooting_messages_exist_in_the_source() -> None:
     """A message is a code span that contains a space and is in the first column of a table."""
@@ -153,7 +145,7 @@ def messages() -> Iterator[str]:
 
 
 def test_exported_names_and_documented_imports_are_in_the_api_reference() -> None:
-    named = {("swarmp2p", name) for name in swarmp2p.__all__ if name not in NAMES}
+    named = {("swarmp2p", name) for name in swarmp2p.__all__}
     for page in PAGES:
         for module, names in re.findall(
             r"^from (swarmp2p[\w.]*) import (.+)$", page.read_text(encoding="utf-8"), re.MULTILINE

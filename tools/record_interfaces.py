@@ -13,19 +13,18 @@ from pathlib import Path
 from revisions import RELEASED, checkout, run_script
 
 SERIALIZED_CLASSES = {
-    "51cb7b2": "RoundMeter.bytes_served",
-    "bb232a8": "RoundMeter.bytes_served Status.doing Entry.noise",
-    "232e26ef": (
-        "RoundMeter.bytes_served Status.doing Entry.noise Finding.expected Finding.mends Relayed.copied Issued.secret "
-        "Offer.terms Own.partners Grid.title Estimate.low SimulatedRound.number Plan.analysis Offer.one_vs_rest "
-        "Layer.bias Network.layers Markov.emission"
-    ),
-    "714c5f95": (
+    "b0f047ff": (
         "RoundContribution.bytes_served Status.doing LedgerEntry.noise AuditDiscrepancy.expected CheckResult.mends "
-        "RelayStats.copied IssuedInvitationTicket.secret MembershipOffer.terms NodeSettings.partners DisplayTable.title "
-        "EstimateWithConfidenceInterval.low SimulatedRound.number SharedAnalysisSettings.analysis ModelInfo.one_vs_rest "
-        "FixedPointLayer.bias FixedPointNetwork.layers FixedPointHmm.emission "
-        "LocalApproval.dataset StudyRunSettings.params RunRow.by_site SettingRow.sd Comparison.maximize _Plan.steps_left"
+        "RelayStats.copied IssuedTicket.secret IssuedInvitationTicket.days MembershipOffer.terms "
+        "NodeSettings.partners DisplayTable.title EstimateWithConfidenceInterval.low SimulatedRound.number "
+        "SharedAnalysisSettings.analysis ModelInfo.one_vs_rest FixedPointLayer.bias FixedPointNetwork.layers "
+        "FixedPointHmm.emission LocalApproval.dataset StudyRunSettings.params RunRow.by_site SettingRow.sd "
+        "Comparison.maximize _Plan.steps_left CalibrationPoint.risk_from IssuedConsortiumTicket.replaces "
+        "RoundLog.repeats TrainingScriptChange.cid ConfusionCounts.true_positives ChainHealth.spare Round.leaders "
+        "BestModel.cid Result.reason Event.kind ExportedModel.has_stopped _Checkpoint.block RoundTimes.transferring "
+        "StandingResponse.standing Contribution.merge_share PretrainedLayout.is_peft_model LinePosition.salt "
+        "StandingRequest.observer HistoryRequest.roster_digest HistoryResponse.is_outdated _Progress.tally "
+        "MergeTally.owners MemberTally.key ModelComparison.worse OpenQuestion.partners WaitReport.is_problem "
     ),
 }
 """The dataclasses and named tuples that each release writes by field name, as they were called in that release.
@@ -33,29 +32,6 @@ SERIALIZED_CLASSES = {
 A syntax tree does not show the type of the argument of `asdict`, so these are listed by hand. Each entry is the name of a
 class and one of its fields, because class names are not unique.
 """
-SERIALIZED_CLASSES["d017e45a"] = SERIALIZED_CLASSES["714c5f95"] + " CalibrationPoint.risk_from"
-SERIALIZED_CLASSES["0f84657a"] = SERIALIZED_CLASSES["0d4a8b6c"] = SERIALIZED_CLASSES["d017e45a"]
-SERIALIZED_CLASSES["9d4248ac"] = (  # 0.2.0
-    SERIALIZED_CLASSES["0f84657a"].replace(
-        "IssuedInvitationTicket.secret", "IssuedTicket.secret IssuedInvitationTicket.days"
-    )
-    + " IssuedConsortiumTicket.replaces RoundLog.repeats TrainingScriptChange.cid ConfusionCounts.true_positives"
-)
-SERIALIZED_CLASSES["35df93b1"] = (  # 0.3.0
-    SERIALIZED_CLASSES["9d4248ac"] + " ChainHealth.spare Round.leaders BestModel.cid Result.reason Event.kind"
-)
-SERIALIZED_CLASSES["632d3d0e"] = (  # 0.4.0
-    SERIALIZED_CLASSES["35df93b1"]
-    + " ExportedModel.has_stopped _Checkpoint.block RoundTimes.transferring StandingResponse.standing"
-)
-SERIALIZED_CLASSES["a87c65c7"] = (  # 0.5.0
-    SERIALIZED_CLASSES["632d3d0e"]
-    + " Contribution.merge_share PretrainedLayout.is_peft_model LinePosition.salt StandingRequest.observer"
-    + " HistoryRequest.roster_digest HistoryResponse.is_outdated _Progress.tally MergeTally.owners MemberTally.key"
-)
-SERIALIZED_CLASSES["b0f047ff"] = (  # 0.6.0
-    SERIALIZED_CLASSES["a87c65c7"] + " ModelComparison.worse OpenQuestion.partners WaitReport.is_problem"
-)
 
 
 def record(commit: str) -> Path:

@@ -185,7 +185,7 @@ def test_custom_data_needs_a_purpose_and_matching_units_before_approval(stack: E
     assert "You are now a member" in partner("accept", "--yes")
 
 
-def test_legacy_two_members_script_still_runs(stack: ExitStack, tmp_path: Path) -> None:
+def test_the_two_members_script_runs(stack: ExitStack, tmp_path: Path) -> None:
     said = Site(stack, made(tmp_path / "heart", "numpy"))("python", "two_members.py")
     assert re.search(r"^ *5 .*\d\.\d", said, re.MULTILINE), said
 

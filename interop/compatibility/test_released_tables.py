@@ -20,7 +20,7 @@ from interop.released.make_table_project import (
 )
 from interop.support.cli_runner import Site, run_in_process, use_code
 from interop.support.namespaces import Namespace, require_tools
-from swarmp2p import load_model, load_weights, table
+from swarmp2p import load_model, load_weights, read_table
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.common.project_dir import ProjectDir
@@ -47,7 +47,7 @@ def test_boosted_trees_predict_as_before(file, tmp_path):
     site = unpack(file, tmp_path) / "founder"
     now = load_model(site / "heart").predict(site / "patients.csv")
     assert [*now.probability_yes] == pytest.approx([*pd.read_csv(site / "predictions.csv").probability_yes])
-    rows = table(site / "patients.csv", site / "heart/program/data.toml")
+    rows = read_table(site / "patients.csv", site / "heart/program/data.toml")
     (site / "patients.csv").rename(site / "new.csv")  # The model needs no training rows.
     assert [*load_model(site / "heart").predict(site / "new.csv").probability_yes] == [*now.probability_yes]
     model = BoostedModel.load(site / "heart/best_model.safetensors")
@@ -69,7 +69,7 @@ def test_a_site_reads_and_predicts_as_before(disks, caplog, name, guesses):
     run_in_process(site / "heart", "predict", "../new.csv", "--out", "../now.csv")
     now, then = (pd.read_csv(site / file).drop(columns="warning") for file in ("now.csv", "predictions.csv"))
     pd.testing.assert_frame_equal(now, then)
-    rows = table(site / "heart/data/patients.csv", site / "heart/program/data.toml")
+    rows = read_table(site / "heart/data/patients.csv", site / "heart/program/data.toml")
     assert rows.to_csv(index=False) == (site / "read.csv").read_text()
     assert caplog.text.count("Release 0.2.0 guessed") == guesses
 

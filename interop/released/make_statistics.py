@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from swarmp2p import Cases, CaseScores
+from swarmp2p import ClassificationResults, SampleScores
 from swarmp2p.common.project_dir import save_command_state
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.ml.detailed_results import DetailedResults
@@ -27,9 +27,11 @@ ANALYSIS = (
 
 def example_details() -> DetailedResults:
     """Return detailed evaluation results in which every part is filled."""
-    cases = Cases([1, 0, 1, 0], [0.9, 0.3, 0.1, 0.6], threshold=0.2, groups={"sex": ["f", "m", "f", "m"]})
+    cases = ClassificationResults(
+        [1, 0, 1, 0], [0.9, 0.3, 0.1, 0.6], threshold=0.2, groups={"sex": ["f", "m", "f", "m"]}
+    )
     assert cases.details is not None
-    return replace(cases.details, case_scores=CaseScores({"Dice": [0.5, 0.75, 1.0, 1.0]}).details.case_scores)
+    return replace(cases.details, case_scores=SampleScores({"Dice": [0.5, 0.75, 1.0, 1.0]}).details.case_scores)
 
 
 def write_small_formats(folder: Path) -> None:

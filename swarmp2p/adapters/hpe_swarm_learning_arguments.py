@@ -12,7 +12,6 @@ from typing import Any, TypeVar, cast
 from swarmp2p.adapters.keywords import NewSwarm
 from swarmp2p.adapters.swarm_access import has_ticket_or_create
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.aliases import PEER_OPTIONS, rename_keywords
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.rule import parse_rule_id
 from swarmp2p.peer.options import PeerOptions
@@ -236,7 +235,6 @@ def accepts_hpe_arguments(init: ConstructorT) -> ConstructorT:
 
     @functools.wraps(init)
     def translating_init(self: Any, manifest: str | Path | None, *args: Any, **kwargs: Any) -> None:
-        kwargs = rename_keywords(kwargs, PEER_OPTIONS)
         positional_by_name = {name: kwargs.pop(name) for name in positional if name in kwargs}
         known = accepted_callback_keyword_names(type(self), init)
         load_manifest = functools.partial(load_swarm_manifest_for_script, manifest)

@@ -11,7 +11,6 @@ from swarmp2p.adapters.keywords import CallbackKeywords
 from swarmp2p.adapters.row_minimum import RowMinimum, rows_in_weight
 from swarmp2p.adapters.tensor_selection import require_callable, require_callback_argument, require_matching_shapes
 from swarmp2p.adapters.training_loop import LoopModel, TrainingLoop
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.disclosure.update_rows import RowReport
 from swarmp2p.ml.merge.weights_description import WeightsWithMetadata
@@ -36,10 +35,6 @@ class ArrayDictModel(LoopModel):
     def find_trained_model(self) -> object:
         """Return the dict of arrays. Peers and simulations call this."""
         return self.weights
-
-    def trained(self) -> None:
-        """Do nothing. This method is deprecated, because the peer notices by itself that a learner has trained."""
-        warn_deprecated("NumpyLearner.trained", "Remove the call.")
 
     def get_weights(self) -> dict[str, NDArray[Any]]:
         """Return copies of the arrays, by name."""

@@ -154,7 +154,7 @@ def _parse_chain_name_or_url(text: str) -> str:
     help="Blockchain to use: embedded, anvil, or the RPC URL of a node.",
 )
 @click.option("--torch", is_flag=True, help="Train in PyTorch instead of NumPy.")
-@options.renamed_option(
+@options.click.option(
     "--secure-aggregation",
     "masked",
     is_flag=True,
@@ -402,7 +402,7 @@ def simulate_command(
     source = click.get_current_context().get_parameter_source
     if learner is not None and source("patience") is ParameterSource.COMMANDLINE:
         echo(
-            "Warning: --timeout, which was called --patience, applies only to a project's training script. To stop "
+            "Warning: --timeout applies only to a project's training script. To stop "
             "when the model no longer improves, pass --early-stopping.",
             err=True,
         )

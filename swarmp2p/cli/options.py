@@ -1,6 +1,5 @@
 """Click parameter types, options and arguments that several commands share."""
 
-import functools
 import math
 import os
 import re
@@ -26,7 +25,6 @@ from swarmp2p.common.project_dir import (
     ProjectDir,
 )
 from swarmp2p.control.terms.rpc_override import RPC_ENV_VAR, split_endpoints
-from swarmp2p.core.aliases import FLAGS
 from swarmp2p.core.errors import ConfigError, contains_secret
 from swarmp2p.core.types import Address
 
@@ -39,25 +37,6 @@ class OptionDecorator(Protocol):
 
     def __call__(self, command: CommandT, /) -> CommandT:
         """Return the command with the parameter added."""
-
-
-class _RenamedOption(click.Option):
-    """An option that also accepts its earlier flags, which neither the help nor an error shows."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self._documented = click.Option(*args, **kwargs)
-        for flags in (self.opts, self.secondary_opts):
-            flags.extend([old for old, new in FLAGS.items() if new in flags])
-
-    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        return self._documented.get_help_record(ctx)
-
-    def get_error_hint(self, ctx: Any) -> str:
-        return self._documented.get_error_hint(ctx)
-
-
-renamed_option = functools.partial(click.option, cls=_RenamedOption)
 
 
 def combine_options(*decorators: OptionDecorator) -> OptionDecorator:
@@ -435,14 +414,14 @@ possibly_missing_manifest_argument = click.argument(
 It is for commands that also work before the swarm is founded. They call `require_manifest` when they need the file.
 """
 sandbox_options = combine_options(
-    renamed_option(
+    click.option(
         "--no-sandbox",
         "unconfined",
         is_flag=True,
         help="Run the training script without a sandbox. The script can then read your key and files, and "
         "access the network.",
     ),
-    renamed_option(
+    click.option(
         "--timeout",
         "patience",
         type=NumberRange(0.1),
@@ -480,7 +459,7 @@ network_options = combine_options(
     ),
 )
 result_sharing_options = combine_options(
-    renamed_option(
+    click.option(
         "--share-results",
         type=click.Choice(["nothing", "votes", "numbers", "table", "exact"]),
         help="Which evaluation results to share with other members, in addition to those on the blockchain. `nothing` "
@@ -489,7 +468,7 @@ result_sharing_options = combine_options(
         "shares too. The choice is saved in the project folder.  [default: "
         "`table` for new projects set up by `swarmp2p open` or `swarmp2p accept`, otherwise `nothing`]",
     ),
-    renamed_option(
+    click.option(
         "--share-local-model/--no-share-local-model",
         default=None,
         help="When training ends, let other sites evaluate this site's local model on their data. The model is "

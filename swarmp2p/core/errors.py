@@ -21,25 +21,15 @@ class SwarmError(Exception):
 
     Args:
         problem: A description of what went wrong.
-        mend: The older name of `hint`, which may also be passed by position.
         hint: A sentence that says how to fix the problem. It is appended to the message.
 
     Attributes:
         hint: The hint, or an empty string if the error has none.
     """
 
-    def __init__(self, problem: str, mend: str = "", *, hint: str = "") -> None:
+    def __init__(self, problem: str, hint: str = "") -> None:
         super().__init__(hide_secrets(problem) if isinstance(problem, str) else problem)
-        self.hint = hide_secrets(hint or mend or "")
-
-    @property
-    def mend(self) -> str:
-        """The older name of the attribute `hint`."""
-        return self.hint
-
-    @mend.setter
-    def mend(self, hint: str) -> None:
-        self.hint = hint
+        self.hint = hide_secrets(hint or "")
 
     def __reduce__(self) -> tuple[object, ...]:
         # By default, unpickling passes `args` to the constructor, but some subclasses take other arguments.
@@ -90,13 +80,12 @@ class InvalidUpdate(SwarmError):
 
     Args:
         problem: A description of what went wrong.
-        mend: The older name of `hint`, which may also be passed by position.
         hint: A sentence that says how to fix the problem.
         chunk: The index of the first invalid chunk.
     """
 
-    def __init__(self, problem: str, mend: str = "", *, hint: str = "", chunk: int = 0) -> None:
-        super().__init__(problem, mend, hint=hint)
+    def __init__(self, problem: str, hint: str = "", *, chunk: int = 0) -> None:
+        super().__init__(problem, hint)
         self.chunk = chunk
 
 
@@ -133,13 +122,12 @@ class TransactionFailed(SwarmError):
 
     Args:
         problem: A description of what went wrong.
-        mend: The older name of `hint`, which may also be passed by position.
         hint: A sentence that says how to fix the problem.
         error: The name of the contract's custom error, or the chain node's error message.
     """
 
-    def __init__(self, problem: str, mend: str = "", *, hint: str = "", error: str = "") -> None:
-        super().__init__(problem, mend, hint=hint)
+    def __init__(self, problem: str, hint: str = "", *, error: str = "") -> None:
+        super().__init__(problem, hint)
         self.error = error
 
 

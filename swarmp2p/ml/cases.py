@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.calibration import CalibrationTotals, coarsen_risks, sum_calibration
 from swarmp2p.ml.detailed_results import (
@@ -41,7 +40,6 @@ PROBABILITY_SUM_TOLERANCE = 0.02
 MISSING_GROUP_NAME = "missing"
 
 
-@accepts_old_names("truth")
 class ClassificationResults(Mapping[str, float]):
     """A classifier's per-case test predictions, which a learner's `evaluate` may return instead of plain numbers.
 

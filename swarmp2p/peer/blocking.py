@@ -483,8 +483,6 @@ class BlockingSwarmPeer:
         """
         return self._query_peer(SwarmPeer.proposals)
 
-    papers = proposals  # The earlier name.
-
     def propose(self, kind: VoteKind, **options: Unpack[_ProposeKeywords]) -> Ballot:
         """Start a vote, for example to expel a member or stop the swarm, by signing a ballot (the proposed decision)
         and sending it to the other members. See `SwarmPeer.propose`.

@@ -15,7 +15,6 @@ from typing import Any, Literal, TypeAlias, TypedDict
 from swarmp2p.common.files import anchor_path, expand_user
 from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import SWARM_FACTS, PeerSettings
 from swarmp2p.core.errors import ConfigError, LearnerFailed
 from swarmp2p.core.local_state import ModelValidationReport
@@ -197,7 +196,6 @@ def require_known_keywords(function: str, given: Iterable[str], declared: type, 
             raise TypeError(f"{function}() got an unexpected keyword argument {name!r}.{hint}")
 
 
-@accepts_old_names(*PEER_OPTIONS)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class PeerOptions:
     """The validated keyword arguments of `SwarmPeer.open`, which documents them.

@@ -16,7 +16,6 @@ from swarmp2p.common.identity import parse_address
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
 from swarmp2p.control.terms.ballot import Ballot
 from swarmp2p.control.terms.invitation import Invitation
-from swarmp2p.core.aliases import PEER_OPTIONS, accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import NO_ADDRESS, Address, Phase, VoteKind
@@ -104,7 +103,6 @@ class SwarmPeer:
         left.set_view(left.contract_view)  # This wakes the callers that wait for the swarm.
 
     @classmethod
-    @accepts_old_names(*PEER_OPTIONS)
     @asynccontextmanager
     async def open(
         cls,
@@ -755,8 +753,6 @@ class SwarmPeer:
         if bridge := bridge_for_caller(self):
             return dict(bridge.snapshot.proposals)
         return self._participation.main_loop.proposals.pending
-
-    papers = proposals  # The earlier name.
 
     @property
     def _signer(self) -> ProposalSigner:

@@ -57,9 +57,7 @@ def build_script_project_files(
         command = "`swarmp2p predict NEW.csv --out predictions.csv` applies the trained model to new rows."
         texts["README.md"] = re.sub(r"`python predict\.py`.*", command, texts["README.md"])
     texts[f"{TRAINING_SCRIPT_DIR}/requirements.txt"] = _read_project_template_file("requirements.txt")
-    texts["two_members.py"] = _read_project_template_file(
-        "two_members.py"
-    )  # Scripts written for earlier releases call this file.
+    texts["two_members.py"] = _read_project_template_file("two_members.py")
     return texts, notes
 
 

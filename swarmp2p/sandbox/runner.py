@@ -35,6 +35,7 @@ from swarmp2p.sandbox.rank_processes import (
     run_ranks,
 )
 from swarmp2p.sandbox.script_api import TrainingScriptContext, get_script_context
+from swarmp2p.sandbox.signed_script_names import provide_signed_script_names
 
 NETWORK_ERRNOS = (errno.ENETUNREACH, errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL)
 
@@ -65,6 +66,7 @@ def _run_script(context: TrainingScriptContext) -> None:
     if settings["packages"]:
         _process_pth_files(settings["packages"])
     logging.basicConfig(format="%(levelname)s: %(message)s")
+    provide_signed_script_names()
     sys.argv = [str(script)]
     sys.path.insert(0, str(script.parent))
     try:

@@ -171,11 +171,6 @@ class History:
     privacy_spending: UnchargedSpending = field(default_factory=UnchargedSpending, init=False, compare=False)
     """What the members have spent under named privacy budgets. If you use `weights` without `save`, call its `charge()`."""
 
-    def __post_init__(self) -> None:
-        # This supports older callers that pass `final` and `interrupted` positionally, without `parts`.
-        if isinstance(self.final, bool):
-            self.parts, self.final, self.interrupted = {}, self.parts, self.final
-
     @property
     def weights(self) -> Mapping[str, Any]:
         """The shared weights of the model that `load_weights` would return after a real swarm."""

@@ -13,7 +13,6 @@ from typing import Any
 
 from swarmp2p.common.files import link_or_copy
 from swarmp2p.control.terms.manifest import Metric, ModelValidationDisclosureMode
-from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.ml.merge.method_tensors import without_method_tensors
 from swarmp2p.ml.merge.tensors import ArrayFramework, read_weights
@@ -41,7 +40,6 @@ from swarmp2p.simulation.simulated_swarm import SimulatedSwarm, create_swarm, sp
 _log = logging.getLogger(__name__)
 
 
-@accepts_old_names("first_model")
 def simulate(
     make_learner: Callable[..., Any],
     data: Any = None,

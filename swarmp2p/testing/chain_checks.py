@@ -8,7 +8,6 @@ import trio
 from eth_account import Account
 from eth_utils.address import to_checksum_address
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key, keccak256
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
@@ -46,7 +45,6 @@ async def check_chain(
     url: str,
     chain_id: int,
     *,
-    clock: Callable[[], float] | None = None,
     purse: Key | None = None,
     timeout: float = DEFAULT_CHAIN_TIMEOUT,
 ) -> None:
@@ -58,7 +56,6 @@ async def check_chain(
     Args:
         url: The chain's RPC endpoint.
         chain_id: The expected chain ID.
-        clock: Deprecated. A function that returns the Unix time that block times must follow.
         purse: A funding account, for a chain that has no faucet known to `fund`. It gets the unspent funds back.
         timeout: The seconds within which the peers must finish.
 
@@ -66,23 +63,21 @@ async def check_chain(
         AssertionError: At the first check that fails.
     """
     require_trio("check_chain")
-    if clock is not None:
-        warn_deprecated("check_chain(clock=...)", "Omit it to compare block times with the system clock.")
     with simplify_user_facing_errors():
         async with RpcClient([url], chain_id=chain_id, poll_interval=0.02) as rpc:
             assert int(await rpc.call("net_version")) == chain_id
             async with open_funded_accounts(rpc, [_RPC_CHECK_GAS], purse) as (key,):
-                await _check_rpc_methods(rpc, key, chain_id, clock or time.time)
+                await _check_rpc_methods(rpc, key, chain_id)
             await _check_chain_id_mismatch_detected(url, chain_id)
             async with open_funded_accounts(rpc, [FOUNDER_GAS, MEMBER_GAS], purse) as keys:
                 await check_rounds_on_chain(rpc, keys, timeout)
 
 
-async def _check_rpc_methods(rpc: RpcClient, key: Key, chain_id: int, clock: Callable[[], float]) -> None:
+async def _check_rpc_methods(rpc: RpcClient, key: Key, chain_id: int) -> None:
     free = (await FeeOracle(rpc, key.address).fees()).is_free
     sign = await _make_transaction_signer(rpc, key, chain_id)
     contract = await _check_contract_deployment(rpc, sign)
-    await _check_transaction_sending(rpc, sign, contract, clock)
+    await _check_transaction_sending(rpc, sign, contract)
     await _check_reverts(rpc, sign, contract, key)
     await _check_rejected_transactions(rpc, sign, contract, free=free)
     await _check_chain_state_reads(rpc, contract, key)
@@ -124,9 +119,7 @@ async def _check_contract_deployment(rpc: RpcClient, sign: TransactionSigner) ->
     return contract
 
 
-async def _check_transaction_sending(
-    rpc: RpcClient, sign: TransactionSigner, contract: bytes, clock: Callable[[], float]
-) -> None:
+async def _check_transaction_sending(rpc: RpcClient, sign: TransactionSigner, contract: bytes) -> None:
     to = "0x" + contract.hex()
     before = await rpc.call("eth_call", {"to": to}, "latest")
     assert int(before, 16) == 1
@@ -139,7 +132,7 @@ async def _check_transaction_sending(
     (log,) = receipts[-1]["logs"]
     assert int(log["topics"][0], 16) == COUNTER_CONTRACT_LOG_TOPIC
     seen = int(log["data"], 16)
-    now = clock()
+    now = time.time()
     assert now - 3 <= seen <= now + 1, f"The block timestamp {seen} is too far from the system time {now}"
     block = await rpc.call("eth_getBlockByNumber", receipts[-1]["blockNumber"], False)
     assert int(block["timestamp"], 16) == seen

@@ -13,9 +13,8 @@ from typing import cast
 
 import numpy as np
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.tracebacks import simplify_user_facing_errors
-from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable
+from swarmp2p.core.errors import ConfigError, ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import CHUNK_SIZE
 from swarmp2p.dataplane.content.interface import ContentStore, OpenStore, PartFinishesUnflushed, PartFlushesChunks
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, Hashed, hash_bytes, leaf_at, slice_digest
@@ -59,9 +58,9 @@ def check_content_store(
     """
     takes_folder = _requires_argument(maker)
     if persistent and not takes_folder:
-        warn_deprecated(
-            "check_content_store with a function that takes no directory",
-            "The check cannot reopen such a store. Pass a function that opens it in a directory, or persistent=False.",
+        raise ConfigError(
+            "The check cannot reopen a store whose function takes no directory.",
+            "Pass a function that opens it in a directory, or persistent=False.",
         )
     with tempfile.TemporaryDirectory(prefix="swarmp2p-") as temporary:
         folders = (Path(temporary) / str(number) for number in count())

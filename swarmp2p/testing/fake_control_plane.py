@@ -5,7 +5,6 @@ from typing import TypeVar
 
 import trio
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.identity import keccak256, recover_address, recover_vote_or_invite_signer
 from swarmp2p.control.audit.chain_data import SwarmStateAndHistory
 from swarmp2p.control.chain.history import convert_simulated_event_to_record
@@ -143,13 +142,6 @@ class InMemorySwarmContractClient:
 
     async def result(self, round_: int) -> RoundResult:
         return await _return_after_trio_checkpoint(self._chain.model.results.get(round_, EMPTY_ROUND_RESULT))
-
-    async def leaders(self, round_: int) -> tuple[Address, ...]:
-        """Deprecated: for a round that is being merged, return the leader of each slice, which is the member assigned
-        to merge that part of the model first.
-        """
-        warn_deprecated("Control.leaders", "Read `leaders` in the rounds that a peer reports.")
-        return await _return_after_trio_checkpoint(self._chain.model.leaders(round_))
 
     async def addresses(self) -> dict[Address, tuple[str, ...]]:
         texts = self._chain.model.addresses

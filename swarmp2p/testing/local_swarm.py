@@ -27,7 +27,6 @@ from swarmp2p.control.terms.manifest import (
     default_min_updates_to_merge,
 )
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address
@@ -113,7 +112,6 @@ def _share_cpu_cores(members: int) -> Iterator[None]:
         os.environ.pop("OMP_NUM_THREADS", None)
 
 
-@accepts_old_names("knobs")
 @contextlib.contextmanager
 def local_swarm(
     weights: Learner | Mapping[str, Any] | str | Path,
@@ -196,7 +194,6 @@ def _write_first_model(weights: Learner | Mapping[str, Any] | str | Path, model:
     write_initial_model(Path(weights) if isinstance(weights, str) else weights, model)
 
 
-@accepts_old_names("knobs")
 def local_draft(
     founders: tuple[Address, ...], members: int, rounds: int, rpc: tuple[str, ...], **settings: Any
 ) -> Manifest:

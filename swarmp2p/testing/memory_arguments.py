@@ -2,10 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
-from numbers import Real
 from typing import Any
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.control.terms.draft import DRAFT_ARGUMENTS, Draft, changed_peer_settings, warn_of_unused
 from swarmp2p.control.terms.manifest import Manifest, Metric
 from swarmp2p.core.errors import ConfigError
@@ -91,21 +89,9 @@ class MemoryArguments:
         if "members" not in self.for_draft and layers.value("members") > trainers:
             layers = layers.scaled_down_to(trainers).with_defaults({"members": trainers})
         given = self.for_draft | {"draft": layers, "settings": settings}
-        try:
-            stated = SwarmDraft(given)
-            stated.draft = with_learner_defaults(stated.draft, learner)
-            draft = stated.build(founders[0])
-        except ConfigError as refusal:
-            # Release 0.3.0 stored numbers such as `grace=0` in the manifest without checking them.
-            numbers: dict[str, Any] = {
-                name: value
-                for name, value in self.for_draft.items()
-                if name in _MANIFEST_FIELDS and isinstance(value, Real)
-            }
-            others = {name: value for name, value in given.items() if name not in numbers}
-            stated = SwarmDraft(others)
-            draft = replace(stated.build(founders[0]), **numbers)
-            warn_deprecated("An in-memory swarm with a setting that `create` refuses", str(refusal))
+        stated = SwarmDraft(given)
+        stated.draft = with_learner_defaults(stated.draft, learner)
+        draft = stated.build(founders[0])
         if draft.rewards is not None:
             raise ConfigError(
                 "`draft` has a [rewards] section, but an in-memory swarm has no token.",

@@ -10,7 +10,6 @@ from dataclasses import replace
 import trio
 import trio.testing
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
@@ -275,11 +274,6 @@ class MemoryHost:
             if address != self.address:
                 self.targets.setdefault(address, Target(address, (multiaddr,), False, 0, ""))
         self._network.settle()
-
-    def forget(self, address: Address) -> None:
-        """Deprecated: stop dialing a member. An existing connection stays open."""
-        warn_deprecated("Host.forget", "A host stops dialing an account by itself when the membership ends.")
-        self.targets.pop(address, None)
 
     def connected(self) -> frozenset[Address]:
         return frozenset(self._network.neighbours(self.address))

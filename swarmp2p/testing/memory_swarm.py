@@ -18,7 +18,6 @@ from typing import Any, Unpack, cast
 
 import trio
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.files import expand_user
 from swarmp2p.common.home import (
@@ -36,7 +35,6 @@ from swarmp2p.control.admin.founding import complete_draft_manifest, store_initi
 from swarmp2p.control.terms.draft import Draft
 from swarmp2p.control.terms.invitation import Invitation, new_invitation_payload
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmWaiting
 from swarmp2p.core.messages import Invite
@@ -58,7 +56,6 @@ from swarmp2p.peer.options import PeerOptions, require_known_keywords
 from swarmp2p.peer.startup import OpenedPeerResources, open_content_store, open_on_layers
 from swarmp2p.peer.state.hooks import PeerHooks
 from swarmp2p.peer.swarm_peer import SwarmPeer
-from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 from swarmp2p.testing.fake_control_plane import MEMORY_CHAIN_ID, MEMORY_CONTRACT_ADDRESS, MemoryChain
 from swarmp2p.testing.memory_arguments import MemoryArguments
 from swarmp2p.testing.memory_content import MemoryStore
@@ -71,7 +68,6 @@ SHORT_TIMEOUT_PEER_SETTINGS = PeerSettings(
 )
 """Local settings with very short timeouts, for peers that are microseconds apart."""
 SECONDS_PER_YEAR = 365 * 86_400
-_DEPRECATED_DEFAULT_WEIGHT = 10
 
 
 @dataclass
@@ -148,16 +144,6 @@ class MemorySwarm:
                 invitation = invitation.signed(key, self.chain.domain)
         return invitation
 
-    async def renew(self, body: Invite) -> None:
-        """Enroll an account again with an invitation that the founders sign. This method is deprecated.
-
-        Args:
-            body: The content of the invitation.
-        """
-        warn_deprecated("MemorySwarm.renew", "Call `enrol` on `swarm.chain.control(address)`.")
-        control = self.chain.control(body.invitee)
-        await control.enrol(body, self._sign_as_founders(body).signatures, (await control.addresses())[body.invitee])
-
     @asynccontextmanager
     async def peer(
         self,
@@ -185,13 +171,6 @@ class MemorySwarm:
             options["weight"] = weight
         if on_step is not None:
             options["on_step"] = on_step
-        has_weight = options.get("weight") is not None or LearnerCapabilities(learner).declared_weight is not None
-        if learner is not None and not has_weight:
-            warn_deprecated(
-                "A learner without a `weight` in an in-memory swarm",
-                "A real peer refuses it. Give the learner that attribute, or pass `weight`.",
-            )
-            options["weight"] = _DEPRECATED_DEFAULT_WEIGHT
         options.setdefault("invitation", self.invitation(name))
         virtual = self._virtual_time
         hooks = PeerHooks(member_names=lambda: {key.address: each for each, key in self.keys.items()})
@@ -253,7 +232,6 @@ class MemorySwarm:
         self.network.partition(isolated, {key.address for key in self.keys.values()} - isolated)
 
 
-@accepts_old_names("knobs")
 @asynccontextmanager
 async def open_memory_swarm(
     weights: Learner | Mapping[str, Any] | None,

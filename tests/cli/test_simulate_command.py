@@ -77,7 +77,7 @@ def test_simulate_prints_a_table_and_saves_a_plot_and_a_model(
 
 def test_simulate_stops_early_and_exports_the_best_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "averages.py").write_text(LEARNER)
-    options = ("--data", "averages:data", "--members", "4", "--maximize", "--early-stopping", "2", "--patience", "9")
+    options = ("--data", "averages:data", "--members", "4", "--maximize", "--early-stopping", "2", "--timeout", "9")
     assert swarmp2p(tmp_path, "simulate", "averages:Average", *options, "--export-best", "best.safetensors") == 0
     output = capsys.readouterr()
     assert "stopped early" in output.out

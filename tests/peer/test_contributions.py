@@ -16,7 +16,7 @@ from swarmp2p.peer.notices.role_exchange import decode_role_notice, encode_role_
 from swarmp2p.sandbox.message_codec import decode_message, encode_message
 from swarmp2p.simulation import simulate
 from swarmp2p.testing.memory_swarm import run_memory_swarm
-from tests.quick_swarm import open_quick_swarm, without_grace
+from tests.quick_swarm import open_quick_swarm
 
 
 class Site:
@@ -103,7 +103,6 @@ def test_secure_aggregation_keeps_an_unchanged_update_private(caplog):
 
 
 @pytest.mark.integration
-@without_grace
 async def test_every_member_is_warned_of_a_missing_site_and_counts_alike(caplog):
     results = []
 
@@ -112,7 +111,7 @@ async def test_every_member_is_warned_of_a_missing_site_and_counts_alike(caplog)
             results.append(await peer.run())
 
     async with (
-        open_quick_swarm(Site().get_weights(), ["a", "b", "large"], rounds=5, grace=0) as swarm,
+        open_quick_swarm(Site().get_weights(), ["a", "b", "large"], rounds=5, grace=1) as swarm,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(run, "a", 10)

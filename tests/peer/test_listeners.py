@@ -22,7 +22,7 @@ from swarmp2p.testing.local_swarm import local_swarm
 from swarmp2p.testing.memory_content import MemoryStore
 from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
 from tests.peer.swarm_support import START, Average
-from tests.quick_swarm import open_quick_swarm, without_grace
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -173,13 +173,12 @@ def test_blocking_peer_has_the_api_of_the_async_peer(tmp_path: Path, chain_url: 
             peer.run()
 
 
-@without_grace
 async def test_a_member_without_a_learner_follows_the_swarm(tmp_path: Path) -> None:
     key = Key.from_seed("olga")
     save_key(key, tmp_path / "olga" / KEY_FILE)
     found: list[BestModel] = []
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=0.5)
-    async with open_quick_swarm(START, ["alice"], rounds=8, folder=tmp_path, settings=settings, grace=0) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=8, folder=tmp_path, settings=settings, grace=1) as swarm:
         swarm.keys, swarm.stores["olga"] = {**swarm.keys, "olga": key}, MemoryStore()
         with trio.fail_after(30):
             async with swarm.peer("olga", None) as olga, trio.open_nursery() as nursery:
@@ -193,11 +192,10 @@ async def test_a_member_without_a_learner_follows_the_swarm(tmp_path: Path) -> N
     assert (state.merged_rounds, member is not None and member.last_round) == (8, 0), "it handed in nothing"
 
 
-@without_grace
 async def test_observer_loads_models_without_training_or_delaying_rounds(tmp_path: Path) -> None:
     key, learner = Key.from_seed("olga"), Average(5.0)
     save_key(key, tmp_path / "olga" / KEY_FILE)
-    async with open_quick_swarm(START, ["alice"], rounds=4, folder=tmp_path, grace=0) as swarm:
+    async with open_quick_swarm(START, ["alice"], rounds=4, folder=tmp_path, grace=1) as swarm:
         swarm.keys, swarm.stores["olga"] = {**swarm.keys, "olga": key}, MemoryStore()
         swarm.max_weight = 0
         swarm.invitations["olga"] = swarm.invitation("olga")

@@ -68,7 +68,7 @@ def _constructor(cls: type) -> str:
     if issubclass(cls, enum.Enum) or getattr(cls, "_is_protocol", False):
         return "class"
     try:
-        return f"class({_render(_as_released(cls.__init__, inspect.signature(cls)))})"
+        return f"class({_render(inspect.signature(cls).parameters.values())})"
     except ValueError:  # The constructor is that of a built-in type.
         return "class(*args)"
 
@@ -104,15 +104,8 @@ def _instance_attributes(cls: type) -> set[str]:
 
 
 def _function(function: Any, skip: int = 0) -> str:
-    parameters = _as_released(function, inspect.signature(function))[skip:]
+    parameters = [*inspect.signature(function).parameters.values()][skip:]
     return f"{'async ' if inspect.iscoroutinefunction(function) else ''}def({_render(parameters)})"
-
-
-def _as_released(function: Any, signature: inspect.Signature) -> list[Parameter]:
-    """Return the parameters under their earlier names, if the function accepts those too."""
-    old_names = getattr(function, "old_names", ())
-    earlier = {sys.modules["swarmp2p.core.aliases"].KEYWORDS[old]: old for old in old_names}
-    return [each.replace(name=earlier.get(each.name, each.name)) for each in signature.parameters.values()]
 
 
 def _render(parameters: Iterable[Parameter]) -> str:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.released.signatures import describe, describe_object, incompatibilities
+from tests.released.signatures import describe_object, incompatibilities
 
 
 def compare(before, now):
@@ -54,13 +54,3 @@ def test_the_members_of_a_class_are_compared():
         "f.field is gone",
         "f.size is gone",
     ]
-
-
-def test_a_parameter_that_is_removed_from_a_moved_module_is_reported(monkeypatch):
-    name = "swarmp2p.control.rpc:RpcClient"
-    released = describe([name])
-    monkeypatch.setattr("swarmp2p.control.chain.RpcClient.wait_for_block", _without_is_latest)
-    assert incompatibilities(released, describe([name])) == [f"{name}.wait_for_block: the parameter is_latest is gone"]
-
-
-async def _without_is_latest(self, above, timeout): ...

@@ -181,19 +181,26 @@ def test_a_learner_without_a_weight_is_refused(learners):
         run_memory_swarm(learners, metric="accuracy")
 
 
-async def test_calls_of_earlier_releases_keep_working(tmp_path):
+async def test_fields_of_the_manifest_are_accepted(tmp_path):
     metric = Metric("error", False, None, 0.5)
-    fields = {"f": 0, "k_max": 2, "fraction": 1.0, "metric": metric, "public": None, "knobs": PeerSettings(slack=0.1)}
-    with pytest.warns(DeprecationWarning, match="`grace`"):
-        async with open_memory_swarm(START, "ab", rounds=1, folder=tmp_path, grace=0, **fields) as swarm:
-            manifest = swarm.manifest
-    assert (manifest.f, manifest.k_max, manifest.fraction, manifest.grace) == (0, 2, 1.0, 0)
+    fields = {
+        "f": 0,
+        "k_max": 2,
+        "fraction": 1.0,
+        "metric": metric,
+        "public": None,
+        "settings": PeerSettings(slack=0.1),
+    }
+    async with open_memory_swarm(START, "ab", rounds=1, folder=tmp_path, **fields) as swarm:
+        manifest = swarm.manifest
+    assert (manifest.f, manifest.k_max, manifest.fraction) == (0, 2, 1.0)
     assert (manifest.metric, manifest.settings.slack) == (metric, 0.1)
-    learners = {"a": Average(2), "b": Average(10)}
-    async with open_memory_swarm(START, "ab", rounds=1, metric="accuracy") as swarm:
-        with pytest.warns(DeprecationWarning, match="`weight`"):
-            await run_all(swarm, learners)
-    assert learners["a"].mean == pytest.approx(6.0, abs=1e-3)
+
+
+async def test_a_setting_that_create_refuses_is_refused():
+    with pytest.raises(ConfigError, match="`grace`"):
+        async with open_memory_swarm(START, "ab", rounds=1, grace=0):
+            pass
 
 
 async def test_the_blocks_raise_a_learners_error_without_a_group(autojump_clock):

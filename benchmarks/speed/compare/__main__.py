@@ -242,7 +242,6 @@ def main() -> None:
         default=600,
         help="time limit in seconds for each configuration of --learning, or each step of --against",
     )
-    parser.add_argument("--patience", dest="timeout", type=float, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     parser.add_argument(
         "--against", nargs="+", choices=report.BASELINES,
         help=f"systems to run instead of hivemind; default: {report.DEFAULT_MIB} MiB at {report.DEFAULT_MBIT} Mbit/s",

@@ -153,7 +153,7 @@ def test_the_sandbox_tests_pass_inside(podman, tmp_path):
     )  # fmt: skip
     for name in ("docs", "tests", "interop/adapters", "interop/support", "swarmp2p/project/templates"):
         shutil.copytree(ROOT / name, tests / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "conftest.py", "interop/__init__.py", "interop/old_paths.py", "interop/conftest.py"):
+    for name in ("pyproject.toml", "conftest.py", "interop/__init__.py", "interop/conftest.py"):
         shutil.copy(ROOT / name, tests / name)
     options = f"-q -rfEs --tb=short --basetemp /site/tests -m 'long or not long' {' '.join(SANDBOX_TESTS)}"
     options += f" -k 'not ({' or '.join(TESTS_THAT_NEED_PYTORCH)})'"

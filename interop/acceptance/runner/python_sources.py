@@ -37,7 +37,6 @@ def files_of_module(module: str, files: Snapshot, *, is_run: bool) -> list[str]:
 @cache
 def _find_possible_imports(path: str, source: bytes) -> frozenset[str]:
     package = ".".join(PurePosixPath(path).parent.parts)
-    lists_moved_modules = path.endswith("/old_paths.py")  # Its strings name many modules, but it loads none of them.
     modules = {(".".join(PurePosixPath(path).with_suffix("").parts), False)}
     for node in ast.walk(_parse(source)):
         if isinstance(node, ast.Import):
@@ -45,7 +44,7 @@ def _find_possible_imports(path: str, source: bytes) -> frozenset[str]:
         elif isinstance(node, ast.ImportFrom):
             parent = resolve_name("." * node.level + (node.module or ""), package)
             modules |= {(f"{parent}.{alias.name}", False) for alias in node.names}
-        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and not lists_moved_modules:
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             modules |= {(module, True) for module in _MODULE_IN_STRING.findall(node.value)}
     return frozenset(file for module, is_run in modules for file in _possible_files(module, is_run=is_run))
 

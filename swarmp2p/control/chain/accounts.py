@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 import rlp
 import trio
@@ -18,7 +18,6 @@ from eth_abi.abi import encode
 from eth_utils.address import to_checksum_address
 
 from swarmp2p import timeouts
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.identity import Key, keccak256, recover_address
 from swarmp2p.control.chain.fees import GasFeeOffer
 from swarmp2p.control.chain.interface import Control, PendingTransaction
@@ -216,12 +215,6 @@ class ByHand:
     address: Address
     calls: list[Call] = field(default_factory=list)
 
-    @property
-    def secret(self) -> "ByHand":
-        """The account itself. This property is deprecated: pass the account directly."""
-        warn_deprecated("ByHand.secret", "Pass the `ByHand` object directly instead.")
-        return self
-
     async def sign_transaction(self, transaction: Transaction, chain_id: int) -> bytes:
         """Refuse to sign, because a manually operated account can only record calls for later.
 
@@ -254,12 +247,6 @@ class SignerProgram:
     command: str
     """The program and its arguments, which are split as a shell would split them."""
     address: Address
-
-    @property
-    def secret(self) -> "SignerProgram":
-        """The account itself. This property is deprecated: pass the account directly."""
-        warn_deprecated("SignerProgram.secret", "Pass the `SignerProgram` object directly instead.")
-        return self
 
     @classmethod
     def open(cls, command: str, address: Address | None = None) -> "SignerProgram":
@@ -380,33 +367,16 @@ class SignerProgram:
         return await trio.to_thread.run_sync(partial(_call_external_signer, self.command, method, *params))
 
 
-if TYPE_CHECKING:
-    Account: TypeAlias = Key | ByHand | SignerProgram
-    """An account that sends transactions. At run time it is a class, because user code may derive from it."""
-else:
-
-    class Account(Protocol):
-        """An account that sends transactions. At run time it is a class, because programs may derive from it."""
-
-        address: Address
-        secret: Any
-
+Account: TypeAlias = Key | ByHand | SignerProgram
+"""An account that sends transactions."""
 
 PrivateKeyOrSigningAccount: TypeAlias = bytes | Account
 """A 32-byte private key, or an account object that signs transactions."""
 
 
 def signer_for_key_or_account(secret: PrivateKeyOrSigningAccount) -> Account:
-    """Return the object that signs transactions for a private key or an account.
-
-    An account class written for an earlier release cannot sign by itself. It keeps a key or a signer in its `secret`
-    attribute.
-    """
-    if isinstance(secret, bytes):
-        return Key(secret)
-    if isinstance(secret, Key) or hasattr(secret, "sign_transaction"):
-        return secret
-    return signer_for_key_or_account(secret.secret)
+    """Return the object that signs transactions for a private key or an account."""
+    return Key(secret) if isinstance(secret, bytes) else secret
 
 
 def _call_external_signer(command: str, method: str, *params: Any) -> Any:

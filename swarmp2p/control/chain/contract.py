@@ -1,13 +1,12 @@
 """The client that a peer uses to read and call the swarm contract on any EVM chain."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import astuple, dataclass, replace
 from typing import Any
 
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.abi_codec import decode_contract_state, load_compiled_contract, swarm_config_to_abi_tuple
 from swarmp2p.control.chain.accounts import PrivateKeyOrSigningAccount
@@ -90,7 +89,6 @@ class SwarmContract(ContractClient):
         address: The address of the contract.
         secret: The 32-byte private key or the account that signs transactions.
         journal: The journal that stores transactions before they are sent. A short-lived tool can pass `None`.
-        clock: Deprecated. Omit it to use the time that the chain's nodes report.
     """
 
     _name = "Swarm"
@@ -101,15 +99,8 @@ class SwarmContract(ContractClient):
         address: Address,
         secret: PrivateKeyOrSigningAccount,
         journal: TransactionJournal | None = None,
-        *,
-        clock: Callable[[], float] | None = None,
     ) -> None:
         super().__init__(rpc, address, secret, journal)
-        if clock is not None:
-            warn_deprecated(
-                "SwarmContract(clock=...)", "Omit `clock` to use the time reported by the blockchain nodes."
-            )
-            self.now = clock
         self._decoded_cache: tuple[bytes, View] | None = None
         self._newest_view: View | None = None
         self._height_tracker = BlockHeightTracker()
@@ -315,27 +306,6 @@ class SwarmContract(ContractClient):
         """
         (values,) = await self._read("result", round_)
         return RoundResult(*values)
-
-    async def leaders(self, round_: int) -> tuple[Address, ...]:
-        """Return the member that is first in line to aggregate each slice of the model (the slice's leader) in a round
-        that is being merged.
-
-        This method is deprecated. Read `leaders` in the rounds that a peer reports instead.
-
-        Args:
-            round_: The number of the round that is being merged.
-
-        Returns:
-            The leaders' addresses in slice order.
-
-        Raises:
-            TransactionFailed: If that round is not being merged.
-        """
-        warn_deprecated(
-            "SwarmContract.leaders", "Use the `leaders` attribute of the round results that a peer reports."
-        )
-        (addresses,) = await self._read("leaders", round_)
-        return tuple(from_hex(address) for address in addresses)
 
     async def results(self, rounds: Sequence[int]) -> dict[int, RoundResult]:
         """Read the results of several rounds in batches. A result does not change once its round is over.

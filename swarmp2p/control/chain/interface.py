@@ -2,17 +2,13 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-from swarmp2p.common.deprecation import warn_deprecated
-from swarmp2p.common.identity import keccak256
 from swarmp2p.common.journal import PendingTransaction
 from swarmp2p.core.chain_view import Member, RoundResult, View
 from swarmp2p.core.config import Config
-from swarmp2p.core.errors import TransactionFailed
 from swarmp2p.core.messages import Invite, Signed, Vote
-from swarmp2p.core.model_slices import shuffle_members, slice_aggregator_at_rank
-from swarmp2p.core.types import Address, Bitmap, Digest, Phase, ValidationReportFlag
+from swarmp2p.core.types import Address, Bitmap, Digest, ValidationReportFlag
 
 __all__ = ["Control", "PendingTransaction", "Receipt", "RoundResult", "TransactionJournal"]
 
@@ -256,21 +252,3 @@ class Control(Protocol):
     async def resend_pending(self) -> None:
         """Resend the journaled transactions that may not have been mined before a restart."""
         ...
-
-    if not TYPE_CHECKING:  # Peers do not call this method, so type checkers must not require it of an implementation.
-
-        async def leaders(self, round_: int) -> tuple[Address, ...]:
-            """Return the leader of each slice of a round that is being merged.
-
-            This method is deprecated. Read `leaders` in the rounds that a peer reports instead.
-            """
-            warn_deprecated("Control.leaders", "Use the `leaders` attribute of the round results that a peer reports.")
-            view = await self.state()
-            if view.phase != Phase.MERGING or view.round != round_:
-                raise TransactionFailed(
-                    f"Round {round_} is not in the aggregation phase.",
-                    "Leaders (the aggregating members) are assigned only during that phase.",
-                )
-            order = shuffle_members(view.roster, view.seed, keccak256)
-            addresses = {member.index: member.address for member in view.members}
-            return tuple(addresses[slice_aggregator_at_rank(order, slice_, 0, view.k)] for slice_ in range(view.k))

@@ -14,7 +14,6 @@ import httpx
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.common.home import read_seat_addresses
 from swarmp2p.common.http_client import ProxyAwareTransport
@@ -226,19 +225,6 @@ class RpcClient:
         """Return the current Unix time, corrected by the nodes' clocks if the local clock is far off."""
         return self._clock()
 
-    def pass_over(self) -> None:
-        """Send further requests to the next RPC node in the list. This method is deprecated: use `nodes.pass_over`."""
-        warn_deprecated("RpcClient.pass_over", "Use RpcClient.nodes.pass_over.")
-        self.nodes.pass_over()
-
-    async def move_to_highest(self) -> bool:
-        """Switch to the node with the highest block, and return whether that changed the node.
-
-        This method is deprecated: use `nodes.move_to_highest`.
-        """
-        warn_deprecated("RpcClient.move_to_highest", "Use RpcClient.nodes.move_to_highest.")
-        return await self.nodes.move_to_highest()
-
     async def __aenter__(self) -> "RpcClient":
         require_trio("RpcClient")
         self._latency_scope.enter_context(timeouts.assume_round_trip_time(self._round_trip))
@@ -354,11 +340,6 @@ class RpcClient:
     def has_swarm_methods(self) -> bool:
         """Whether the node is known to be the embedded chain or swarmp2p's validator, which support long polling."""
         return self._supports_long_poll is True
-
-    @property
-    def is_embedded(self) -> bool:
-        """The earlier name of `has_swarm_methods`."""
-        return self.has_swarm_methods
 
     async def probe_swarm_methods(self) -> bool:
         """Return `has_swarm_methods`, after asking the node if that is not known yet."""

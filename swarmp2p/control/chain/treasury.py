@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from typing import Any
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.event_loops import require_trio
 from swarmp2p.control.chain.abi_codec import Artefact, load_compiled_contract, to_abi_struct
 from swarmp2p.control.chain.accounts import PrivateKeyOrSigningAccount
@@ -19,7 +18,6 @@ from swarmp2p.control.chain.deployment import (
 from swarmp2p.control.chain.interface import Receipt, TransactionJournal
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.chain.transactions import TransactionSender
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.core.errors import ConfigError, TransactionFailed, WrongChain
 from swarmp2p.core.treasury_types import (
@@ -192,30 +190,10 @@ class Token(ContractClient):
         address: The address of the token contract.
         secret: The 32-byte private key or the account that signs transactions, or another client's `sender`.
         journal: The journal that stores transactions before they are sent, if any.
-        sender: Deprecated. Pass the sender as `secret`.
-
-    Raises:
-        TypeError: Unless exactly one of `secret` and `sender` is given.
     """
 
     _name = "SwarmToken"
     _version = LATEST_CONTRACT_VERSION
-
-    def __init__(
-        self,
-        rpc: RpcClient,
-        address: Address,
-        secret: PrivateKeyOrSigningAccount | TransactionSender | None = None,
-        journal: TransactionJournal | None = None,
-        *,
-        sender: TransactionSender | None = None,
-    ) -> None:
-        if sender is not None:
-            warn_deprecated("Token(sender=...)", "Pass the sender as the `secret` argument instead.")
-        signer = sender if secret is None else secret
-        if signer is None or (sender is not None and secret is not None):
-            raise TypeError("Token() needs exactly one of the arguments `secret` and `sender`.")
-        super().__init__(rpc, address, signer, journal)
 
     async def balance(self, account: Address) -> int:
         """Return an account's token balance.

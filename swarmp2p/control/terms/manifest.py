@@ -15,13 +15,11 @@ from typing import Any, Literal, TypeAlias
 
 from multiformats import CID, multihash
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA, hides_only_sums, uses_secure_aggregation
 from swarmp2p.control.terms.manifest_schema import METRIC_FIXED_POINT_SCALE as METRIC_FIXED_POINT_SCALE
 from swarmp2p.control.terms.manifest_schema import SECONDS_PER_DAY as SECONDS_PER_DAY
 from swarmp2p.control.terms.manifest_schema import colluders_by_default as colluders_by_default
 from swarmp2p.control.terms.manifest_schema import default_min_updates_to_merge as default_min_updates_to_merge
-from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION, UNLIMITED_ROUNDS, Config, PeerSettings
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.swarm_size import is_large_size
@@ -103,7 +101,6 @@ class Rewards:
         return round(self.attester_share * 10_000)
 
 
-@accepts_old_names("knobs")
 @dataclass(frozen=True, slots=True)
 class Manifest:
     """The configuration on which all members of a swarm agree, as read from `swarm.toml`.
@@ -409,20 +406,6 @@ class Manifest:
             if config_field.name not in derived
         }
         return Config(**copied, **derived)
-
-    def with_purpose(self, cid: CID) -> "Manifest":
-        """Set the `purpose` of a draft manifest to the CID of the document that states the swarm's purpose and terms.
-
-        This method is deprecated: use `dataclasses.replace`.
-
-        Args:
-            cid: The CID of the document.
-
-        Returns:
-            A copy of the manifest with this purpose and without a `purpose_file`.
-        """
-        warn_deprecated("Manifest.with_purpose", "Use dataclasses.replace(draft, purpose_file=None, purpose=str(cid)).")
-        return replace(self, purpose_file=None, purpose=str(cid))
 
     def with_genesis(
         self, genesis: Digest, size: int, schema: Digest, update_size: int = 0, update_schema: Digest = b""

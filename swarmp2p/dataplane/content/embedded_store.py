@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from os import PathLike
 from pathlib import Path
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.files import (
     copy_and_fsync,
     expand_user,
@@ -843,12 +842,6 @@ class EmbeddedStore(StoredFileIndex):
             ContentUnavailable: The complete file is not stored.
         """
         return self._get_file(digest).record.spans
-
-    def drop(self, digest: Digest) -> None:
-        """Deprecated: remove one complete file. Nothing happens if the store does not have it."""
-        warn_deprecated("EmbeddedStore.drop", "Call `collect` with the digests to keep.")
-        self._drop_files([digest])
-        self._deletions.delete_pending()
 
 
 def _unflushed_marker_for(path: Path) -> Path:

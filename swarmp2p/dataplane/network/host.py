@@ -33,7 +33,6 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
 from swarmp2p import timeouts
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.happy_eyeballs import race_connection_attempts
 from swarmp2p.common.locks import exclude_descriptor_from_forks
 from swarmp2p.core.errors import ConfigError, PeerUnreachable
@@ -377,11 +376,6 @@ class Libp2pHost:
 
     def know(self, multiaddrs: Iterable[str]) -> None:
         self.bootstrap.add_addresses(multiaddrs)
-
-    def forget(self, address: Address) -> None:
-        """Deprecated: stop dialing a member. An existing connection stays open."""
-        warn_deprecated("Host.forget", "The host automatically stops connecting to a peer when its membership ends.")
-        self.bootstrap.forget(address)
 
     def connected(self) -> frozenset[Address]:
         return frozenset(address for address in self._connected_accounts() if self.is_member(address))

@@ -8,11 +8,10 @@ tests an implementation for conformance.
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, TypeAlias, runtime_checkable
 
 import trio
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.core.types import Address
 
 MAX_MESSAGE = 32 * 1024
@@ -148,14 +147,6 @@ class Host(Protocol):
         Raises:
             ConfigError: An address is not a multiaddr that can be dialed. None of the addresses is added.
         """
-
-    if not TYPE_CHECKING:  # Peers do not call this method, so type checkers must not require it of an implementation.
-
-        def forget(self, address: Address) -> None:
-            """Deprecated: stop dialing a member. An existing connection stays open."""
-            warn_deprecated(
-                "Host.forget", "The host automatically stops connecting to a peer when its membership ends."
-            )
 
     def connected(self) -> frozenset[Address]:
         """Return the members that are currently connected."""

@@ -10,7 +10,6 @@ A rule ID has the form `name/version;parameter=value;...`, with the rule's name,
 parameters sorted by name. The ID contains every setting that affects the merged bits.
 """
 
-import hashlib
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,7 +19,6 @@ from typing import IO, Any, ClassVar
 
 import numpy as np
 
-from swarmp2p.common.deprecation import warn_deprecated
 from swarmp2p.common.table_program import MASKED_SUMS_RULE
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, require_chunk_aligned_elements
@@ -320,12 +318,6 @@ class Rule(ABC):
         return format_rule_id(self.NAME, self.VERSION, shown | ({"package": self.PACKAGE} if self.PACKAGE else {}))
 
     @property
-    def id_digest(self) -> bytes:
-        """Deprecated: the SHA-256 digest of the merge rule's ID string, as the swarm's smart contract stores it."""
-        warn_deprecated("Rule.id_digest", "Use hashlib.sha256(rule.id.encode()).digest().")
-        return hashlib.sha256(self.id.encode()).digest()
-
-    @property
     def max_leaders(self) -> int:
         """The maximum number of leaders (members that each aggregate one slice of the model) in a round.
 
@@ -549,20 +541,18 @@ class RoundMerge:
     Args:
         rule: The merge rule.
         inputs: The round's updates, weights and earlier models.
-        first_pass: Deprecated. The attribute of this name holds the result of the rule's `look` method.
 
     Raises:
         ValueError: `inputs` violates the requirements of `RoundInputs`.
         KernelFault: This thread's floating-point settings differ from those that the protocol requires.
     """
 
-    def __init__(self, rule: Rule, inputs: RoundInputs, first_pass: Any = None) -> None:
-        if first_pass is not None:
-            warn_deprecated("RoundMerge(first_pass=...)", "Omit it, because the result of `Rule.look` replaces it.")
+    def __init__(self, rule: Rule, inputs: RoundInputs) -> None:
         _validate_merge_inputs(rule, inputs)
         update = rule.update_schema(inputs.schema)
         self.rule = rule
-        self.first_pass = first_pass
+        self.first_pass: Any = None
+        """The result of the rule's `look` method."""
         self._delta_codec = rule.steps(inputs.schema)
         self._updates = [ChunkedTensorReader(update, source, rule.wire.keep) for source in inputs.updates]
         # Cache one chunk each for the weights and the two moments.
@@ -708,7 +698,3 @@ def _validate_merge_inputs(rule: Rule, inputs: RoundInputs) -> None:
         raise ValueError(f"Aggregation weights must be between 1 and {MAX_AGGREGATION_WEIGHT}, but got {weights}")
     if heads != rule.heads:
         raise ValueError(f"The merge rule {rule.id} needs {rule.heads} previous global models, but got {heads}")
-
-
-BaseRule, Merge = Rule, RoundMerge
-"""The names of `Rule` and `RoundMerge` in earlier releases, kept for compatibility."""

@@ -7,14 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.files import anchor_path
-from swarmp2p.core.aliases import accepts_old_names
 from swarmp2p.core.errors import ConfigError
 
 BUDGET_EXHAUSTED_AT_SPENT_FRACTION = 0.99
 """The spent fraction of a budget above which further training would consist of noise only."""
 
 
-@accepts_old_names("noise", "clip")
 @dataclass(frozen=True, slots=True)
 class PrivacyBudget:
     """An (epsilon, delta) differential privacy budget for all training on one dataset.

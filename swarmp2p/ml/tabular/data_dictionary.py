@@ -9,8 +9,7 @@ from typing import Any
 from unicodedata import normalize
 
 from swarmp2p.common.files import read_toml
-from swarmp2p.common.toml_output import toml_key as toml_key  # Earlier releases defined it here.
-from swarmp2p.common.toml_output import toml_string
+from swarmp2p.common.toml_output import toml_key, toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.untrusted_toml import parse_untrusted_toml
 from swarmp2p.ml.metrics import MIN_CLASS_SIZE_TO_DISCLOSE

@@ -97,7 +97,6 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--fleet", action="store_true", help="let devices come and go, and check the reasons and lengths of all waits"
     )
-    parser.add_argument("--masked", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
         "--plant", metavar="FAULT", help="inject the named protocol bug to confirm that the simulator detects it"
     )

@@ -141,7 +141,7 @@ async def test_gas_estimate_is_cached_until_a_failure(tmp_path: Path) -> None:
 async def test_call_at_next_block_is_skipped_on_other_nodes() -> None:
     async with RpcClient(["http://a"], transport=node(lambda host, body: "0x7")) as rpc:
         assert await rpc.call_at_next_block(5, 1, "eth_call") is None
-        assert not rpc.is_embedded
+        assert not rpc.has_swarm_methods
 
 
 async def test_idle_client_only_waits_for_the_next_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from swarmp2p.testing.memory_swarm import SHORT_TIMEOUT_PEER_SETTINGS, run_all
 from tests.long_runs import long_cases
 from tests.peer.memory_swarm_support import FOUR_CHUNKS, check_agreed, start
 from tests.peer.swarm_support import Average
-from tests.quick_swarm import open_quick_swarm, without_grace
+from tests.quick_swarm import open_quick_swarm
 
 pytestmark = pytest.mark.integration
 
@@ -119,12 +119,11 @@ async def test_restarted_member_completes_its_training(tmp_path: Path, missed: i
     assert state.merged_rounds < 12
 
 
-@without_grace
 async def test_swarm_stops_even_if_a_crashed_member_never_returns(tmp_path: Path) -> None:
     members, heads = learners(), dict[str, str]()
     settings = replace(SHORT_TIMEOUT_PEER_SETTINGS, linger=1.0)
     async with open_quick_swarm(
-        start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=0, settings=settings
+        start(3), [*LASTS], rounds=ROUNDS, folder=tmp_path, grace=1, settings=settings
     ) as swarm:
 
         def kill(step: str, round_: int, _rank: int | None) -> None:
