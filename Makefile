@@ -29,9 +29,7 @@ PACKAGE := pyproject.toml constraints.txt swarmp2p/dataplane/content/_leaves.c s
 NODE := contracts/node_modules/installed
 FORGE_OUTPUT := contracts/cache/restored
 VALIDATOR := $(BIN)/swarmp2p-validator
-GETH := .tools/bin/geth
 GETH_DEV := .tools/bin/geth-dev
-EVMD := .tools/bin/evmd
 KUBO := .tools/bin/ipfs
 JAVASCRIPT := interop/node_modules/.installed
 HIVEMIND := .tools/hivemind/installed
@@ -82,16 +80,8 @@ $(VALIDATOR): $(wildcard validator/*.*) | $(DEMO)
 		$(BIN)/python validator/build_wheel.py {out})" && $(BIN)/python tools/uv pip install --quiet --reinstall "$$wheel"
 	@touch $@
 
-$(GETH): tools/geth
-	@tools/geth
-	@touch $@
-
 $(GETH_DEV): tools/geth
-	@tools/geth dev
-	@touch $@
-
-$(EVMD): tools/evmd interop/evmd/go.mod interop/evmd/go.sum
-	@tools/evmd
+	@tools/geth
 	@touch $@
 
 $(KUBO): tools/kubo interop/kubo/go.mod interop/kubo/go.sum

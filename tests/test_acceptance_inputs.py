@@ -59,8 +59,6 @@ def recipe_of(target: str, files: Snapshot) -> str:
     [
         ("interop/acceptance/statistics/accept_cohort.py", {"accept-statistics"}),
         ("interop/acceptance/validators/accept_faults.py", {"accept-validators", "accept-release-failures"}),
-        ("interop/acceptance/studies/evmd_validators.py", {"accept-deprecated-chains"}),
-        ("interop/control/test_geth.py", {"accept-deprecated-chains"}),
         ("interop/manual/test_docs.py", {"accept-manual"}),
         ("tests/ml/merge/test_rules.py", {"accept-tests"}),
         ("interop/acceptance/embedding/accept_fleet.py", {"accept-embedding", "accept-release-devices"}),
@@ -91,7 +89,6 @@ def test_changed_merge_code_affects_the_targets_that_depend_on_it(due_after):
 
 def test_changed_pins_affect_the_targets_that_install_them(due_after):
     assert due_after("constraints.txt") == TARGETS.keys() - {"accept-control"}
-    assert due_after("interop/evmd/go.sum") == {"accept-deprecated-chains"}
     assert due_after("Makefile", "mlflow==", "mlflow>=") == {"accept-tracking", "accept-debian"}
 
 
@@ -145,8 +142,7 @@ def test_every_acceptance_file_belongs_to_a_target(files, inputs):
     [
         ("manual", ["accept-manual"]),
         ("packaging", ["accept-packaging"]),
-        ("deprecated_chain", ["accept-deprecated-chains"]),
-        ("long", ["accept-tests", "accept-manual", "accept-packaging", "accept-deprecated-chains"]),
+        ("long", ["accept-tests", "accept-manual", "accept-packaging"]),
     ],
 )
 def test_every_file_with_marked_cases_belongs_to_their_target(files, inputs, marker, targets):
@@ -156,14 +152,6 @@ def test_every_file_with_marked_cases_belongs_to_their_target(files, inputs, mar
     assert marked
     assert marked.difference(*(inputs[name] for name in targets)) == set()
     assert [path for path in marked if b"def test_" not in files[path].content] == []
-
-
-def test_only_the_deprecated_chains_target_needs_their_programs(files):
-    for path in fnmatch.filter(files, "*.py"):
-        if re.search(rb'(?m)^(?!\s*#).*mark\.needs\("(evmd|geth)"', files[path].content):
-            assert has_marked_cases(files[path].content, "deprecated_chain"), path
-    for name in TARGETS.keys() - {"accept-deprecated-chains"}:
-        assert not {"rule $(EVMD)", "rule $(GETH)"} & definitions_used_by(name, files).keys(), name
 
 
 def test_every_page_with_code_to_run_is_an_input_of_the_manual(files, inputs):

@@ -169,16 +169,10 @@ accept-swarm-results: $(VENV) $(NODE) $(VALIDATOR) ## Check the results of the b
 	@tools/system-packages network
 	$(BIN)/python -m pytest interop/acceptance/results/accept_swarms.py $(ARGS)
 
-accept-deprecated-chains: $(VENV) $(GETH) $(EVMD) ## Build evmd and geth with Clique, and run swarms and studies on them
-	@tools/system-packages bubblewrap
-	$(BIN)/python -m pytest -m deprecated_chain -o faulthandler_timeout=3600 $(ARGS) \
-		interop/control/test_cometbft.py interop/control/test_geth.py interop/control/test_organisations.py \
-		interop/control/test_web3.py interop/acceptance/studies/evmd_validators.py tests/studies/test_validators.py
-
-accept-tests: $(VENV) interop-programs $(GETH_DEV) ## Run the tests marked `long`, except those of the manual, packaging and deprecated chains
+accept-tests: $(VENV) interop-programs $(GETH_DEV) ## Run the tests marked `long`, except those of the manual and packaging
 	@tools/system-packages bubblewrap
 	$(BIN)/python -m pytest tests interop -n auto --dist loadfile -o faulthandler_timeout=3600 \
-		-m "long and not deprecated_chain$(if $(ARGS),, and not manual and not packaging)" $(ARGS)
+		-m "long$(if $(ARGS),, and not manual and not packaging)" $(ARGS)
 
 accept-manual: $(VENV) $(NODE) $(VALIDATOR) ## Run the code blocks of the manual, in about half an hour
 	$(BIN)/python -m pytest -rP tests/test_docs.py interop/manual/test_docs.py interop/manual/test_pages.py -n $(CORES) -m manual $(ARGS)

@@ -1,4 +1,4 @@
-"""Six organisations found a swarm on four validators, earn rewards and expel a member while chain nodes fail.
+"""Six organisations found a swarm on four validators, earn rewards and expel a member.
 
 Each uses only the CLI, with its own home, manifest and process.
 """
@@ -16,7 +16,6 @@ import pytest
 import trio
 from safetensors.numpy import save_file
 
-from interop.control.geth_support import network
 from interop.support.mean_learner import genesis
 from interop.support.organisations import Organisation, swarmp2p
 from swarmp2p.common.identity import Key
@@ -25,20 +24,19 @@ from swarmp2p.control.chain.contract import SwarmContract
 from swarmp2p.control.chain.history import read_swarm_contract_events
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.chain.treasury import TreasuryContractClient, deploy_token
-from swarmp2p.control.devchain.legacy.geth import GethNetwork
+from swarmp2p.control.devchain.validators import ValidatorNetwork, run_validators
 from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.contract_events import Enrolled, Expelled
 from swarmp2p.core.types import Phase, iter_bits
 from swarmp2p.dataplane.content.unixfs import cid
 
-pytestmark = [pytest.mark.long, pytest.mark.deprecated_chain, pytest.mark.needs("geth")]
+pytestmark = [pytest.mark.long, pytest.mark.needs("validator")]
 
 MEMBERS, FOUNDERS, ROUNDS = 6, 3, 10
 SUPPLY, POOL, PER_ROUND, STAKE = 1_000_000, 20_000, 1_001, 50
 """The reward per round is not divisible by the number of members, so it leaves a remainder."""
-VALIDATOR_DIES, NODE_DIES, EXPULSION = 3, 5, 7
-"""The round of each event."""
+EXPULSION_ROUND = 7
 VICTIM = 4
 """The index of the expelled member."""
 ROUND_CALLS = ("submitUpdate", "advance", "finalize", "ready")
@@ -82,7 +80,7 @@ linger = 20.0
 class Scenario:
     """The chain, the organisations, and contract clients for inspecting the swarm."""
 
-    net: GethNetwork
+    net: ValidatorNetwork
     folder: Path
     organisations: list[Organisation]
     rpc: RpcClient
@@ -112,6 +110,13 @@ async def all_of(*actions: Callable[[], Any]) -> None:
 
 
 @asynccontextmanager
+async def network(folder: Path) -> AsyncIterator[ValidatorNetwork]:
+    async with trio.open_nursery() as nursery:
+        yield await nursery.start(run_validators, folder)
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
 async def founded(folder: Path) -> AsyncIterator[Scenario]:
     """Found the swarm, fund its reward pool, and give each organisation the tokens for its stake."""
     made = [await trio.to_thread.run_sync(Organisation.make, folder / f"org{number}") for number in range(MEMBERS)]
@@ -119,9 +124,8 @@ async def founded(folder: Path) -> AsyncIterator[Scenario]:
     save_file(genesis(), folder / "genesis.safetensors")
     async with network(folder / "chain") as net, RpcClient(net.urls, chain_id=net.chain_id) as rpc:
         accounts = [organisation.account for organisation in made]
-        for account in accounts:
-            await net.fund(account)
-        token = await deploy_token(rpc, net.purse.secret, "Play money", "PLAY", SUPPLY, net.purse.address)
+        purse = Key.generate()
+        token = await deploy_token(rpc, purse.secret, "Play money", "PLAY", SUPPLY, purse.address)
         draft = folder / "draft.toml"
         names = [organisation.address for organisation in made[:FOUNDERS]]
         draft.write_text(
@@ -139,11 +143,10 @@ async def founded(folder: Path) -> AsyncIterator[Scenario]:
         manifest = load_manifest(swarm)
         assert manifest.rewards is not None
         for number, organisation in enumerate(made):
-            # Only the last organisation prefers the RPC node that will be killed.
-            own = net.rpc_nodes[0] if number == MEMBERS - 1 else net.nodes[1 + number % (len(net.nodes) - 1)]
-            urls = [own.url, *(url for url in net.urls if url != own.url)]
+            own = net.urls[number % len(net.urls)]
+            urls = [own, *(url for url in net.urls if url != own)]
             organisation.take_manifest(swarm.read_text(), urls)
-        treasury = TreasuryContractClient(rpc, manifest.rewards.treasury, net.purse.secret)
+        treasury = TreasuryContractClient(rpc, manifest.rewards.treasury, purse.secret)
         money = await treasury.token()
         shares = {account: STAKE + (POOL if account == accounts[0] else 0) for account in accounts}
         await all_of(*(partial(money.transfer, account, share) for account, share in shares.items()))
@@ -179,7 +182,7 @@ def quoted(names: list[str]) -> str:
     return "[" + ", ".join(f'"{name}"' for name in names) + "]"
 
 
-async def test_swarm_finishes_and_pays_exactly_despite_expulsion_and_node_failures(
+async def test_swarm_finishes_and_pays_exactly_despite_an_expulsion(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expelled = tmp_path / "expelled"
@@ -190,11 +193,7 @@ async def test_swarm_finishes_and_pays_exactly_despite_expulsion_and_node_failur
         victim = scenario.organisations[VICTIM].account
         for number, organisation in enumerate(scenario.organisations):
             organisation.start("interop.support.mean_learner:MeanLearner", float(number))
-        await scenario.state(lambda view: view.round >= VALIDATOR_DIES)
-        await scenario.net.kill(scenario.net.validators[0])
-        await scenario.state(lambda view: view.round >= NODE_DIES)
-        await scenario.net.kill(scenario.net.rpc_nodes[0])
-        await scenario.state(lambda view: view.round >= EXPULSION)
+        await scenario.state(lambda view: view.round >= EXPULSION_ROUND)
         await expel(scenario)
         await scenario.state(lambda view: victim not in {each.address for each in view.members if each.status.enrolled})
         expelled.touch()
@@ -264,7 +263,7 @@ async def check_payouts(scenario: Scenario) -> None:
     assert 0 <= totals.pool <= ROUNDS
     held = await money.balance(scenario.treasury.address)
     assert held == totals.pool + STAKE
-    assert sum(balances.values()) + held + await money.balance(scenario.net.purse.address) == SUPPLY
+    assert sum(balances.values()) + held + await money.balance(scenario.purse.address) == SUPPLY
 
 
 async def earnings(scenario: Scenario) -> Counter[bytes]:

@@ -1,32 +1,26 @@
 """web3.py and this library's client agree on the contracts' views, calldata and events."""
 
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
 import trio
 from hexbytes import HexBytes
-from web3 import Web3
 from web3.contract import Contract
-from web3.exceptions import ContractCustomError, ExtraDataLengthError
+from web3.exceptions import ContractCustomError
 
 from interop.support.client_calls import record_calls, solidity_value
 from interop.support.contract_lifecycle import STAKE, open_paid_swarm, whole_life
 from interop.support.swarm_on_anvil import needs_anvil
 from interop.support.web3_members import EXPEL, STOP, Web3Member, claim, enrol, merge, vote
 from swarmp2p.adapters.web3_contracts import open_contracts
-from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.history import read_swarm_contract_events, read_treasury_history
 from swarmp2p.control.chain.json_rpc import JsonRpcResponseError
-from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.devchain.legacy.geth import run_geth
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.types import Phase, StopReason
-from tests.control.chain.paid_swarm import PaidSwarm, found_paid
-from tests.control.chain.swarm_on_chain import Wall
+from tests.control.chain.paid_swarm import PaidSwarm
 from tests.long_runs import long_cases
 
 CHAINS = ["embedded", pytest.param("anvil", marks=[needs_anvil, pytest.mark.long])]
@@ -320,21 +314,3 @@ async def test_members_can_enrol_merge_claim_and_vote_with_only_web3(tmp_path: P
         assert (view.phase, view.merged_rounds, view.stop_reason) == (Phase.STOPPED, 2, StopReason.VOTE)
         await check_views(swarm, contracts)
         assert {"Enrolled", "Merged", "Expelled", "Stopped", "Claimed"} < await check_past(swarm, contracts)
-
-
-@pytest.mark.long
-@pytest.mark.deprecated_chain
-@pytest.mark.needs("geth")
-async def test_open_contracts_supports_proof_of_authority_blocks(tmp_path: Path) -> None:
-    """By default, web3.py rejects the long `extraData` of these blocks."""
-    async with trio.open_nursery() as nursery:
-        network = await nursery.start(partial(run_geth, tmp_path / "chain", validators=1))
-        async with RpcClient(network.urls, chain_id=network.chain_id) as rpc:
-            await network.fund(Key.from_seed("paid 0").address)
-            swarm = await found_paid(rpc, tmp_path, 1, Wall(), f=0, min_updates=1)
-            web3 = (await in_thread(open_web3, swarm, tmp_path))["swarm"].w3
-            block = await in_thread(web3.eth.get_block, "latest")
-            assert len(block["proofOfAuthorityData"]) == 32 + 65
-            with pytest.raises(ExtraDataLengthError):
-                await in_thread(Web3(Web3.HTTPProvider(network.urls[0])).eth.get_block, "latest")
-        nursery.cancel_scope.cancel()

@@ -11,8 +11,6 @@ from functools import cache
 from pathlib import Path
 
 from swarmp2p.control.devchain.anvil import find_anvil
-from swarmp2p.control.devchain.legacy.cometbft import find_evmd
-from swarmp2p.control.devchain.legacy.geth import find_geth
 from swarmp2p.control.validator.program import find_program
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.bubblewrap import sandbox_unavailable_reason
@@ -39,9 +37,7 @@ def find_chromedriver():
 PROGRAMS: dict[str, tuple[Callable[[], object], str]] = {
     "anvil": (find_anvil, "make contracts/node_modules/installed"),
     "chromium": (find_chromedriver, "tools/system-packages chromium"),
-    "evmd": (find_evmd, "tools/evmd"),
-    "geth": (find_geth, "tools/geth"),
-    "geth-dev": (lambda: shutil.which(GETH_DEV), "tools/geth dev"),
+    "geth-dev": (lambda: shutil.which(GETH_DEV), "tools/geth"),
     "ip": (lambda: shutil.which("ip"), "tools/system-packages network"),
     "javascript": (
         lambda: NODE.exists() and (ROOT / "interop/node_modules/.installed").exists(),

@@ -11,13 +11,11 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.cli import options
-from swarmp2p.cli.console import echo
 from swarmp2p.cli.lazy_imports import LAZY_CHAIN_MODULES, install_lazy_modules
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.tracebacks import unwrapped
-from swarmp2p.core.types import Address
 
 GIL_SWITCH_INTERVAL = 0.0005
 """Seconds for which a thread of the embedded chain may hold the GIL while another thread waits for it.
@@ -47,32 +45,6 @@ Python's default of 5 ms would be added to every request that is read or answere
     help="Run the validators of this many sites (for example, 4) instead of the embedded blockchain.",
 )
 @click.option(
-    "--cometbft",
-    type=options.IntegerRange(1),
-    default=None,
-    help="Deprecated. Run this many validators with evmd 0.3, which tools/evmd builds.",
-)
-@click.option(
-    "--validators",
-    type=options.IntegerRange(1),
-    default=None,
-    help="Deprecated. Run this many Clique validators with geth 1.13, which tools/geth builds.",
-)
-@click.option(
-    "--rpc-nodes",
-    type=options.IntegerRange(0),
-    default=0,
-    show_default=False,
-    help="Number of additional nodes that serve RPC requests but produce no blocks (with --validators or --cometbft).",
-)
-@click.option(
-    "--fund",
-    "accounts",
-    type=options.ETHEREUM_ADDRESS_TYPE,
-    multiple=True,
-    help="Address of an account that receives test ether to pay for gas. Requires --validators. May be repeated.",
-)
-@click.option(
     "--round-trip",
     type=options.NumberRange(0.0, 86_400),
     default=0.0,
@@ -85,10 +57,6 @@ Python's default of 5 ms would be added to every request that is read or answere
 def chain_command(
     home: Path,
     sites: int | None,
-    cometbft: int | None,
-    validators: int | None,
-    rpc_nodes: int,
-    accounts: tuple[Address, ...],
     allowed_hosts: tuple[str, ...],
     round_trip: float,
     watch_stdin: bool,
@@ -109,42 +77,13 @@ def chain_command(
     if sites is not None:
         from swarmp2p.cli.validator_networks import serve_sites
 
-        others = cometbft, validators, rpc_nodes, accounts, allowed_hosts, round_trip, server_options["chain_id"]
+        others = allowed_hosts, round_trip, server_options["chain_id"]
         if any(others) or server_options["host"] != "127.0.0.1":
             raise click.UsageError("--sites can be combined only with --home, --port and --json.")
         serve_sites(home, sites, server_options["port"], as_json)
         return
-    if cometbft is None and validators is None:
-        if rpc_nodes or accounts:
-            raise click.UsageError("--fund requires --validators, and --rpc-nodes requires --validators or --cometbft.")
-        with timeouts.assume_round_trip_time(round_trip):
-            _serve_builtin_blockchain(home, watch_stdin, as_json, allowed_hosts=allowed_hosts, **server_options)
-        return
-    if round_trip:
-        raise click.UsageError(
-            "--round-trip cannot be used with --validators or --cometbft, whose nodes have their own timeouts."
-        )
-    if allowed_hosts:
-        raise click.UsageError(
-            "--allow-host cannot be used with --validators or --cometbft. Connect to those nodes by IP address."
-        )
-    from swarmp2p.cli.validator_networks import serve_cometbft, serve_geth
-
-    if cometbft is None:
-        echo(
-            "Warning: `chain --validators` runs the deprecated Clique network. For the validators that "
-            f"`open --validators` uses, run `swarmp2p chain --sites {validators}`.",
-            err=True,
-        )
-        serve_geth(home, accounts, as_json, validators=validators, rpc_nodes=rpc_nodes, **server_options)
-    elif validators is not None:
-        raise click.UsageError(
-            "--cometbft and --validators select different kinds of blockchain. Pass only one, such as --cometbft 4."
-        )
-    elif accounts:
-        raise click.UsageError("--fund cannot be used with --cometbft, because gas is free on that network.")
-    else:
-        serve_cometbft(home, as_json, validators=cometbft, rpc_nodes=rpc_nodes, **server_options)
+    with timeouts.assume_round_trip_time(round_trip):
+        _serve_builtin_blockchain(home, watch_stdin, as_json, allowed_hosts=allowed_hosts, **server_options)
 
 
 def _serve_builtin_blockchain(

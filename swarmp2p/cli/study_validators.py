@@ -21,8 +21,6 @@ def list_validators(store: "DocumentStore") -> list[str]:
     """Return the lines about validators for `swarmp2p study`, and write the review of a proposal that needs one."""
     from swarmp2p.project.reviews.approval import ApprovalPrompter
     from swarmp2p.studies.chain.choice import list_chains, present_chain_review
-    from swarmp2p.studies.chain.evmd_state import established_validators, pending_validators
-    from swarmp2p.studies.legacy.evmd_commands import present_validator_review
 
     def describe(sites: int, proposer: str, summary: str, present: Callable[..., tuple[object, Path]] | None) -> str:
         try:
@@ -37,9 +35,6 @@ def list_validators(store: "DocumentStore") -> list[str]:
     for chain in list_chains(store):
         present = partial(present_chain_review, chain) if chain.needs_review and not chain.was_left else None
         lines.append(describe(len(chain.sites), chain.founder, chain.summary, present))
-    for evmd in filter(None, (established_validators(store), pending_validators(store))):
-        present = partial(present_validator_review, evmd) if evmd.needs_review else None
-        lines.append(describe(len(evmd.sites), store.names()[evmd.document.author], evmd.summary, present))
     return lines
 
 
@@ -57,7 +52,6 @@ def validators_command() -> None:
 def propose_command(replace: bool) -> None:
     """Begin a new blockchain, and propose it to the other sites."""
     from swarmp2p.studies.chain.choice import chain_of, propose_chain
-    from swarmp2p.studies.legacy.evmd_commands import prefers_evmd, propose_validators
 
     store = open_store()
     if (own := chain_of(store, store.site.id)) and not replace:
@@ -65,15 +59,8 @@ def propose_command(replace: bool) -> None:
             f"This site already runs the blockchain {own.genesis.id}, which follows changes of the sites by itself.",
             "If it has stopped for good, pass --replace.",
         )
-    if not own and prefers_evmd(store):
-        proposal = propose_validators(store).document.body
-        echo(
-            f"Proposed validators at {len(proposal.sites)} sites with evmd {proposal.evmd_version}, which is deprecated."
-        )
-        echo("Every site, including this one, must approve them with `swarmp2p study validators approve`.")
-    else:
-        echo(f"Began the blockchain {propose_chain(store).genesis.id}, which validators/REVIEW.md describes.")
-        echo("The other sites join it with `swarmp2p study validators approve`.")
+    echo(f"Began the blockchain {propose_chain(store).genesis.id}, which validators/REVIEW.md describes.")
+    echo("The other sites join it with `swarmp2p study validators approve`.")
     warn_unless_serving(store)
 
 
@@ -87,7 +74,6 @@ def propose_command(replace: bool) -> None:
 def approve_command(code: str | None) -> None:
     """Agree to run a node of the blockchain that another site has begun."""
     from swarmp2p.studies.chain.choice import approve_chain, chain_of, offered_chain
-    from swarmp2p.studies.legacy.evmd_commands import approve_validators
 
     store, prompter = open_store(), make_approval_prompter(code)
     if offered := offered_chain(store):
@@ -96,8 +82,7 @@ def approve_command(code: str | None) -> None:
     elif own := chain_of(store, store.site.id):
         echo(f"This site has already approved the blockchain {own.genesis.id}, and no other has been proposed.")
     else:
-        approve_validators(store, prompter)
-        echo("Approved the validators. `swarmp2p serve` starts evmd when all sites have approved.")
+        raise ConfigError("No site has begun a blockchain.", "Begin one with `swarmp2p study validators propose`.")
     warn_unless_serving(store)
 
 

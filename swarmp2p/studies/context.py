@@ -47,8 +47,6 @@ class ServiceContext:
         self.validator_status: ValidatorStatus | None = None
         self.first_chain_error: SwarmError | None = None
         """The error with which this site's validator of the first swarm's chain last failed for good."""
-        self.validator_url: str | None = None
-        """The JSON-RPC address of this site's evmd, once it has caught up with the other validators."""
         self.tunnels = Tunnels(self.network)
         self.files = FileTransfer(store, self.network)
 

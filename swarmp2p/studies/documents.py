@@ -169,7 +169,7 @@ class ChainDeparture(Body):
     genesis: Annotated[str, Field(pattern=GENESIS_PATTERN)] | None
 
 
-# Validators that run evmd, which are deprecated
+# Documents about chains of evmd nodes. They have no effect, but are part of the signed record of stored consortia.
 
 
 class ValidatorProposal(Body):

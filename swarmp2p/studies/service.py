@@ -29,7 +29,6 @@ from swarmp2p.studies.context import ServiceContext
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.first_swarm import run_first_swarm
 from swarmp2p.studies.gate import suspend_approvals_after_restore
-from swarmp2p.studies.legacy.evmd_node import run_validator
 from swarmp2p.studies.monitoring.metrics import serve_metrics
 from swarmp2p.studies.roster.service import start_roster_tasks
 from swarmp2p.studies.runs.scheduler import Scheduler
@@ -119,7 +118,6 @@ async def serve(
             jobs: dict[str, Callable[[], Awaitable[None]]] = {
                 "links": ctx.links.run,
                 "chain": partial(run_chosen_chain, ctx),
-                "evmd": partial(run_validator, ctx),
             }
             if settings.statistics is not None:
                 jobs["policy"] = partial(approve_by_policy, ctx, settings.statistics, sandboxed)

@@ -136,7 +136,7 @@ No process needs root privileges.
 * One `swarmp2p run` is the node of the first swarm, if there is one and it has not stopped.
 * One `swarmp2p run` is the node of each run in progress. The limit on runs that train at the same time is {slots}.
 * A node that hosts its swarm's built-in blockchain starts one process for it.
-* `swarmp2p-validator` or `evmd` is this site's blockchain node, if it has approved one. It listens only on `127.0.0.1`.
+* `swarmp2p-validator` is this site's blockchain node, if it has approved one. It listens only on `127.0.0.1`.
 * Each training script runs in a `bwrap` sandbox without network access, unless the operator has chosen `--no-sandbox`.
   The sandbox needs unprivileged user namespaces.
 * `swarmp2p dashboard` runs if the service was started with `--dashboard`.
@@ -161,8 +161,7 @@ The site's folder is {folder}.
 * `me/key`, and its password if `SWARMP2P_PASSWORD` is set. Without it, this site loses its identity.
 * `swarm.toml`, `swarm.names.toml`, `site.toml`, `me/node.json`, `me/relays.json`, `me/programs/` and
   `me/validator/*/config/`.
-* `me/studies/`, which shows who approved what. Exclude `me/studies/validators/`, because an evmd that is restored
-  from a backup can sign conflicting blocks.
+* `me/studies/`, which shows who approved what.
 * `me/record/`, and `studies/NAME/runs/` with each run's record, evaluation tables and best model. Exclude unfinished
   runs, because a node that is restored from a backup can sign conflicting messages.
 * The privacy ledgers. Never replace a ledger with an older copy, which would understate the privacy budget spent.

@@ -76,7 +76,7 @@ class SiteSettings(StrictModel):
     extra_quota_mb: int = Field(default=0, ge=0)
     """The space that each author's documents may take beyond the standard quota."""
     evmd: str | None = None
-    """The path of the validator's executable, relative to the site's folder. By default, it is searched for."""
+    """A key without effect, which stored files have."""
     first_swarm: bool = True
     """Whether the service runs the first swarm's node."""
     first_swarm_linger: float = Field(default=600, ge=0)

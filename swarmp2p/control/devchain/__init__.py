@@ -7,22 +7,18 @@ from typing import TYPE_CHECKING
 
 from swarmp2p.common.lazy_exports import make_lazy_module_getattr_and_dir
 
-__all__ = ["run_anvil", "run_cometbft", "run_geth", "run_validators", "serve_chain"]
+__all__ = ["run_anvil", "run_validators", "serve_chain"]
 
 if TYPE_CHECKING:
     from swarmp2p.control.devchain.anvil import run_anvil
     from swarmp2p.control.devchain.embedded.server import serve_chain
-    from swarmp2p.control.devchain.legacy.cometbft import run_cometbft
-    from swarmp2p.control.devchain.legacy.geth import run_geth
     from swarmp2p.control.devchain.validators import run_validators
 else:
     __getattr__, __dir__ = make_lazy_module_getattr_and_dir(
         __name__,
         {
             "anvil": ["run_anvil"],
-            "legacy.cometbft": ["run_cometbft"],
             "embedded.server": ["serve_chain"],
-            "legacy.geth": ["run_geth"],
             "validators": ["run_validators"],
         },
     )

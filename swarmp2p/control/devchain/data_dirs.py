@@ -9,9 +9,7 @@ from swarmp2p.core.errors import ConfigError, HomeLocked
 
 
 class ChainKind(NamedTuple):
-    """A type of development chain, such as geth or CometBFT, with the file or folder name that identifies its data
-    directory, its description and the command that runs it.
-    """
+    """A type of development chain, with the file that identifies its data directory, and the command that runs it."""
 
     marker: str
     name: str
@@ -19,23 +17,26 @@ class ChainKind(NamedTuple):
 
 
 EMBEDDED_CHAIN_KIND = ChainKind("chain.sqlite", "an embedded chain", "swarmp2p chain")
-CLIQUE_CHAIN_KIND = ChainKind("network.json", "a network of geth nodes", "swarmp2p chain --validators N")
-COMETBFT_CHAIN_KIND = ChainKind("cometbft", "a network of CometBFT validators", "swarmp2p chain --cometbft N")
 VALIDATOR_CHAIN_KIND = ChainKind("genesis", "a network of swarmp2p's validators", "swarmp2p chain --sites N")
+_FOREIGN_CHAIN_MARKERS = {"network.json": "a Clique network of geth nodes", "cometbft": "a network of evmd nodes"}
+"""The files that identify stored chains whose nodes swarmp2p does not start."""
 
 
 def require_matching_chain_type(folder: Path, kind: ChainKind) -> None:
     """Raise `ConfigError` if a directory holds another type of development chain, since a new chain would lack the
     swarm contracts deployed on that one.
-
-    The built-in py-evm chain and the geth network may share a directory, for backward compatibility.
     """
-    may_share = (EMBEDDED_CHAIN_KIND, CLIQUE_CHAIN_KIND)
-    for other in (COMETBFT_CHAIN_KIND, VALIDATOR_CHAIN_KIND, *(() if kind in may_share else may_share)):
+    for other in (EMBEDDED_CHAIN_KIND, VALIDATOR_CHAIN_KIND):
         if os.path.exists(folder / other.marker) and not os.path.exists(folder / kind.marker):
             raise ConfigError(
                 f"{folder} already contains {other.name}, not {kind.name}.",
                 f"Run `{other.command}` to resume that chain, or use another directory for a new one.",
+            )
+    for marker, name in _FOREIGN_CHAIN_MARKERS.items():
+        if os.path.exists(folder / marker) and not os.path.exists(folder / kind.marker):
+            raise ConfigError(
+                f"{folder} contains {name}, which swarmp2p does not start.",
+                "Run those nodes yourself, or use another directory for a new chain.",
             )
 
 

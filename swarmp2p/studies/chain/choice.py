@@ -14,11 +14,11 @@ from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, 
 from swarmp2p.project.reviews.document import render_document
 from swarmp2p.project.reviews.markdown import join_paragraphs
 from swarmp2p.project.reviews.validators import describe_validators
-from swarmp2p.studies.chain.evmd_state import VALIDATORS_DIR, established_validators, require_validators_for
 from swarmp2p.studies.documents import MAX_CHAINS, ChainChoice, ChainDeparture, SiteId, Study, site_id
 from swarmp2p.studies.state import list_studies
 from swarmp2p.studies.store import DocumentStore
 
+VALIDATORS_DIR = "validators"
 RETIRED_FILE = "retired"
 """The mark in a node's directory that a chain which this site has left no longer needs the node."""
 
@@ -77,7 +77,6 @@ class Chain:
             "id": self.genesis.id,
             "proposer": self.founder,
             "sites": [*map(self.store.names().__getitem__, self.sites)],
-            "evmd_version": None,
             "established": not self.needs_review,
             "needs_review": self.needs_review and not self.was_left,
             "summary": self.summary,
@@ -123,8 +122,7 @@ def share_a_chain(store: DocumentStore, sites: Collection[SiteId]) -> bool:
 
 def begin_chain_if_needed(store: DocumentStore, plan: Study) -> None:
     """Begin a chain for this site's own proposal, if the study needs validators and the consortium has none."""
-    uses_evmd = established_validators(store) or store.site.settings().evmd
-    if plan.chain == "validators" and not chain_of(store, store.site.id) and not uses_evmd:
+    if plan.chain == "validators" and not chain_of(store, store.site.id):
         if offered := offered_chain(store):
             raise ConfigError(
                 f"{offered.founder} has already begun a blockchain for the consortium.",
@@ -140,14 +138,14 @@ def chain_for_study(store: DocumentStore, plan: Study, proposer: SiteId) -> Chai
         ConfigError: If this site cannot run the study's chain.
     """
     own, proposed = chain_of(store, store.site.id), chain_of(store, proposer)
-    if plan.chain == "embedded" or not (own or proposed):
-        require_validators_for(store, plan)
+    if plan.chain == "embedded":
         return None
-    if (
-        (own or established_validators(store))
-        and proposer in store.roster.sites
-        and (not proposed or proposed.needs_review)
-    ):
+    if not (own or proposed):
+        raise ConfigError(
+            'The study has `chain = "validators"`, but neither this site nor its proposer runs a validator.',
+            "Run `swarmp2p study validators propose` at one site, and `swarmp2p study validators approve` at the others.",
+        )
+    if own and proposer in store.roster.sites and (not proposed or proposed.needs_review):
         raise ConfigError(
             f"This site runs another blockchain than {store.names()[proposer]}, which proposes the study.",
             "Agree on one with `swarmp2p study validators approve`.",

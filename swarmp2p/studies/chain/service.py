@@ -135,11 +135,14 @@ async def wait_for_first_swarms_chain(ctx: ServiceContext) -> None:
 
 async def wait_for_validator(ctx: ServiceContext, attempt: Attempt) -> str:
     """Return the JSON-RPC address of this site's validator, as soon as it has caught up."""
-    if chain_of(ctx.store, ctx.me):
-        return await wait_for_nodes(ctx, attempt.id, attempt.start.sites)
-    if ctx.validator_url is None:
-        ctx.set_notice(attempt.id, f"{attempt.run.title}: Waiting for this site's validator.")
-    return await ctx.wait_for(lambda: ctx.validator_url)
+    if not chain_of(ctx.store, ctx.me):  # A stored study may have been approved for a chain of evmd nodes.
+        ctx.set_notice(
+            attempt.id,
+            f"{attempt.run.title}: This site does not run the study's blockchain. End the study with `swarmp2p study "
+            f"decline {attempt.run.study.name}`, and propose it again.",
+        )
+        await trio.sleep_forever()
+    return await wait_for_nodes(ctx, attempt.id, attempt.start.sites)
 
 
 async def wait_for_deployment(url: str, manifest: Manifest) -> None:

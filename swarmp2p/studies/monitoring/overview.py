@@ -7,7 +7,6 @@ from typing import Any
 from swarmp2p.common.terminal import escape_to_single_line
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.studies.chain.choice import list_chains
-from swarmp2p.studies.chain.evmd_state import describe_validators
 from swarmp2p.studies.documents import SiteAddress
 from swarmp2p.studies.proposals.statistics_study import read_policy_decision
 from swarmp2p.studies.roster.changes import describe_roster_changes
@@ -41,7 +40,7 @@ def build_overview(store: DocumentStore) -> dict[str, Any]:
             for site in store.roster.sites
         ],
         "roster_changes": describe_roster_changes(store),
-        "validators": [*(chain.to_json() for chain in list_chains(store)), *describe_validators(store)],
+        "validators": [chain.to_json() for chain in list_chains(store)],
         "studies": [_describe_study(study, status) for study in list_studies(store)],
     }
 

@@ -1,1 +1,0 @@
-"""The deprecated development networks of evmd and Clique nodes."""
