@@ -13,7 +13,7 @@ from pathlib import Path
 from revisions import RELEASED, checkout, run_script
 
 SERIALIZED_CLASSES = {
-    "b0f047ff": (
+    "116b3d5b": (
         "RoundContribution.bytes_served Status.doing LedgerEntry.noise AuditDiscrepancy.expected CheckResult.mends "
         "RelayStats.copied IssuedTicket.secret IssuedInvitationTicket.days MembershipOffer.terms "
         "NodeSettings.partners DisplayTable.title EstimateWithConfidenceInterval.low SimulatedRound.number "

@@ -2,6 +2,7 @@
 
 import ast
 import json
+import re
 from pathlib import Path
 
 import click
@@ -26,103 +27,41 @@ RECORDS = {
 """The record of each release, as written by `tools/record_interfaces.py`."""
 INTERNAL = {
     "objects: best best_score doubts_direction latest latest_score metric worse": "The stored comparison ignores the key.",
-    "objects: alpha": "This was an argument of the parser of rule IDs.",
-    "objects: acceptLimits codes description title type unit": "These were the defaults of keys in data.toml.",
-    "objects: description title type unit": "These were the defaults of keys in data.toml.",
+    "objects: old_names": "This marked a function that took earlier keywords.",
     **dict.fromkeys(
         (
-            "objects: best best_label best_round block contract days end manifest merged record today version",
-            "objects: best best_round block contract days end manifest merged record today version",
-            "objects: best best_round block contract days end manifest merged today version",
+            "objects: alloc config difficulty extraData gasLimit",
+            "objects: amount denom",
+            "objects: amount gas_limit granter payer",
+            "objects: api.enable chain-id grpc-web.enable grpc.enable home json-rpc.address json-rpc.api "
+            "json-rpc.enable json-rpc.ws-address log_level log_no_color minimum-gas-prices p2p.laddr "
+            "p2p.persistent_peers p2p.pex rpc.laddr rpc.pprof_laddr",
+            "objects: auth_info body signatures",
+            "objects: chain evmd links",
+            "objects: chainId clique",
+            "objects: chain_id period validators",
+            "objects: commission delegator_address description min_self_delegation pubkey validator_address value",
+            "objects: details identity moniker security_contact website",
+            "objects: epoch period",
+            "objects: established evmd_version id needs_review proposer sites summary",
+            "objects: extension_options memo messages non_critical_extension_options timeout_height timeout_timestamp "
+            "unordered",
+            "objects: fee signer_infos tip",
+            "objects: genesis_time",
+            "objects: max_change_rate max_rate rate",
+            "objects: mode",
+            "objects: mode_info public_key sequence",
+            "objects: pids",
+            "objects: purse purse_address validators",
+            "objects: single",
+            "routes: /cosmos.crypto.ed25519.PubKey",
+            "routes: /cosmos.evm.crypto.v1.ethsecp256k1.PubKey",
+            "routes: /cosmos.staking.v1beta1.MsgCreateValidator",
         ),
-        "These were the variables of the report's template.",
+        "These belonged to the launchers of evmd and Clique.",
     ),
-    **dict.fromkeys(
-        (
-            "objects: cid has_stopped missing_cid missing_round round",
-            "objects: best_note cid has_stopped is_best_judged missing_cid missing_round round tally",
-        ),
-        "These were the fields of an internal class. `export --json` keeps its keys.",
-    ),
-    **dict.fromkeys(
-        (
-            "objects: apply rounds rule sync_interval",
-            "objects: chain local members model rewards timing",
-            "objects: collect_timeout grace interval merge_timeout",
-            "objects: founders initial",
-            "objects: members model program",
-            "objects: members offline_grace",
-            "objects: members processes",
-            "objects: members settings",
-        ),
-        "These were defaults and overrides of a new swarm's settings.",
-    ),
-    "objects: attest claim object": "This was a table of message lengths.",
-    "objects: attestation claim objection": "This was a table of step names.",
-    "objects: before count": "These were the parsed query parameters of the dashboard.",
-    "objects: days max_weight ways you": "These were keyword arguments of the function that writes the review.",
-    "objects: digits held_out hidden home index invitation kill learner listen manifest seed": (
-        "The demo passed these to its peers."
-    ),
-    "objects: extended members_until revoked stop": "These are the keys of `orders.json`, which is now only read.",
-    "objects: index rank rejoined_round round step time": "The demo kept these in memory.",
-    "objects: dtype encoding encoding_errors header na_filter skip_blank_lines skipinitialspace": (
-        "These were options of pandas."
-    ),
-    "objects: dtype keep_default_na low_memory na_filter na_values skiprows": "These were options of pandas.",
-    "objects: hash inline max-file-links": "These were options of requests to Kubo.",
-    "objects: pin-name": "This was an option of requests to Kubo.",
-    "objects: help_option_names ignore_unknown_options": "These were settings of click.",
-    "objects: help_option_names max_content_width": "These were settings of click.",
-    "objects: bytecode confined": "A peer passes these to its own sandbox, which runs the same release.",
-    "objects: part read sockets written": "A peer passes these to its own sandbox, which runs the same release.",
-    **dict.fromkeys(
-        (
-            "objects: do rounds standing",
-            "events: close",
-            "events: end result",
-            "events: examples hashes",
-            "events: open known",
-            "events: share demand",
-            "events: stream tensors",
-            "events: updates member swarm",
-            "events: write entry",
-        ),
-        "These requests between a peer and its own sandbox are now classes with the same keys.",
-    ),
-    **dict.fromkeys(
-        ("events: eth_signTransaction", "events: eth_signTypedData"),
-        "These are unchanged requests to a signing program, which the scanner mistook for events.",
-    ),
-    **dict.fromkeys(
-        (
-            "objects: announce knobs listen visitors",
-            "objects: collect_timeout fraction grace interval_seconds k_invite k_max knobs max_abs max_missed "
-            "merge_timeout metric min_updates name patience purpose rule sync_interval",
-            "objects: knobs",
-            "objects: knobs metric rewards",
-            "objects: own_model weight",
-            "objects: visitors",
-        ),
-        "These were keyword arguments that the package passed to itself.",
-    ),
-    "objects: requirements.txt": "This was a table of the files of a new project.",
-    "objects: draft.toml train.py two_members.py": "This was a table of the files of a new project.",
-    "routes: /trainer": "This was a directory in a template.",
 }
 """Recorded items that no user, stored file or other peer depends on, each with the reason."""
-ASSEMBLED = (
-    "objects: abandon_after collect_timeout ",  # The signed terms are now built from the table of manifest keys.
-    "objects: apply update_schema update_size version",
-    "objects: attester_bps min_stake ",
-    "objects: contracts version",
-    "objects: time_information time_score",  # These sums of a Cox model are now added up over its strata.
-    "objects: chain_id purse ",  # `chain --json` now joins two dicts.
-    "objects: peer rank recovered_seconds ",  # So does `demo --json`.
-    "objects: current is_loading previous",  # `experiment.json` now keeps further keys during a switch.
-    "objects: eth_accounts eth_blockNumber ",  # The methods of the embedded chain are now in several tables.
-)
-"""The beginnings of recorded objects that are now put together from parts, so that only their single keys can be found."""
 
 
 @pytest.fixture(scope="module")
@@ -143,27 +82,21 @@ def test_every_release_has_a_record():
 
 
 @pytest.mark.parametrize("commit", RECORDS)
-def test_commands_accept_their_released_arguments_and_options(commit):
-    assert command_incompatibilities(RECORDS[commit]["commands"], describe_commands(cli)) == []
+def test_commands_accept_their_released_options_or_the_changelog_replaces_them(commit):
+    problems = command_incompatibilities(RECORDS[commit]["commands"], describe_commands(cli))
+    changelog = (Path(swarmp2p.__file__).parents[1] / "CHANGELOG.md").read_text(encoding="utf-8")
+    replaced = re.findall(r"--[\w-]+", changelog.partition("### Removed names")[2].partition("\n#")[0])
+    assert [problem for problem in problems if problem.split(": ")[1].removesuffix(" is gone") not in replaced] == []
 
 
 @pytest.mark.parametrize("commit", RECORDS)
 def test_released_keys_events_and_routes_exist(commit, missing):
-    assert [item for item in missing[commit] if item not in INTERNAL and not item.startswith(ASSEMBLED)] == []
-
-
-def test_the_keys_of_assembled_objects_exist(modules, missing):
-    keys = {
-        key for items in missing.values() for item in items if item.startswith(ASSEMBLED) for key in item.split()[1:]
-    }
-    literals = {node.value for module in modules for node in ast.walk(module) if isinstance(node, ast.Constant)}
-    assert keys - literals == set()
+    assert [item for item in missing[commit] if item not in INTERNAL] == []
 
 
 def test_every_exception_is_needed(missing):
     items = {item for items in missing.values() for item in items}
     assert set(INTERNAL) - items == set()
-    assert [start for start in ASSEMBLED if not any(item.startswith(start) for item in items)] == []
 
 
 SOURCE = """

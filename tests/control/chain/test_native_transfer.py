@@ -1,18 +1,13 @@
 """Transfers of ether from a funding account."""
 
-import json
-import os
-import socket
-import stat
-from functools import partial
 from pathlib import Path
+
 import pytest
-import trio
-from eth_account import Account
-from swarmp2p.common.identity import Key, load_key
+
+from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.faucet import TOP_UP_TARGET_BALANCE_WEI, fund, transfer_native_currency
 from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.core.errors import ChainUnreachable, ConfigError, PortInUse, TransactionFailed
+from swarmp2p.core.errors import TransactionFailed
 from tests.control.chain.swarm_on_chain import chain
 
 
