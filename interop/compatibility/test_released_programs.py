@@ -21,10 +21,8 @@ RECORDS = {
     for path in sorted((ROOT / "tests" / "released").glob("signatures_*.json"))
 }
 """The signatures of each release's documented names, as written by `tools/record_signatures.py`."""
-KNOWN_DIFFERENCES = {
-    "116b3d5b": (r".*Learner\.(trains_plain_network|batches_per_step|after_batch) is gone",),
-}
-"""Patterns for the differences that are accepted, by release."""
+UNDOCUMENTED = {"trains_plain_network"}
+"""The recorded members that no manual named."""
 FORWARDED = {
     "swarmp2p:SwarmCallback": "swarmp2p.adapters.training_loop:TrainingLoop",
 }
@@ -97,9 +95,17 @@ def current_signatures(run_with_frameworks, tmp_path_factory) -> dict[str, str]:
     return current | {path: signatures.with_forwarded(current[path], current[to]) for path, to in FORWARDED.items()}
 
 
+def list_names_in_changelog() -> set[str]:
+    """Return the identifiers in the newest release's upgrade steps and removed names."""
+    newest = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1]
+    cases = re.findall(r"^\|(.*?)\|", newest.partition("### Upgrade from")[2], re.MULTILINE)
+    return {name for case in cases for code in re.findall(r"`(.*?)`", case) for name in re.findall(r"\w+", code)}
+
+
 @pytest.mark.parametrize("release", RECORDS)
 def test_documented_signatures_still_accept_the_calls_of_a_release(release: str, current_signatures) -> None:
     assert len(RECORDS[release]) > 400
     problems = signatures.incompatibilities(RECORDS[release], current_signatures)
-    known = "|".join(KNOWN_DIFFERENCES.get(release, ()))
-    assert [problem for problem in problems if not re.fullmatch(known, problem)] == []
+    endings = tuple(f"{start}{name} is gone" for name in list_names_in_changelog() | UNDOCUMENTED for start in ".: ")
+    unlisted = [problem for problem in problems if not problem.endswith(endings)]
+    assert not unlisted, "\n".join(unlisted)
