@@ -158,7 +158,7 @@ accept-release-failures: $(VENV) $(NODE) $(VALIDATOR) ## Release set: a killed l
 
 accept-release-upgrades: $(VENV) ## Release set: members upgrade one at a time, and an earlier release's fleet resumes
 	$(JOURNEYS) \
-		interop/compatibility/test_mixed_releases.py::test_members_upgrade_one_at_a_time \
+		interop/compatibility/test_fleet_upgrade.py::test_a_fleet_upgrades_one_device_at_a_time \
 		interop/compatibility/test_released_hosted.py::test_a_fleet_resumes_and_admits_the_holder_of_its_unused_ticket
 
 accept-learning-results: $(VENV) ## Check the results of the benchmarks of tables, statistics and learning, at small sizes

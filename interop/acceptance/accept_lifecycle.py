@@ -29,7 +29,7 @@ from tools.revisions import ROOT, checkout
 
 pytestmark = [pytest.mark.real_start, pytest.mark.needs("validator")]
 
-RELEASE_0_4_0 = "028d8fb2"
+RELEASE = "116b3d5b"
 MOVE = ("--experiment", "production", "--validators", "--start-from", "default")
 DRAFT = """\
 name = "machines"
@@ -42,11 +42,11 @@ timing = { interval = 1, every = 1 }
 
 @pytest.fixture(scope="module")
 def released_python(tmp_path_factory):
-    """An environment in which the wheel of 0.4.0 is installed. It shares only the dependencies with this one."""
+    """An environment in which the wheel of 0.6.0 is installed. It shares only the dependencies with this one."""
     folder = tmp_path_factory.mktemp("release")
     venv.create(folder, symlinks=True)
     python = folder / "bin/python"
-    with checkout(RELEASE_0_4_0) as code:
+    with checkout(RELEASE) as code:
         install = sys.executable, ROOT / "tools/uv", "pip", "install", "--quiet", "--no-deps", "--python", python, code
         subprocess.run(install, check=True)
     (packages,) = folder.glob("lib/*/site-packages")
@@ -147,14 +147,13 @@ class Fleet(ExitStack):
         return super().__exit__(*error)
 
 
-def test_a_fleet_of_0_4_0_moves_to_validators_and_survives_its_founder(tmp_path, released_python):
+def test_a_fleet_of_0_6_0_moves_to_validators_and_survives_its_founder(tmp_path, released_python):
     with Fleet(tmp_path, 5, released_python) as fleet:
         fleet.found()
         fleet.start_devices()
         fleet.train_to(2, range(6))
         fleet.upgrade(0)
         fleet.upgrade(1, "--allow-validator")
-        fleet.train_to(3, range(6))
         for number in (2, 3, 4, 5):
             fleet.upgrade(number, *["--allow-validator"] * (number < 4))
         fleet.train_to(4, range(6))
@@ -242,26 +241,6 @@ def test_the_same_command_resumes_after_a_kill_at_each_step(tmp_path, options):
     kills = steps.read_text().splitlines()
     print(f"The founder was killed {len(kills)} times.")
     assert len(kills) > 20
-
-
-def test_a_device_of_0_4_0_can_take_part_in_further_rounds(tmp_path, released_python):
-    draft = DRAFT + "members.initial = 2\n"
-    with Fleet(tmp_path, 2) as fleet:
-        fleet.sites[2].python = released_python
-        fleet.found(draft.replace('"unlimited"', "2"))
-        fleet.start_devices()
-        fleet.train_to(9, [])
-        for number in fleet.devices:
-            fleet.runs[number].ends()
-        assert "The swarm continues" in fleet.run(0, "fleet", "--continue", 2)
-        fleet.runs[0].until("continues from its latest model")
-        fleet.wait(lambda: (terms := fleet.terms(0)) and terms.genesis == fleet.latest(2))
-        fleet.start(1).until("started address")
-        fleet.start(2)
-        name = fleet.runs[0].until(r"device-2 runs swarmp2p 0.4.*--experiment (\S+)`")[1]
-        fleet.runs[2].kill()
-        fleet.start(2, "--experiment", name).ends()
-        assert fleet.count(2) == 4
 
 
 def test_a_device_takes_its_seat_later_and_the_validators_survive_more_rounds(tmp_path):

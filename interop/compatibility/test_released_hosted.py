@@ -2,7 +2,6 @@
 
 import json
 import re
-import signal
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -15,11 +14,9 @@ from interop.released import app
 from interop.released.make_hosted import (
     APP_MEMBERS,
     FLEET,
-    FLEET_DRAFT,
     OPEN_PORTS,
     ROUNDS,
     SEATS,
-    found_fleet,
     start_apps,
     start_device,
     start_fleet,
@@ -27,7 +24,7 @@ from interop.released.make_hosted import (
     start_site,
 )
 from interop.released.make_studies import extract_archive
-from interop.support.cli_runner import LIMIT, Site, use_code
+from interop.support.cli_runner import Site
 from interop.support.study_sites import Consortium
 from interop.support.validator_sites import ALL_VALIDATE, NAMES
 from swarmp2p import load_weights
@@ -38,8 +35,6 @@ from swarmp2p.peer.files.saved_models import ModelKind, read_latest_merge
 from swarmp2p.peer.hosting.experiments import read_followed_experiments
 from swarmp2p.peer.hosting.home_description import describe_home
 from swarmp2p.peer.hosting.outdated_founder import is_recovery_ordered, read_missing_merge, read_swarm_of_missing_merge
-from tests.long_runs import long_cases
-from tools.revisions import ROOT, checkout
 
 
 def each_archive(kind):
@@ -130,19 +125,14 @@ def finish_apps(tmp_path: Path, *options: str) -> None:
     assert audit["rounds"][app.ARCHIVED_ROUNDS - 1]["merged"] == read_archived_status(tmp_path)["head"]
 
 
-@pytest.mark.parametrize("not_upgraded", [("lathe",), *long_cases([((),), (("founder", "lathe"),)])], ids=str)
 @each_archive("fleets_with_orders")
-def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path, path, not_upgraded):
+def test_a_fleet_executes_its_pending_revocation_extension_and_stop(tmp_path, path):
     extract_archive(path, tmp_path)
     then = read_archived_status(tmp_path)
     addresses = {name: f"0x{key_of(tmp_path / name / 'home').address.hex()}" for name in FLEET[1:]}
     expiry_then = {member["address"]: member["expires"] for member in then["members"]}
     with ExitStack() as stack:
         founder, press, lathe, spare = Consortium(stack, tmp_path, FLEET, namespaces=True).sites
-        release = stack.enter_context(checkout(path.name.partition(".")[0]))
-        for site in (founder, press, lathe):
-            if site.name in not_upgraded:
-                use_code(site, release)
         node = start_fleet(founder)
         for run in [start_device(press), start_device(lathe)]:
             run.ends()
@@ -220,31 +210,6 @@ def test_a_restored_founder_keeps_its_order_to_recover(archive, merged_in):
     assert read_swarm_of_missing_merge(home) == merged_in
     assert read_missing_merge(home, b"\3" * 20) == (7, 0, b"\5" * 32)
     assert is_recovery_ordered(home)
-
-
-@pytest.mark.long
-@pytest.mark.real_start
-def test_a_fleet_of_0_3_0_is_upgraded_one_machine_at_a_time_and_keeps_its_unused_ticket(tmp_path):
-    with ExitStack() as stack:
-        draft = FLEET_DRAFT.replace(f"max_rounds = {ROUNDS}", 'max_rounds = "unlimited"') + "timing.every = 2\n"
-        node, (founder, press, lathe, spare) = found_fleet(
-            stack, tmp_path, stack.enter_context(checkout("a5528a94")), draft
-        )
-        runs = {founder.name: node, press.name: start_device(press), lathe.name: start_device(lathe)}
-        node.until("round number 1 ")
-        for site, start in ((press, start_device), (founder, start_fleet), (lathe, start_device)):
-            # Before 0.6.0, Ctrl-C occasionally ends in TrioInternalError, so the old process's exit code varies.
-            runs[site.name].process.send_signal(signal.SIGINT)
-            runs[site.name].process.wait(LIMIT)
-            use_code(site, ROOT)
-            runs[site.name] = start(site)
-            runs[site.name].until(r"(?s)(round number \d+ [^\n]*included 2.*){2}")
-        assert re.findall(r"(?m)^(\w+) +(observer|active|invited)", founder("fleet", "--members")) == [
-            ("founder", "observer"), ("lathe", "active"), ("press", "active"), ("spare", "invited"),
-        ]  # fmt: skip
-        start_device(spare).until("included 3")  # It still runs 0.3.0.
-        assert "Revoked lathe" in founder("fleet", "--revoke", "lathe")
-        assert "has revoked the key" in runs["lathe"].ends(1)
 
 
 def finish_fleet(tmp_path, *options, relayed=False):

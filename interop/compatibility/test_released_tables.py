@@ -18,7 +18,7 @@ from interop.released.make_table_project import (
     UNFINISHED_ARCHIVES,
     simulate_nonlinear_patients,
 )
-from interop.support.cli_runner import Site, run_in_process, use_code
+from interop.support.cli_runner import Site, run_in_process
 from interop.support.namespaces import Namespace, require_tools
 from swarmp2p import load_model, load_weights, read_table
 from swarmp2p.adapters.boosted_model import BoostedModel
@@ -27,7 +27,6 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.boosting.model import VERSION, kept_trees, read_version
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
 from tests.long_runs import long_cases
-from tools.revisions import checkout
 
 
 def unpack(file, folder):
@@ -136,21 +135,14 @@ def test_an_unfinished_project_adds_to_its_trees_and_predicts(commit: str, tmp_p
 
 
 @pytest.mark.needs("sandbox")
-@pytest.mark.parametrize(
-    ("commit", "partners_release"),
-    [("6ea9773b", None), *long_cases([("97b59142", None), ("116b3d5b", None), ("6ea9773b", "6ea9773b")])],
-)
-def test_a_masked_project_resumes_with_its_small_site_and_grows_trees(
-    commit: str, partners_release: str | None, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("commit", ["6ea9773b", *long_cases(["97b59142", "116b3d5b"])])
+def test_a_masked_project_resumes_with_its_small_site_and_grows_trees(commit: str, tmp_path: Path) -> None:
     require_tools()
     unpack(MASKED_ARCHIVES / f"{commit}.tar.xz", tmp_path)
     with Namespace() as host, ExitStack() as stack:
         founder, *partners = (
             Site(stack, tmp_path / name / "heart", within=host.within) for name in ("founder", "partner", "small")
         )
-        if partners_release is not None:
-            use_code(partners[0], stack.enter_context(checkout(partners_release)))
         node = founder.start("run")
         for run in [site.start("run") for site in partners]:
             run.ends()

@@ -302,7 +302,7 @@ def _find_role(member: MemberTally, notice: RoleNotice | None, model_round: int)
     is_recent = notice is not None and member.last_merged_round <= notice.until  # It is repeated in each round.
     if notice is not None and is_recent and notice.role != "trains" and notice.since <= model_round:
         return notice.role, notice.since
-    # Without a notice, as from earlier releases, an uncompressed update shows that it is just the previous model.
+    # Without a notice, as from a minimal client, an uncompressed update shows that it is just the previous model.
     unchanged = member.unchanged_merges
     if unchanged and member.last_merged_weight == 1 < member.weight:
         return "finished", member.unchanged_since

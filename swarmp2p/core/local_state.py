@@ -348,6 +348,10 @@ class LocalState:
     """The time on the monotonic clock since which each member without a connection has lacked one."""
     revoked: frozenset[Address] = frozenset()
     """The keys that the founder has revoked."""
+    other_protocols: dict[Address, int] = field(default_factory=dict)
+    """The protocol number of each connected node that has another one than this peer."""
+    other_protocol_since: dict[Address, float] = field(default_factory=dict)
+    """The time on the monotonic clock at which each member first had another number. Reconnecting does not reset it."""
     withdrawn_places: int = 0
     """At the founder, the number of promised members that will not come, because their tickets are revoked."""
     may_train: bool = True

@@ -47,6 +47,7 @@ from swarmp2p.core.decisions.updates import (
     decide_update_collection,
     postpone_training,
 )
+from swarmp2p.core.decisions.upgrades import wait_for_upgrade
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.types import Keccak, Phase
 
@@ -85,6 +86,8 @@ def decide_peer_actions(
         now + store.unix_offset < store.paused_until
     ):  # The successor starts from the head, so a later merge would be lost.
         return (*actions, act.Wake(store.paused_until - store.unix_offset))
+    if (upgrade := wait_for_upgrade(view, store, config, now)) is not None:
+        return tuple(actions) if upgrade.until is None else (*actions, act.Wake(upgrade.until))
     if me.expires >= now + store.unix_offset:
         if view.phase is Phase.COLLECTING:
             actions += decide_update_collection(view, store, config, settings, me, now)

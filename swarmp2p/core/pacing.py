@@ -172,10 +172,10 @@ def is_waiting_for_straggler(view: View, store: LocalState, now: float) -> bool:
     A submission could start the contract's grace period. Even if it cannot, its vote should consider that member's score.
     """
     if view.phase is Phase.STOPPED:
-        # A member of 0.4.0 sends no notices, reports at once, and would exit with an earlier model as its best one.
+        # A minimal client sends no notices, reports at once, and would exit with an earlier model as its best one.
         reporters = {member.address for member in view.members if view.reported >> member.index & 1}
-        has_earlier_release = reporters - store.wait.notices.keys() - store.offline - {store.me}
-        is_too_early = view.judged_round != view.head_round and not has_earlier_release
+        has_silent_reporter = reporters - store.wait.notices.keys() - store.offline - {store.me}
+        is_too_early = view.judged_round != view.head_round and not has_silent_reporter
     else:
         has_vote = bool(store.wait.limit and store.report is not None and store.report.flags)
         me = view.member(store.me)

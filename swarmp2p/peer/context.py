@@ -25,7 +25,7 @@ from swarmp2p.dataplane.content.exchange.server import LiveRegistry
 from swarmp2p.dataplane.content.interface import StoreWithOptionalMethods
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.dataplane.network.activity import Activity
-from swarmp2p.dataplane.network.interface import Host
+from swarmp2p.dataplane.network.interface import Host, Release
 from swarmp2p.ml.auto_method.momentum import effective_apply_rule
 from swarmp2p.ml.merge.apply_rules import MergedModelAdoptionRule, parse_model_adoption_rule
 from swarmp2p.ml.merge.rule import Rule
@@ -131,6 +131,10 @@ class Context:
             names = self.hooks.member_names()
         member = self.view.member(key)
         return names.get(member.owner if member else key, f"0x{key.hex()}")
+
+    def releases(self) -> dict[Address, Release]:
+        """Return the release of each connected node that runs swarmp2p. A custom network tells none."""
+        return {} if self.tls is None else self.tls.host.releases()
 
     def summarize(self) -> TrainingSummary:
         """Return the account of the whole training. Any thread may call this."""

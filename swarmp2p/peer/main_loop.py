@@ -39,6 +39,7 @@ from swarmp2p.peer.notices.capacity_exchange import CapacityExchange
 from swarmp2p.peer.notices.message_delivery import MessageDelivery
 from swarmp2p.peer.notices.model_announcements import ModelAnnouncer
 from swarmp2p.peer.notices.presence import PresenceMonitor
+from swarmp2p.peer.notices.protocol_numbers import ProtocolMonitor
 from swarmp2p.peer.notices.role_exchange import RoleExchange
 from swarmp2p.peer.notices.score_exchange import ScoreExchange
 from swarmp2p.peer.notices.size_exchange import SizeExchange
@@ -168,6 +169,7 @@ class PeerMainLoop:
         self.contributions = ContributionTracker(ctx, self._roles.known)
         self.completion = TrainingCompletionTracker(ctx, self._delivery, self.proposals, self._roles)
         self._presence = PresenceMonitor(ctx)
+        self._protocols = ProtocolMonitor(ctx)
         self._work_timer = WorkTimer(ctx)
         self._stragglers = StragglerTracker(ctx, self._delivery, self._work_timer)
         self.pace = PaceMonitor(ctx, self._work_timer)
@@ -314,6 +316,7 @@ class PeerMainLoop:
             ctx.activity.wake()
             ctx.notify_change()
         self._scores.refresh()
+        self._protocols.refresh()
         return min(self._presence.refresh(), self._stragglers.refresh(), timeouts.scale_for_load(OBSERVATION_INTERVAL))
 
     async def _execute(self, action: act.Action) -> None:

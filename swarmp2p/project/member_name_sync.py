@@ -72,9 +72,7 @@ class MemberNameExchangeService:
                         and not name.startswith("0x")
                     ):
                         with_names(self._file, {address: name})
-        except (
-            Exception
-        ) as error:  # Earlier releases lack the protocol, and no answer of another member may stop this node.
+        except Exception as error:  # No answer of another member may stop this node.
             _log.info("Could not fetch member names from 0x%s: %r", member.hex(), error)
         finally:
             self._members_being_asked.remove(member)

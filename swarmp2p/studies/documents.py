@@ -83,7 +83,7 @@ class Body(StrictModel):
     REPLACEABLE: ClassVar[bool] = False
     """Whether a later document replaces the author's earlier one. Otherwise, the first one is final."""
     OPTIONAL_KEYS: ClassVar[tuple[str, ...]] = ()
-    """The keys that are left out when empty, so that earlier releases refuse only the documents that use them."""
+    """The keys that are left out when empty, because stored documents were signed without them."""
 
     @model_serializer(mode="wrap")
     def _omit_unused_keys(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:

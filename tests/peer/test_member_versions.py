@@ -1,63 +1,52 @@
 """How a node learns the other members' versions, and how it reports them."""
 
+from functools import partial
+
 import pytest
 import trio
 from libp2p.identity.identify import identify
 
 from swarmp2p import __version__
-from swarmp2p.dataplane.network.agent_version import IDENTIFY_PROTOCOL_ID, MAX_IDENTIFY_BYTES, request_version
-from swarmp2p.dataplane.network.interface import PREFIX
-from swarmp2p.peer.status import member_versions
-from swarmp2p.peer.status.member_versions import (
-    MAX_STATUS_DELAY,
-    VERSION_TTL,
-    MemberVersions,
-    describe_version_differences,
-)
-from tests.dataplane.network.host_support import echo, hosts
+from swarmp2p.core.version import PROTOCOL
+from swarmp2p.dataplane.network.agent_version import IDENTIFY_PROTOCOL_ID, MAX_IDENTIFY_BYTES, request_release
+from swarmp2p.dataplane.network.interface import Release
+from swarmp2p.peer.notices.protocol_numbers import describe_mismatch
+from swarmp2p.peer.status.member_versions import describe_version_differences
+from tests.dataplane.network.host_support import hosts
 
 
-async def test_only_well_formed_versions_are_accepted(monkeypatch):
+async def test_only_well_formed_releases_are_accepted(monkeypatch):
     async with hosts(2) as (own, other):
-        assert await request_version(own, other.address) == __version__
-        other.handle(f"{PREFIX}/sync", echo)
-        for agent, version in {
-            "py-libp2p/0.8.1": "0.1.0",
+        open_stream = partial(own.open_stream, other.address)
+        for agent, release in {
+            "py-libp2p/0.8.1": None,
             "js-libp2p/3.0.0": None,
             "swarmp2p/1.0\n": None,
             "swarmp2p/1\x1b[2J": None,
             "swarmp2p/" + "1" * 33: None,
-            "py-libp2p/" + "1" * MAX_IDENTIFY_BYTES: None,
-            "swarmp2p/1.2.3rc1": "1.2.3rc1",
+            "swarmp2p/" + "1" * MAX_IDENTIFY_BYTES: None,
+            "swarmp2p/0.6.0": Release("0.6.0", 1),
+            "swarmp2p/1.2.3rc1+protocol.17": Release("1.2.3rc1", 17),
         }.items():
             monkeypatch.setattr(identify, "AGENT_VERSION", agent)
-            assert await request_version(own, other.address) == version
+            assert await request_release(open_stream) == release
         other.handle(IDENTIFY_PROTOCOL_ID, lambda stream, _: stream.send_all(b"\xff" * 20))
-        assert await request_version(own, other.address) is None
+        assert await request_release(open_stream) is None
 
 
-async def test_answers_are_cached_and_a_silent_member_delays_only_one_update(monkeypatch, nursery, autojump_clock):
-    answers = {b"\1": "0.1.0", b"\2": None}
+async def test_a_release_is_known_from_connecting_until_disconnecting():
+    async with hosts(2) as (own, other):
+        while not own.releases():
+            await trio.sleep(0.01)
+        assert own.releases() == {other.address: Release(__version__, PROTOCOL)}
+        own.set_members(frozenset([own.address]))
+        while own.releases():
+            await trio.sleep(0.01)
 
-    class Host:
-        address, connected = b"\0", answers.keys
 
-    async def answer(_, member):
-        return answers[member] or await trio.sleep_forever()
-
-    monkeypatch.setattr(member_versions, "request_version", answer)
-    versions = MemberVersions(Host())
-    await versions.refresh(nursery)
-    answers[b"\1"] = "0.3.0"
-    await versions.refresh(nursery)
-    assert trio.current_time() == MAX_STATUS_DELAY
-    assert versions.to_json() == {"0x00": __version__, "0x01": "0.1.0"}
-    autojump_clock.jump(VERSION_TTL)
-    await versions.refresh(nursery)
-    assert versions.to_json()["0x01"] == "0.3.0"
-    answers.clear()
-    versions.forget_disconnected()
-    assert versions.to_json() == {"0x00": __version__}
+def test_a_mismatch_names_the_side_with_the_lower_number():
+    assert describe_mismatch("south", Release("0.1", PROTOCOL - 1)).startswith("south must upgrade")
+    assert describe_mismatch("south", Release("9.0", PROTOCOL + 1)).startswith("This member must upgrade")
 
 
 @pytest.mark.parametrize("versions", [{}, {"a": "1", "b": "1"}])

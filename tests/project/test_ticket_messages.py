@@ -16,6 +16,8 @@ from swarmp2p.control.terms.manifest_file import load_manifest, render
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.messages import Invite
+from swarmp2p.core.version import PROTOCOL
+from swarmp2p.peer.hosting import joining
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_messages import FILE_DOWNLOAD_ROUTE, MEMBERSHIP_OFFER_ROUTE, MembershipOffer
@@ -81,7 +83,10 @@ def redeem(tmp_path, monkeypatch):
     terms = manifest_with_founder_signatures(terms, [agree(terms, FOUNDER)]).with_contract(1, b"c" * 20)
     terms = replace(terms, settings=PeerSettings(sign_invitations=9, max_gas_price=1e9, keep_rounds=9))
     invitation = Invitation(1, terms.contract, Invite(key_of(tmp_path / "me").address, 0, 1, 1, 0, bytes(32), 1))
-    offer = {"terms": render(terms), "you": "a", "names": {}, "days": 1, "max_weight": 1, "files": {}}
+    offer = {"terms": render(terms), "you": "a", "names": {}, "days": 1, "max_weight": 1, "protocol": PROTOCOL}
+    offer["files"] = {"header": [0, ""]}
+    monkeypatch.setattr(joining, "_download_schema", AsyncMock())
+    monkeypatch.setattr(joining, "require_learner_fits", AsyncMock())
 
     def run(**changes):
         body = json.dumps(offer | {"invitations": [invitation.to_json()]} | changes).encode()

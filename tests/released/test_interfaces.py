@@ -26,6 +26,16 @@ RECORDS = {
 }
 """The record of each release, as written by `tools/record_interfaces.py`."""
 INTERNAL = {
+    **dict.fromkeys(
+        (
+            "objects: agreement can_validate invitations revision yes",
+            "objects: change days experiment files genesis invitations max_weight merges names roster seat seats terms "
+            "waits_for you",
+            "objects: contract merges model observer revision roster round",
+            "routes: /seats",
+        ),
+        "These belong to protocol 1.",
+    ),
     "objects: best best_score doubts_direction latest latest_score metric worse": "The stored comparison ignores the key.",
     "objects: old_names": "This marked a function that took earlier keywords.",
     **dict.fromkeys(

@@ -1,4 +1,4 @@
-"""What liveness must not cost: traffic while idle, false losses under load, or the members of release 0.4.0."""
+"""What liveness must not cost: traffic while idle, or false losses under load."""
 
 import signal
 import time
@@ -6,11 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from interop.support.cli_runner import use_code
 from interop.support.roaming_swarm import RoamingSwarm
-from tools.revisions import checkout
 
-RELEASE_0_4_0 = "632d3d0e"
 NATS = {"founder": "ordinary", "north": "ordinary", "south": "random ports"}
 FIVE_NATS = NATS | {"east": "ordinary", "west": "ordinary"}
 SPARSE_NATS = FIVE_NATS | {f"site{number}": "random ports" for number in range(3)}
@@ -59,21 +56,3 @@ def test_no_false_loss_on_a_full_link_or_at_a_starved_member(stack, tmp_path):
         swarm.wait_for_full_merge()
     ended = [event for name in NATS for event in swarm.events(name, "disconnected", since=started_at)]
     assert not [event for event in ended if event["is_lost"]]
-
-
-@pytest.mark.parametrize("nats", [NATS, SPARSE_NATS], ids=["small", "sparse"])
-@pytest.mark.parametrize("old", [("founder", "relay0"), ("north", "south")], ids="-".join)
-def test_members_and_relays_of_0_4_0_train_with_new_ones(stack, tmp_path, old, nats):
-    code = stack.enter_context(checkout(RELEASE_0_4_0))
-    swarm = RoamingSwarm(stack, tmp_path, nats)
-    for site in (*swarm.members.values(), *swarm.relays):
-        if site.name in old:
-            use_code(site, code)
-    swarm.start(100_000, every=5)
-    swarm.wait_for_full_merge()
-    swarm.wait_for_full_merge()
-    moved_at = time.time()
-    swarm.change_address(next(name for name in NATS if name not in old))
-    swarm.wait_for_full_merge()
-    print(f"All members were in a merge again {time.time() - moved_at:.0f} s after a new member's address had changed.")
-    swarm.finish()

@@ -19,7 +19,7 @@ from torchvision.utils import save_image
 from examples.fashion.__main__ import load
 from interop.support.cli_runner import Site, run_in_process
 from swarmp2p.common.ports import free_ports
-from tools.revisions import ROOT, checkout
+from tools.revisions import ROOT
 
 pytestmark = pytest.mark.real_start
 
@@ -107,13 +107,3 @@ def test_the_export_reproduces_each_sites_validation_loss(tmp_path, task):
     assert loaded["classes"] == classes
     assert exported["final"]
     assert min(each["accuracy"] for each in loaded["scores"]) > 0.5
-
-
-@pytest.mark.parametrize("earlier_site", [0, 1])
-def test_a_member_of_0_4_0_trains_adapters_with_a_new_one(tmp_path, earlier_site):
-    write_texts(tmp_path)
-    with checkout("028d8fb2") as earlier:
-        codes = [earlier if site == earlier_site else ROOT for site in range(2)]
-        founder, partner = train(tmp_path, "text", codes, rounds=2, sync_interval=2)
-    assert founder["2"]["cid"] == partner["2"]["cid"]
-    assert founder["2"]["updates"] == 2

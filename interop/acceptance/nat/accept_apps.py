@@ -1,4 +1,4 @@
-"""Apps behind NATs: the README's example, the loss of a founder or a relay, and members of release 0.3.0."""
+"""Apps behind NATs: the README's example, and the loss of a founder or a relay."""
 
 import json
 import re
@@ -7,12 +7,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from interop.support.cli_runner import LIMIT, use_code
+from interop.support.cli_runner import LIMIT
 from interop.support.nat import Internet, bytes_sent, release, start_app
 from interop.support.validator_sites import NAMES
-from tools.revisions import ROOT, checkout
+from tools.revisions import ROOT
 
-RELEASE_WITHOUT_DIALER = "a5528a94"
 ROUNDS = 4
 
 
@@ -103,18 +102,3 @@ def test_ten_members_behind_a_relay_finish_after_the_loss_of_their_founder(tmp_p
         others[-1].service.until("model [2-9]")
         print(f"The next merge came after {time.monotonic() - lost_at:.0f} s.")
         assert_one_result(others)
-
-
-@pytest.mark.parametrize("earlier", [("north", "east"), ("south",)], ids=["earlier founder", "current founder"])
-def test_members_of_0_3_0_train_with_current_ones_through_a_public_founder(tmp_path, earlier):
-    with ExitStack() as stack:
-        code = stack.enter_context(checkout(RELEASE_WITHOUT_DIALER))
-        internet = Internet(stack, tmp_path)
-        sites = [internet.add_public_host("north"), *map(internet.add_host_behind_nat, NAMES[1:])]
-        for site in sites:
-            use_code(site, code if site.name in earlier else ROOT)
-        start_swarm(sites)
-        release(*sites)
-        assert_one_result(sites)
-        rounds = json.loads(sites[-1]("audit", "--home", "state", "--json", "--offline").splitlines()[-1])["rounds"]
-        assert [sum(update["included"] for update in item["inputs"]) for item in rounds] == [len(sites)] * ROUNDS

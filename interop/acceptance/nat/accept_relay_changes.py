@@ -1,4 +1,4 @@
-"""Apps that can reach each other only through a relay follow a change of it, and work with those of release 0.4.0."""
+"""Apps that can reach each other only through a relay follow a change of it."""
 
 import re
 import time
@@ -6,10 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from interop.support.cli_runner import LIMIT, use_code
+from interop.support.cli_runner import LIMIT
 from interop.support.nat import Internet, release, start_app
 from swarmp2p.dataplane.dialing.relay_list import RelayList
-from tools.revisions import checkout
 
 pytestmark = pytest.mark.real_start
 
@@ -62,18 +61,3 @@ def test_a_running_and_an_absent_member_follow_the_founder(tmp_path, change):
         start_app(absent, tickets["absent"]).until("model 1")
         finish(sites)
         assert len({RelayList.load(site.folder / "state").in_use for site in sites}) == 1
-
-
-@pytest.mark.parametrize("earlier", ["relay founder", "south west"])
-@pytest.mark.parametrize("commit", ["028d8fb2", "6ea9773b"], ids=["0.4.0", "0.5.0"])
-def test_relays_tickets_and_members_of_earlier_releases_work_with_current_ones(tmp_path, earlier, commit):
-    with ExitStack() as stack:
-        code = stack.enter_context(checkout(commit))
-        internet = Internet(stack, tmp_path)
-        relay = internet.add_public_host("relay")
-        sites = [internet.add_host_behind_nat(name, "random ports") for name in ("founder", "south", "west")]
-        for site in (relay, *sites):
-            if site.name in earlier.split():
-                use_code(site, code)
-        start_swarm(sites, relay.start("relay").until(r"(relay-[a-z2-7]+)\n")[1])
-        finish(sites)

@@ -12,10 +12,9 @@ from safetensors.torch import load_file
 from examples.fashion.__main__ import load
 from interop.acceptance.sites.fashion_site import accuracy, make_model
 from interop.support.cli_runner import Site, run_in_process, use_code
-from swarmp2p import load_weights
 from swarmp2p.common.ports import free_ports
 from swarmp2p.control.devchain.anvil import run_anvil
-from tools.revisions import ROOT, checkout
+from tools.revisions import ROOT
 
 pytestmark = pytest.mark.real_start
 
@@ -23,24 +22,23 @@ FASHION_SITE = ROOT / "interop/acceptance/sites/fashion_site.py"
 SLOW_SITE = ROOT / "interop/support/slow_site.py"
 
 
-def train(folder, script, delays, earlier_sites=(), export_options=(), **terms):
-    """Run a process for each of `delays`, with 0.4.0 at `earlier_sites`, and return the model that all of them export."""
+def train(folder, script, delays, **terms):
+    """Run a process for each of `delays`, and return the model that all of them export."""
     folder.mkdir(exist_ok=True)
     terms |= {"members": len(delays), "listen": f"127.0.0.1:{free_ports(1)[0]}"}
     started_at = time.monotonic()
     with ExitStack() as stack:
-        earlier_code = stack.enter_context(checkout("028d8fb2"))
         commands = []
         for number, delay in enumerate(delays):
             site = Site(stack, folder)
-            use_code(site, earlier_code if number in earlier_sites else ROOT)
+            use_code(site, ROOT)
             argument = commands[0].until(rf"ticket {number} (\S+)\n")[1] if number else json.dumps(terms)
             commands.append(site.start("python", script, number, delay, argument))
         for command in commands:
             assert command.process.wait(3000) == 0, command.said
     print(f"With delays of {delays} s, training took {time.monotonic() - started_at:.0f} s.")
     for number in range(len(delays)):
-        run_in_process(folder, "export", "--home", f"site{number}", "--out", f"{number}.safetensors", *export_options)
+        run_in_process(folder, "export", "--home", f"site{number}", "--out", f"{number}.safetensors")
     first, *others = (load_file(folder / f"{number}.safetensors") for number in range(len(delays)))
     assert all(other[name].equal(first[name]) for other in others for name in first)
     return first
@@ -58,18 +56,6 @@ def test_a_large_site_that_takes_two_minutes_longer_gives_the_same_cnn(tmp_path)
     assert difference < 1e-4  # The order in which members join decides how their sum is rounded.
     assert accuracies[1] == pytest.approx(accuracies[0], abs=0.001)
     assert accuracies[0] > 0.5
-
-
-@pytest.mark.parametrize(
-    ("earlier_sites", "delay", "rule"),
-    [([1, 2], 70, "weighted_mean"), ([1], 70, "weighted_mean;codec=masked"), ([0, 3], 20, "weighted_mean")],
-    ids=["new swarm", "new masked swarm", "swarm of 0.4.0"],
-)
-def test_members_of_0_4_0_train_with_a_slow_site(tmp_path, earlier_sites, delay, rule):
-    # After a masked round, the verdict needs every member's vote, for which 0.4.0 waits only a minute.
-    export_options = ["--latest"] if "masked" in rule else []
-    train(tmp_path, SLOW_SITE, [0, 0, 0, delay], earlier_sites, export_options, rounds=2, rule=rule)
-    assert load_weights(tmp_path / "site0", "latest")["model"] == pytest.approx([0.5] * 4, abs=1e-4)
 
 
 async def test_a_swarm_on_an_outside_chain_waits(tmp_path, nursery):

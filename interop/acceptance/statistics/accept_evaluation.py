@@ -1,9 +1,5 @@
 """Site evaluation agrees with scikit-learn and SciPy on pooled data, and its intervals cover the truth."""
 
-import os
-import subprocess
-import sys
-
 import numpy as np
 import pytest
 from scipy import special, stats
@@ -15,11 +11,7 @@ from swarmp2p import ClassificationResults, SampleScores
 from swarmp2p.ml.detail_summary import summarize_details
 from swarmp2p.ml.detailed_results import ROC_BIN_EDGES, ScoreMoments, SiteResults, student_quantile
 from swarmp2p.ml.metrics import ClassifierTestResults, paired_differences_from_baseline, pooled_site_metrics
-from swarmp2p.peer.evaluation.signed_results import EvaluationResult, ResultsTable
-from tests.peer.evaluation.made_up import CID, KEYS, MANIFEST, stated
-from tools.revisions import checkout
 
-RELEASE_WITHOUT_DETAILS = "714c5f95"
 DESIGNS = pytest.mark.parametrize(("sites", "size"), [(4, 400), (20, 30)])
 REPETITIONS, POPULATION = 2500, 600_000
 CONSERVATIVE = ("Brier", "subgroup observed/expected", "gain in AUC", "3 classes: AUC")
@@ -83,26 +75,6 @@ def test_case_scores_equal_those_of_scikit_learn_and_scipy_on_the_pooled_cases()
     bootstrap = stats.bootstrap([errors], np.mean, rng=np.random.default_rng(0)).confidence_interval
     assert student.high < mean["high"] == pytest.approx(bootstrap.high, rel=0.005)
     assert [*map(student_quantile, range(1, 200))] == pytest.approx(stats.t.ppf(0.975, range(1, 200)), rel=2e-4)
-
-
-def test_the_release_without_details_accepts_a_table_with_them(tmp_path):
-    cases = ClassificationResults([0, 1, 1], [0.1, 0.4, 0.9], threshold=0.2, groups=[*"aab"])
-    table = ResultsTable(
-        tells="table", results=(EvaluationResult(model=CID, scores=cases.scores, details=cases.details),)
-    )
-    assert stated(tmp_path, KEYS[0], table).says == table
-    script = f"""
-import pathlib, types
-from swarmp2p.peer.evaluation.signed_results import parse_and_verify_signed_statement as parse
-swarm = types.SimpleNamespace(chain_id={MANIFEST.chain_id}, contract={bytes(MANIFEST.contract)!r})
-(result,) = parse(next(pathlib.Path().glob("sites/*/*.json")).read_bytes(), swarm).says.results
-print(result.scores.cases, hasattr(result, "details"))
-"""
-    with checkout(RELEASE_WITHOUT_DETAILS) as code:
-        output = subprocess.check_output(
-            [sys.executable, "-c", script], cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(code)}
-        )
-    assert output.strip() == b"(1, 2) False"
 
 
 def score_each_site(truth, probabilities):

@@ -98,7 +98,6 @@ class FeeOracle:
         self._account = "0x" + account.hex()
         self._cached_fees: GasFeeOffer | None = None
         self._expires_at = 0.0
-        self._offers_tip = True
 
     @property
     def limit(self) -> int:
@@ -108,11 +107,6 @@ class FeeOracle:
     def invalidate(self) -> None:
         """Discard the cached fees, so that the next call queries the node."""
         self._cached_fees = None
-
-    def omit_tip(self) -> None:
-        """Offer only the base fee from now on, for a chain that mines transactions without a tip."""
-        self._offers_tip = False
-        self.invalidate()
 
     async def fees(self) -> GasFeeOffer:
         """Return the fees that a transaction should offer now.
@@ -135,7 +129,7 @@ class FeeOracle:
         if price == 0 or (int(base_fee, 16) == 0 and await self._has_zero_balance()):
             return GasFeeOffer(None, 0, 0)
         try:
-            tip = await self._rpc.number("eth_maxPriorityFeePerGas") if self._offers_tip else 0
+            tip = await self._rpc.number("eth_maxPriorityFeePerGas")
         except JsonRpcResponseError:
             tip = _DEFAULT_PRIORITY_FEE_WEI
         self._require_within_limit(int(base_fee, 16) + tip)

@@ -4,7 +4,7 @@ import logging
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import groupby
 from typing import Any
@@ -28,7 +28,7 @@ from swarmp2p.control.chain.accounts import (
 from swarmp2p.control.chain.command_journal import CommandTransactionJournal
 from swarmp2p.control.chain.fees import FeeOracle, GasFeeOffer, estimate_gas_limit
 from swarmp2p.control.chain.interface import PendingTransaction, Receipt, TransactionJournal
-from swarmp2p.control.chain.json_rpc import JsonRpcResponseError, from_hex, to_hex
+from swarmp2p.control.chain.json_rpc import JsonRpcResponseError, from_hex
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.core.errors import ChainUnreachable, TransactionFailed
 from swarmp2p.core.types import Address
@@ -439,7 +439,6 @@ class TransactionSender:
         A CLI command may share the account with a running peer that sends transactions in every training round, and
         either can repeatedly take the nonce that the other has just chosen.
         """
-        may_refill = True
         for attempts_left in reversed(range(_MAX_SEND_ATTEMPTS)):
             fees = await self._fee_oracle.fees()
             sent = InFlightTransaction(intent, Transaction(await self._nonces.next_nonce(), to, data, gas, fees))
@@ -447,11 +446,6 @@ class TransactionSender:
                 await self._sign_and_broadcast(sent)
             except JsonRpcResponseError as error:
                 self._fee_oracle.invalidate()
-                if attempts_left and may_refill and is_insufficient_funds(error):
-                    may_refill = False
-                    await self._remove_from_journal(intent)
-                    if await self._refill_on_own_chain():
-                        continue
                 if (
                     not attempts_left
                     or is_nonce_out_of_order_error(error)
@@ -461,19 +455,6 @@ class TransactionSender:
                 continue
             return sent
         raise AssertionError("unreachable")
-
-    async def _refill_on_own_chain(self) -> bool:
-        """Let an empty account continue on the embedded chain of release 0.3.0 or earlier, which does not refill it.
-
-        Return False for a chain that is not swarmp2p's, which is never asked for money.
-        """
-        if not await self._rpc.probe_swarm_methods():
-            return False
-        # A member's RPC proxy funds each account only once. Without tips, the remaining balance lasts for ages.
-        self._fee_oracle.omit_tip()
-        with suppress(JsonRpcResponseError):
-            await self._rpc.call("swarm_faucet", to_hex(self.address))
-        return True
 
     async def _handle_rejection(self, sent: InFlightTransaction, error: JsonRpcResponseError) -> TransactionFailed:
         failure = self.rejection_error(error)

@@ -33,7 +33,7 @@ class Agreement:
     """The CID of the signed manifest."""
     signature: bytes
     terms: Mapping[str, Any] = field(default_factory=dict)
-    """The content of the signed manifest, for comparison with a different one. Earlier releases omit it."""
+    """The content of the signed manifest, for comparison with a different one. A stored agreement may lack it."""
 
     @classmethod
     def on(cls, manifest: Manifest, signature: bytes) -> "Agreement":

@@ -61,7 +61,7 @@ class Roster:
 
     Attributes:
         entries: The signed facts by ID, without the redundant ones.
-        reported: The keys that a founder on release 0.3.0 has revoked. It signs nothing, so they are not passed on.
+        reported: The revoked keys that a stored roster lists without a signed fact. They are not passed on.
     """
 
     def __init__(self, entries: Iterable[Entry] = (), reported: Iterable[Address] = ()) -> None:

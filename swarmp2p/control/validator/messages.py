@@ -33,7 +33,7 @@ class NodeStatus(BaseModel):
     over_quota: list[Account]
     caught_up: bool = False
     voting: list[Account] | None = None
-    """The validators that vote now. The program of release 0.2.0 does not tell."""
+    """The validators that vote now, if the program tells."""
     waiting: int = 0
     """The seconds for which transactions have been waiting without any new block."""
     changing: bool = False

@@ -6,7 +6,9 @@ round lacks something from others. `find_wait` names the first cause in the orde
 ```text
 phase       reason              the peer waits for                          the limit
 not STOPPED HANDOVER            the founder's next contract                 the end of the founder's pause
-COLLECTING  JOINING             promised members to join                    none
+COLLECTING  MEMBER_UPGRADE      members to upgrade swarmp2p                 none, or a day for up to f members
+            OWN_UPGRADE         its own upgrade                             the same
+            JOINING             promised members to join                    none
 any         see holds           whatever holds back its submission
 any         MODEL               the download of the latest model            none
 COLLECTING  PAUSE               the end of the pause                        every
@@ -40,6 +42,7 @@ from swarmp2p.core.decisions.holds import (
     wait_for_work,
 )
 from swarmp2p.core.decisions.updates import holds_joined_draft, own_usable_model_update
+from swarmp2p.core.decisions.upgrades import wait_for_upgrade
 from swarmp2p.core.local_state import LocalState, RoundMergeState
 from swarmp2p.core.local_state_updates import excluded_updates_bitmap, recomputed_slices_by_signer
 from swarmp2p.core.merge_plan import plan_round
@@ -60,6 +63,8 @@ def find_wait(
     """
     if now + store.unix_offset < store.paused_until and view.phase is not Phase.STOPPED:
         return Wait(WaitReason.HANDOVER, until=store.paused_until - store.unix_offset)
+    if upgrade := wait_for_upgrade(view, store, config, now):
+        return upgrade
     if not view.seal_at and (absent := count_awaited_members(view, config)):
         return Wait(WaitReason.JOINING, until=collection_deadline(view, store, config, now), count=absent)
     if (pending := store.submission) is not None:  # The members' states may have changed since the last decision.

@@ -197,7 +197,6 @@ class Dialer:
         self._probes = trio.CapacityLimiter(MAX_CONCURRENT_PROBES)
         self._calls = CallQueue()
         self._states: dict[Address, KeyState] = {}
-        self._cannot_relay_until: dict[Address, float] = {}
         self._punched: WeakSet[socket.socket] = WeakSet()
         self._relay_of: WeakKeyDictionary[socket.socket, Relay] = WeakKeyDictionary()
         self._relayed: WeakKeyDictionary[socket.socket, bool] = WeakKeyDictionary()
@@ -584,10 +583,6 @@ class Dialer:
         for state in self._states.values():
             state.absences.pop(relay, None)
 
-    def can_relay(self, node: Address) -> bool:
-        """Return False for a while after a node of an earlier release has turned out not to forward calls."""
-        return trio.current_time() >= self._cannot_relay_until.get(node, 0.0)
-
     async def open_relay_stream(self, relay: RelayPass, purpose: bytes) -> SecureStream:
         """Connect to a standalone relay, and present this swarm's pass. Raise `OSError` if that fails."""
         secure = await self._connect_to_relay(relay)
@@ -605,8 +600,6 @@ class Dialer:
         except NoRouteError as error:
             for failure in error.failures.values():
                 if isinstance(failure, UnsupportedProtocolError):
-                    delay = timeouts.scale_for_latency(INDIRECT_ROUTE_PREFERENCE_SECONDS)
-                    self._cannot_relay_until[key] = trio.current_time() + delay
                     raise failure from None
             raise ConnectionError(f"could not connect to the relay: {error}") from None
 

@@ -91,7 +91,7 @@ class _DialerBackend(httpcore.AsyncNetworkBackend):
             except PeerUnreachable as error:
                 if isinstance(error.__cause__, trio.TooSlowError):
                     break
-                self._refusing_session = session  # It has ended, or its member runs 0.4.0 and lacks the protocol.
+                self._refusing_session = session  # It has ended, or its node does not serve this protocol.
         return None
 
     async def _open_connection(self) -> "_SecuredStream":

@@ -21,7 +21,6 @@ from swarmp2p.dataplane.dialing.relay_protocol import (
     LISTEN_FOR_GUESTS,
     MAX_LISTED_MEMBERS,
     PING,
-    PONG,
     receive_exactly,
 )
 from swarmp2p.dataplane.network.heartbeat import PING_INTERVAL, Heartbeat
@@ -130,25 +129,18 @@ class RelayListener:
             while True:
                 await self._dialer.relay_check_due.wait()
                 heartbeat.check()
-                if not answers_pings:  # The only test of a connection to a relay of 0.4.0 is to replace it.
-                    await trio.sleep_until(connected_at + STABLE_CONNECTION_SECONDS)
-                    while not answers_pings and not await probe():
-                        await trio.sleep(MAX_RECONNECT_DELAY)
-                    if not answers_pings:
-                        raise ConnectionError("the connection is being renewed")
 
         def give_up(lost_at: float) -> None:
             self._dialer.record_relay_loss(relay, lost_at)
             raise ConnectionError("the relay did not answer a ping")
 
-        connected_at = trio.current_time()
         heartbeat = Heartbeat(self._dialer.activity)
         probe = partial(self._probe, relay)
         send_lock = trio.Lock()
-        answers_pings = False
         enable_keepalive(stream, idle=True)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(check_on_request)
+            nursery.start_soon(heartbeat.run, partial(send, PING), self._ping_interval, probe, give_up)
             if relay.founder == self._me:
                 nursery.start_soon(self._send_members, send)
             while True:
@@ -160,9 +152,6 @@ class RelayListener:
                     raise
                 heartbeat.record_received()
                 self._dialer.record_relay_state(relay, "")
-                if token == PONG and not answers_pings:
-                    answers_pings = True
-                    nursery.start_soon(heartbeat.run, partial(send, PING), self._ping_interval, probe, give_up)
                 if token.isalnum() and pending.value:
                     pending.acquire_nowait()
                     calls.start_soon(answer, token.decode())

@@ -23,7 +23,7 @@ MAX_LISTED_MEMBERS = 1024
 PING = b"\xff\xff"
 """A listener's request for a `PONG`. It takes the place of a count of members."""
 PONG = b"-" * CALL_TOKEN_LENGTH
-"""The answer, which takes the place of a token. A relay also starts with it, because one of 0.4.0 must get no `PING`."""
+"""The answer, which takes the place of a token. A relay also starts with it, to show that it takes calls."""
 
 
 async def receive_exactly(stream: SecureStream, count: int) -> bytes:

@@ -1,58 +1,57 @@
-"""Announces and requests swarmp2p versions through libp2p's identify protocol, which every release answers.
+"""Announces and requests a node's release and protocol number through libp2p's identify protocol.
 
-py-libp2p is imported on first use, because commands that only read a peer's status do not need it.
+The agent version is `swarmp2p/VERSION+protocol.NUMBER`. py-libp2p is imported on first use, because commands that only
+read a peer's status do not need it.
 """
 
 import logging
 import re
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 
 import trio
 
 from swarmp2p import timeouts
-from swarmp2p.core.types import Address
-from swarmp2p.core.version import VERSION
-from swarmp2p.dataplane.network.interface import PREFIX, Host
+from swarmp2p.core.version import PROTOCOL, UNNUMBERED_PROTOCOL, VERSION
+from swarmp2p.dataplane.network.interface import Release, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof
 
 _log = logging.getLogger(__name__)
 
 IDENTIFY_PROTOCOL_ID = "/ipfs/id/1.0.0"
 MAX_IDENTIFY_BYTES = 16 * 1024
-_AGENT_PATTERN = re.compile(r"swarmp2p/([0-9][0-9a-z.+]{0,31})")
+MAX_IDENTIFY_ATTEMPTS = 3
+_AGENT_PATTERN = re.compile(r"swarmp2p/([0-9][0-9a-z.+]{0,31}?)(?:\+protocol\.([0-9]{1,6}))?")
 
 
 def announce_own_version() -> None:
-    """Make this process's libp2p hosts identify as `swarmp2p/VERSION`. py-libp2p has no such setting for one host.
+    """Make this process's libp2p hosts state their release. py-libp2p has no such setting for one host.
 
     Remove this patch when `new_host` accepts an agent version.
     """
     from libp2p.identity.identify import identify
 
-    identify.AGENT_VERSION = f"swarmp2p/{VERSION}"
+    identify.AGENT_VERSION = f"swarmp2p/{VERSION}+protocol.{PROTOCOL}"
 
 
-async def request_version(host: Host, member: Address) -> str | None:
-    """Return the swarmp2p version that a connected member claims to run, or None if it gives no valid answer.
+async def request_release(open_stream: Callable[[str], Awaitable[Stream]]) -> Release | None:
+    """Return the release that a node claims to run, or None if it is another program or gives no valid answer.
 
-    The result is safe to print. It cannot be verified, so no decision may depend on it.
+    `open_stream` opens a stream to that node with the given protocol ID.
     """
-    try:
-        with trio.fail_after(timeouts.adapt(timeouts.STREAM)):
-            async with aclosing(await host.open_stream(member, IDENTIFY_PROTOCOL_ID)) as stream:
-                response = await receive_until_eof(stream, MAX_IDENTIFY_BYTES)
-        return _parse_version(response)
-    except Exception as error:  # No answer of another member may stop this node.
-        _log.debug("Could not get the version of 0x%s: %r", member.hex(), error)
-        return None
+    for _ in range(MAX_IDENTIFY_ATTEMPTS):
+        try:
+            with trio.fail_after(timeouts.allow_for_queues(timeouts.STREAM)):
+                async with aclosing(await open_stream(IDENTIFY_PROTOCOL_ID)) as stream:
+                    response = await receive_until_eof(stream, MAX_IDENTIFY_BYTES)
+            return _parse_release(response)
+        except Exception as error:  # No answer of another node may stop this one.
+            _log.debug("Could not get the release of a connected node: %r", error)
+    return None
 
 
-def _parse_version(response: bytes) -> str | None:
+def _parse_release(response: bytes) -> Release | None:
     from libp2p.identity.identify.identify import parse_identify_response
 
-    message = parse_identify_response(response)
-    if match := _AGENT_PATTERN.fullmatch(message.agent_version):
-        return match[1]
-    if message.agent_version.startswith("py-libp2p/") and any(name.startswith(PREFIX) for name in message.protocols):
-        return "0.1.0"  # This version kept py-libp2p's default.
-    return None
+    match = _AGENT_PATTERN.fullmatch(parse_identify_response(response).agent_version)
+    return None if match is None else Release(match[1], int(match[2] or UNNUMBERED_PROTOCOL))

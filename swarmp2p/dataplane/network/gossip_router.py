@@ -27,7 +27,7 @@ BATCH_INTERVAL_PER_PEER = 0.0125
 MAX_BATCH_INTERVAL = 0.5
 """Seconds between two batches. A hub thus writes about as many frames per second in any swarm of up to 40 members."""
 MAX_BATCH_MESSAGES = 24
-"""Release 0.4.0 drops the messages of one frame that exceed its queue of 32."""
+"""A receiver with py-libp2p's default queue of 32 drops the further messages of one frame."""
 FULL_BATCH_BYTES = 30 * 1024
 MAX_QUEUED_FRAMES = 16
 """The frames that wait for a peer in py-libp2p's queue, which drops any above 32."""

@@ -46,7 +46,7 @@ from swarmp2p.dataplane.network.addresses import (
     parse_announce_address,
     parse_listen_address,
 )
-from swarmp2p.dataplane.network.agent_version import announce_own_version
+from swarmp2p.dataplane.network.agent_version import announce_own_version, request_release
 from swarmp2p.dataplane.network.bootstrap import MAX_DIAL_SLOT_HANDSHAKE_SECONDS, Bootstrap
 from swarmp2p.dataplane.network.gossip import GossipTopicService
 from swarmp2p.dataplane.network.heartbeat import PING_INTERVAL
@@ -54,6 +54,7 @@ from swarmp2p.dataplane.network.interface import (
     NOT_CONNECTED_TEXT,
     Messages,
     NetworkStatus,
+    Release,
     Stream,
     StreamHandler,
     Validator,
@@ -216,6 +217,7 @@ class Libp2pHost:
         self.notices = NoticeExchange(self, self.neighborhood)
         self.has_standalone_relay: Callable[[], bool] = bool
         self._work_streams: WeakKeyDictionary[Libp2pStream, Address] = WeakKeyDictionary()
+        self._releases: dict[Session, tuple[Address, Release]] = {}
         self.connection_rate = gate.connection_rate
         self._network.register_notifee(_ConnectionEventListener(self))
 
@@ -349,6 +351,7 @@ class Libp2pHost:
         address = account_address_from_peer_id(muxer.peer_id)
         if address is not None:
             self.notices.record_session_change(address, has_begun=True)
+            self._nursery.start_soon(self._identify, address, muxer.peer_id, session)
         if address is None or self.bootstrap.connector is None:
             await session.keep_alive()
         else:
@@ -360,6 +363,18 @@ class Libp2pHost:
         if address is not None:
             self.notices.record_session_change(address, has_begun=False)
         self.bootstrap.connection_changed()
+
+    async def _identify(self, address: Address, peer_id: ID, session: Session) -> None:
+        """Ask a node for its release, and keep the answer while the session lasts. The next may follow an upgrade."""
+        release = await request_release(partial(_open_stream, self._host, peer_id, display_name=str(peer_id)))
+        if release is not None:
+            self._releases[session] = address, release
+            await session.ended.wait()
+            del self._releases[session]
+
+    def releases(self) -> dict[Address, Release]:
+        """Return the release of each connected node that runs swarmp2p, from its newest session."""
+        return dict(self._releases.values())
 
     def _ping_interval(self, muxer: Any) -> float:
         is_member = self._gate.is_member(muxer.peer_id)

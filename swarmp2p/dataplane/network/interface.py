@@ -76,6 +76,14 @@ Messages: TypeAlias = "trio.MemoryReceiveChannel[tuple[Address, bytes]]"
 
 
 @dataclass(frozen=True, slots=True)
+class Release:
+    """The release of swarmp2p that a node claims to run. The claim cannot be verified, but is safe to print."""
+
+    version: str
+    protocol: int
+
+
+@dataclass(frozen=True, slots=True)
 class Target:
     """The connection status of a member that this host dials."""
 

@@ -103,7 +103,7 @@ class NoticeExchange:
             sender.cancel()
         self.update()
 
-    def is_older_client(self, member: Address) -> bool:
+    def sends_no_notices(self, member: Address) -> bool:
         return self.sessions.get(member) == NEEDS_ALL_SESSIONS
 
     def update(self) -> None:

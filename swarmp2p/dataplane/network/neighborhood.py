@@ -23,7 +23,7 @@ LOST_HUB_MEMORY = 45.0
 """Seconds for which the members of a lost hub still count as online, while they connect to the next one."""
 REQUESTED_SESSION_SECONDS = 300.0
 NEEDS_ALL_SESSIONS = 1
-"""The session number of a client that sends no notices, such as release 0.4.0. It takes an unconnected member for offline."""
+"""The session number of a client that sends no notices, such as a minimal one. It takes an unconnected member for offline."""
 
 
 @dataclass(frozen=True, slots=True)

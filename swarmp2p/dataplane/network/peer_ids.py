@@ -118,7 +118,7 @@ def describe_tls_interception(der: bytes) -> str | None:
         certificate = x509.load_der_x509_certificate(der)
         issuer = certificate.issuer
         now = datetime.now(UTC)
-        if issuer == _CERTIFICATE_NAME and now < certificate.not_valid_before_utc:  # Release 0.2.0 starts in 2000.
+        if issuer == _CERTIFICATE_NAME and now < certificate.not_valid_before_utc:
             return f"this machine's clock shows {now:%Y-%m-%d}, when the certificate is not valid yet: set the clock"
         names = issuer.get_attributes_for_oid(NameOID.COMMON_NAME)
         name = str(names[0].value) if names else issuer.rfc4514_string()

@@ -1,8 +1,7 @@
 """The TCP transport of py-libp2p 0.8.1, extended with system name resolution and a port that is shared with TLS."""
 
-import contextlib
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import swarmp2p.common.name_servers  # noqa: F401
@@ -66,16 +65,6 @@ class TcpTransport(TCP):
         except OSError as error:
             raise OpenConnectionError(str(error)) from error
         return RawConnection(TrioTCPStream(stream), initiator=True)
-
-
-async def resolve_hosts(addresses: Iterable[tuple[str, int]]) -> list[tuple[str, int]]:
-    """Resolve the hosts in (host, port) pairs to IP addresses, omitting names that cannot be resolved."""
-    resolved = []
-    for host, port in addresses:
-        with contextlib.suppress(OSError):
-            for *_, (address, *_) in await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
-                resolved.append((str(address), port))
-    return resolved
 
 
 def share_libp2p_port_with_tls(upgrader: Any, transport: TcpTransport) -> None:

@@ -15,8 +15,7 @@ from swarmp2p.dataplane.network.streams import (
     receive_exactly,
 )
 
-TLS_ENDPOINT_PROTOCOL_ID = f"{PREFIX}/tls"
-TLS_HOSTNAMES_PROTOCOL_ID = f"{PREFIX}/tls/names"
+TLS_ENDPOINT_PROTOCOL_ID = f"{PREFIX}/tls/names"
 MAX_TLS_ENDPOINT_INFO_BYTES = 4096
 MAX_TLS_ENDPOINT_ADDRESSES = 8
 

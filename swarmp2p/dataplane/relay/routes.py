@@ -73,7 +73,7 @@ class ProxyAndRelayRouter:
             notices = host.neighborhood.notices
             others = [node for node in candidates if node not in notices or key in notices[node].sessions]
             candidates = sorted(dict.fromkeys([*members, *others]), key=host.is_member)
-        nodes = [node for node in candidates if node != key and self._dialer.can_relay(node)]
+        nodes = [node for node in candidates if node != key]
         return [*self._dialer.book.relays, *nodes[:MAX_RELAYS_TRIED]]
 
     def reverse_dialer(self, key: Address) -> Callable[[], Awaitable[socket.socket]] | None:

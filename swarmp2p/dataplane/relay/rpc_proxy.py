@@ -95,11 +95,13 @@ class RpcProxy:
     Attributes:
         may_transact: Returns whether a caller may send transactions, and not only read.
         is_ended: Returns whether a signed transaction, in hexadecimal, is for a training that has been handed over.
+        explain_postponement: Returns why a caller has to send such a transaction again later, or "" if it need not.
     """
 
     def __init__(self, forward: ForwardRpcRequestFunction, now: Callable[[], float] = time.time) -> None:
         self.may_transact: Callable[[Address], bool] = lambda caller: True
         self.is_ended: Callable[[str], bool] = lambda transaction: False
+        self.explain_postponement: Callable[[Address, str], str] = lambda caller, transaction: ""
         self._forward = forward
         self._now = now
         self._members: dict[Address, _MemberQuotaUsage] = {}
@@ -127,8 +129,11 @@ class RpcProxy:
         if "eth_sendRawTransaction" in methods and not self.may_transact(member):
             return error_response(403, "on this chain, each member must send transactions through its own node")
         sends = [item for item in requests if isinstance(item, dict) and item.get("method") == "eth_sendRawTransaction"]
-        if any(self.is_ended(str(item.get("params"))) for item in sends):  # Every release retries after a 429.
+        if any(self.is_ended(str(item.get("params"))) for item in sends):  # Clients retry after a 429.
             return too_many_requests_response(HANDED_OVER_ERROR_TEXT)
+        for item in sends:
+            if reason := self.explain_postponement(member, str(item.get("params"))):
+                return too_many_requests_response(reason)
         usage.pending += 1
         try:
             status, response = await (

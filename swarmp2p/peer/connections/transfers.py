@@ -29,12 +29,9 @@ from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.bootstrap import MAX_CONCURRENT_DIALS
 from swarmp2p.dataplane.network.host import Libp2pHost
 from swarmp2p.dataplane.network.interface import Host, Stream
-from swarmp2p.dataplane.network.libp2p_stream import ProtocolRefusedError
 from swarmp2p.dataplane.network.peer_ids import account_from_certificate
-from swarmp2p.dataplane.network.tcp import resolve_hosts
 from swarmp2p.dataplane.network.tls_endpoint_info import (
     TLS_ENDPOINT_PROTOCOL_ID,
-    TLS_HOSTNAMES_PROTOCOL_ID,
     TlsCertificateAndAddresses,
     receive_tls_endpoint_info,
     send_tls_endpoint_info,
@@ -93,8 +90,7 @@ class TlsConnectionManager:
         )
         self.on_message: MemberMessageHandler | None = None
         """The handler for direct messages from members, or None if none is registered yet."""
-        for protocol in (TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID):
-            host.handle(protocol, partial(self._handle_greeting, protocol))
+        host.handle(TLS_ENDPOINT_PROTOCOL_ID, self._handle_greeting)
         host.set_tls_handler(self.server.handle_connection)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -155,17 +151,15 @@ class TlsConnectionManager:
         if self._listener is not None:
             self._listener.set_members(members | unserved)
 
-    async def _build_greeting(self, protocol: str) -> TlsCertificateAndAddresses:
+    def _build_greeting(self) -> TlsCertificateAndAddresses:
         """Return the greeting that tells another member how to connect over TLS: this member's certificate and its TLS
         server's addresses, which are those of the libp2p host.
         """
         addresses = [host_and_port(Multiaddr(multiaddr)) for multiaddr in self.host.multiaddrs()]
-        if protocol != TLS_HOSTNAMES_PROTOCOL_ID:
-            addresses = await resolve_hosts(addresses)
         return self._certificate, tuple(dict.fromkeys(addresses))
 
     def _needs_no_greeting(self, member: Address) -> bool:
-        return member in self.host.neighborhood.order and not self.host.notices.is_older_client(member)
+        return member in self.host.neighborhood.order and not self.host.notices.sends_no_notices(member)
 
     async def _exchange_greetings(self, peer: Address) -> Endpoint | None:
         if (
@@ -178,14 +172,9 @@ class TlsConnectionManager:
             return None
         try:
             with trio.fail_after(timeouts.allow_for_queues(timeouts.HANDSHAKE)):
-                protocol = TLS_HOSTNAMES_PROTOCOL_ID
+                stream = await self.host.open_stream(peer, TLS_ENDPOINT_PROTOCOL_ID)
                 try:
-                    stream = await self.host.open_stream(peer, protocol)
-                except ProtocolRefusedError:
-                    protocol = TLS_ENDPOINT_PROTOCOL_ID
-                    stream = await self.host.open_stream(peer, protocol)
-                try:
-                    await send_tls_endpoint_info(stream, await self._build_greeting(protocol))
+                    await send_tls_endpoint_info(stream, self._build_greeting())
                     certificate, addresses = await receive_tls_endpoint_info(stream, peer)
                 finally:
                     await stream.aclose()
@@ -197,7 +186,7 @@ class TlsConnectionManager:
         self.dialer.book.add(peer, addresses)
         return Endpoint(certificate, addresses)
 
-    async def _handle_greeting(self, protocol: str, stream: Stream, peer: Address) -> None:
+    async def _handle_greeting(self, stream: Stream, peer: Address) -> None:
         with trio.fail_after(timeouts.allow_for_queues(timeouts.HANDSHAKE)):
             try:
                 certificate, addresses = await receive_tls_endpoint_info(stream, peer)
@@ -208,7 +197,7 @@ class TlsConnectionManager:
                 return
             self.dialer.book.add(peer, addresses)
             self.links.update_endpoint(peer, Endpoint(certificate, addresses))
-            await send_tls_endpoint_info(stream, await self._build_greeting(protocol))
+            await send_tls_endpoint_info(stream, self._build_greeting())
 
 
 @asynccontextmanager

@@ -96,7 +96,7 @@ class EvaluationResult(EvaluatedModel):
     )
     """The correlation of this model's errors with those of the best merged model, by metric."""
     details: DetailedResults | None = None
-    """Calibration, subgroups and per-case scores, for the best merged model only. Earlier releases ignore this key."""
+    """Calibration, subgroups and per-case scores, for the best merged model only."""
     is_redacted: bool = False
     """Whether the member has withheld its counts and some metrics, because they would reveal a small count."""
 

@@ -49,7 +49,7 @@ EVALUATION_SYNC_POLL_INTERVAL, EVALUATION_SYNC_IDLE_POLL_INTERVAL = 0.25, 1.0
 EVALUATION_FILE_SCAN_INTERVAL = 2.0
 """Seconds between scans for statements that a command has added. Writers in this process call `refresh` themselves."""
 INITIAL_RETRY_DELAY, MAX_RETRY_DELAY = 1.0, 60.0
-"""The initial and maximum seconds before an unresponsive member is asked again. Earlier releases never respond."""
+"""The initial and maximum seconds before an unresponsive member is asked again. A minimal client never responds."""
 DEDUPLICATION_CACHE_SIZE = 1 << 14
 """The number of received statements that are remembered, so that discarded ones are not requested again."""
 

@@ -1,7 +1,6 @@
 """The ticket server of a sole founder, which admits the holders of its tickets and answers the roster's members."""
 
 import json
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -30,8 +29,6 @@ from swarmp2p.peer.hosting.succession import find_expelled
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     MODEL_HEADER_FILE,
-    MOVE_REVISION,
-    ROSTER_REVISION,
     UPLOAD_ROUTE,
     HistoryRequest,
     MembershipOffer,
@@ -43,8 +40,6 @@ from swarmp2p.peer.hosting.ticket_messages import (
 )
 from swarmp2p.peer.hosting.ticket_server import NotReadyError, TicketRefusal, TicketServer
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, unused_ticket_names
-
-_log = logging.getLogger(__name__)
 
 _NEW_TICKET_HINT = "Ask the founder for a new ticket, and use it with a new home directory."
 
@@ -72,7 +67,6 @@ class MemberTicketServer(TicketServer):
         self._stored_tickets = {issued.digest for issued in self._tickets.all().values()}
         """The tickets that may be from a backup."""
         self.histories = MemberHistories(ctx, exchange, recovers=recovers)
-        self._told_to_upgrade: set[Address] = set()
         self.set_founded(ctx.manifest, ctx.contract, ctx.clock)
 
     def awaited_names(self) -> list[str]:
@@ -111,10 +105,7 @@ class MemberTicketServer(TicketServer):
         self, offer: MembershipOffer, issued: IssuedInvitationTicket, caller: Address, request: StepRequest
     ) -> MembershipOffer:
         ctx = self._ctx
-        has_roster = request.revision >= ROSTER_REVISION
         has_seat = self._has_seat(issued, caller, request)
-        if has_seat and not (has_roster or (request.revision and self._seats and self._seats.can_list(caller))):
-            raise TicketRefusal("The holder of this ticket runs one of the swarm's validators.", "Upgrade swarmp2p.")
         member = await self._read_member(caller)
         if issued.used and ctx.site.roster.current.standing(caller, member, self._now()) is Standing.EXPIRED:
             raise TicketRefusal("Your membership has expired.", "Ask the founder to extend the memberships.")
@@ -123,8 +114,8 @@ class MemberTicketServer(TicketServer):
             offer,
             terms=render(self._shared_terms()),
             max_weight=member.max_weight if member.status.enrolled else max_weight,
-            experiment=self._name_experiment(request.revision) if has_roster else "",
-            merges=ctx.experiment.origin.earlier_merges if has_roster else 0,
+            experiment=current_experiment(self._home),
+            merges=ctx.experiment.origin.earlier_merges,
         )
         if request.yes:
             if not issued.used and not member.term and member.status is Status.NONE:
@@ -134,13 +125,9 @@ class MemberTicketServer(TicketServer):
                 await trio.to_thread.run_sync(self._records.give_seat, caller)
                 self._exchange.apply()
             invitations = [invitation.to_json() for invitation in self._invite(member, offer.max_weight)]
-            entries = ctx.site.roster.current.entries.values() if has_roster and invitations else ()
+            entries = ctx.site.roster.current.entries.values() if invitations else ()
             offer = replace(offer, invitations=invitations, roster=[entry.to_json() for entry in entries])
-        if self._seats is not None:
-            if has_seat and offer.invitations:
-                self._seats.grant(caller, self._key)
-            offer = replace(offer, seat=has_seat, seats=str(self._seats.signed))
-        return offer
+        return replace(offer, seat=has_seat)
 
     def _has_seat(self, issued: IssuedInvitationTicket, caller: Address, request: StepRequest) -> bool:
         if self._seats is None:
@@ -148,13 +135,6 @@ class MemberTicketServer(TicketServer):
         roster = self._ctx.site.roster.current
         takes_offer = request.seat and caller in roster.offered_seats and len(self._seats.holders) < MAX_SEATS
         return issued.seat or caller in roster.seated or takes_offer
-
-    def _name_experiment(self, revision: int) -> str:
-        """Release 0.4.0 tells swarms apart by name, so it gets another one for each later part of an experiment."""
-        name = current_experiment(self._home)
-        origin = self._ctx.experiment.origin
-        is_later_part = origin.source and not origin.start_from
-        return f"{name[:33]}-{origin.contract.hex()[:6]}" if is_later_part and revision < MOVE_REVISION else name
 
     async def _answer_standing(self, caller: Address, request: StandingRequest) -> StandingResponse:
         standing = self._ctx.site.roster.refresh().standing(caller, None, self._now())
@@ -177,19 +157,10 @@ class MemberTicketServer(TicketServer):
         response = await self.histories.answer(caller, parse_ticket_message(HistoryRequest, body))
         return json.dumps(asdict(response)).encode()
 
-    def _point_to_experiment(self, caller: Address, request: StandingRequest, standing: Standing) -> StandingResponse:
+    def _point_to_experiment(self, standing: Standing) -> StandingResponse:
         ctx = self._ctx
         roster = ctx.site.roster.current
-        name = self._name_experiment(request.revision)
-        is_ordered = ctx.manifest.contract in roster.successors(bytes.fromhex(request.contract))
-        if is_ordered and request.revision < MOVE_REVISION and caller not in self._told_to_upgrade:
-            self._told_to_upgrade.add(caller)
-            _log.warning(
-                "%s runs swarmp2p 0.4, which does not follow the founder by itself. Upgrade it. If the blockchain is the "
-                "same, you can restart it with `--experiment %s` instead",
-                roster.names[caller],
-                name,
-            )
+        name = current_experiment(self._home)
         news = [item.to_json() for item in roster.entries.values() if isinstance(item.fact, Revocation | Move | Origin)]
         return StandingResponse(standing.value, experiment=name, roster=news, contract=ctx.manifest.contract.hex())
 
@@ -198,7 +169,7 @@ class MemberTicketServer(TicketServer):
     ) -> StandingResponse:
         ctx = self._ctx
         if request.contract != ctx.manifest.contract.hex():
-            return self._point_to_experiment(caller, request, standing)
+            return self._point_to_experiment(standing)
         member = await self._read_member(caller)
         standing = ctx.site.roster.current.standing(caller, member, self._now())
         max_weight = (

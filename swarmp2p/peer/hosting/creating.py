@@ -322,7 +322,7 @@ def _choose_chain(home: Home, settings: NodeSettings, draft: Manifest, validator
     settings = replace(settings, rpc=[*draft.rpc])
     if validators:
         settings = begin_validator_chain(home, settings)
-        Seats(home.path, Genesis.parse(settings.genesis)).grant(home.key.address, home.key)
+        Seats(home.path, Genesis.parse(settings.genesis)).save()
         return settings
     if draft.rpc:
         return replace(settings.with_genesis(""), chain_port=0)

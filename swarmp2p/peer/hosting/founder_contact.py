@@ -29,7 +29,6 @@ from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.own_history import OwnHistory
 from swarmp2p.peer.hosting.ticket_messages import (
     STANDING_ROUTE,
-    TICKET_PROTOCOL_REVISION,
     StandingRequest,
     StandingResponse,
     parse_ticket_message,
@@ -102,7 +101,7 @@ async def ask_for_standing(
         PeerUnreachable: If the founder does not answer.
         FounderOutdated: If the founder has to recover first. It then has this member's history.
         FounderRunsOtherExperiment: If the founder has left this swarm for another one.
-        ConfigError: If the founder runs release 0.3.0, or its answer is invalid.
+        ConfigError: If the founder refuses the request, or its answer is invalid.
     """
     ticket = await trio.to_thread.run_sync(find_founder, home.path, manifest)
     history = await trio.to_thread.run_sync(OwnHistory, home.path, manifest)
@@ -111,7 +110,6 @@ async def ask_for_standing(
         StandingRequest(
             manifest.contract.hex(),
             is_observer,
-            TICKET_PROTOCOL_REVISION,
             round=history.newest.round,
             model=history.newest.digest.hex(),
             merges=history.newest.merges,

@@ -1,11 +1,10 @@
-"""What a founder's running peer adds to the roster by itself, and what it tells each member besides the roster."""
+"""What a founder's running peer adds to the roster by itself, and the renewals that it sends to the members."""
 
 import json
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import trio
 
@@ -79,7 +78,7 @@ class FounderDuties:
         delay = await self._try_to_reconcile()
         async with trio.open_nursery() as nursery:
             send = partial(deliver, ctx.host, ORDERS_PROTOCOL_ID)
-            nursery.start_soon(keep_members_informed, ctx.host, self._message_for, send)
+            nursery.start_soon(keep_members_informed, ctx.host, self._renewal_for, send)
             task_status.started()
             while True:
                 await trio.sleep(delay)
@@ -191,19 +190,13 @@ class FounderDuties:
                 if order.waits_for and order.action != "renew":
                     _log.warning("%s", order)
 
-    def _message_for(self, address: Address) -> bytes:
-        """Return a member's renewal, and the orders in the form that release 0.3.0 understands."""
-        ctx, roster = self._ctx, self._ctx.site.roster.current
-        message: dict[str, Any] = {}
-        if revoked := [
-            item.owner for item in ctx.view.members if item.status.enrolled and item.owner in roster.revoked
-        ]:
-            message["revoked"] = [f"0x{owner.hex()}" for owner in revoked]
-        order = roster.open_order(ctx.manifest.contract)
-        if order is not None and order.action == STOP and order.ballot == ctx.view.ballot:
-            message["stop"] = True
+    def _renewal_for(self, address: Address) -> bytes:
+        """Return the message with a member's renewal, or nothing if its membership is as long as the roster grants."""
+        ctx = self._ctx
         member = ctx.view.member(address)
-        if member is not None and member.status.enrolled and member.expires < roster.expiries.get(address, 0):
-            message["invitation"] = sign_invitation(ctx, member, member.max_weight).to_json()
-        # With the round, orders that are still open also reach a member that has restarted unnoticed.
-        return json.dumps(message | {"round": ctx.view.round}).encode() if message else b""
+        granted = ctx.site.roster.current.expiries.get(address, 0)
+        if member is None or not member.status.enrolled or member.expires >= granted:
+            return b""
+        invitation = sign_invitation(ctx, member, member.max_weight)
+        # With the round, the message also reaches a member that has restarted unnoticed.
+        return json.dumps({"invitation": invitation.to_json(), "round": ctx.view.round}).encode()

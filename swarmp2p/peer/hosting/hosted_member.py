@@ -359,8 +359,7 @@ async def _with_renewal(
         if description.role is not Role.TICKET_HOLDER or options.read_invitation() != description.invitation:
             raise
         ask = Follower(resources.home, resources.manifest, description, resources.roster, None).ask
-        # A founder on release 0.3.0 has no roster, and is not worth waiting for.
-        if (invitation := await fetch_renewal(ask, waits=bool(resources.roster.current.entries))) is None:
+        if (invitation := await fetch_renewal(ask)) is None:
             raise
     return await start(replace(options, invitation=invitation))
 

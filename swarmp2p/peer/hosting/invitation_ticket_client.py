@@ -18,14 +18,17 @@ from swarmp2p.control.chain.json_rpc import parse_retry_after
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, PeerUnreachable, SwarmError
 from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.core.version import PROTOCOL, VERSION
 from swarmp2p.dataplane.dialing.dialer import Dialer, NoRouteError, WrongPeerError
 from swarmp2p.dataplane.dialing.http_transport import KeyTransport
 from swarmp2p.peer.hosting.invitation_ticket import InvitationTicket, ticket_possession_hmac
 from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_CHUNK_BYTES,
     MEMBERSHIP_OFFER_ROUTE,
-    TICKET_PROTOCOL_REVISION,
+    MODEL_HEADER_FILE,
+    OTHER_PROTOCOL_STATUS,
     MembershipOffer,
+    ProtocolRefusal,
     parse_ticket_message,
 )
 
@@ -33,6 +36,8 @@ READ_TIMEOUT = 20.0
 """Seconds for which the ticket server may stay silent."""
 MAX_RESPONSE_BYTES = FILE_DOWNLOAD_CHUNK_BYTES
 """The size limit for a response from the ticket server. The largest response is one piece of a file."""
+_PROTOCOL_KEYS = {"protocol": PROTOCOL, "revision": 3, "can_validate": True}
+"""The keys of every request. Without the last two, an inviter with protocol 1 would tell the wrong side to upgrade."""
 
 
 class TicketClient:
@@ -43,7 +48,7 @@ class TicketClient:
 
     def __init__(self, ticket: InvitationTicket, key: Key, stack: AsyncExitStack) -> None:
         self._proof = ticket_possession_hmac(ticket.secret, key.address)
-        self._required_files = set() if ticket.for_device else {"model", TRAINING_SCRIPT_DIR}
+        self._required_files = {MODEL_HEADER_FILE} if ticket.for_device else {"model", TRAINING_SCRIPT_DIR}
         self._policy = RetryPolicy()
         self._where = ticket.endpoints_text
         dialer = Dialer(key.secret)
@@ -84,7 +89,7 @@ class TicketClient:
         request = httpx.Request(
             "POST",
             f"https://inviter{target.decode()}",
-            json=fields | {"proof": self._proof},
+            json=_PROTOCOL_KEYS | fields | {"proof": self._proof},
             extensions={"timeout": httpx.Timeout(timeout).as_dict()},
         )
         try:
@@ -102,15 +107,9 @@ class TicketClient:
 
     async def step(self, **signed: Any) -> MembershipOffer:
         """Send the inviter the signatures that this prospective member has made so far, and return the current offer to
-        join the swarm.
+        join the swarm. See `ask` for errors, which include another protocol number.
         """
-        defaults: dict[str, Any] = {
-            "yes": False,
-            "agreement": None,
-            "invitations": [],
-            "can_validate": True,
-            "revision": TICKET_PROTOCOL_REVISION,
-        }
+        defaults: dict[str, Any] = {"yes": False, "agreement": None, "invitations": []}
         body = await self.ask(MEMBERSHIP_OFFER_ROUTE, **defaults | signed)
         try:
             offer = parse_ticket_message(MembershipOffer, body)
@@ -121,7 +120,22 @@ class TicketClient:
                 f"Could not parse the membership offer from the inviter's node: {error}.",
                 "Check that you and the inviter use the same version of swarmp2p.",
             ) from None
+        if not signed.get("declined"):
+            _require_same_protocol(offer.protocol)
         return replace(offer, days=float(offer.days))
+
+
+def _require_same_protocol(inviters: int) -> None:
+    """Raise `PeerUnreachable` if the inviter must upgrade, which is worth waiting for, or `ConfigError` if this node must."""
+    numbers = f"It has protocol {inviters}, and this node runs {VERSION} with protocol {PROTOCOL}."
+    if inviters < PROTOCOL:
+        raise PeerUnreachable(
+            f"The inviter must upgrade swarmp2p. {numbers}", "Ask the inviter to do so. The ticket stays valid."
+        )
+    if inviters > PROTOCOL:
+        raise ConfigError(
+            f"You must upgrade swarmp2p to the inviter's release. {numbers}", "Then try again. The ticket stays valid."
+        )
 
 
 def _explain_failed_routes(error: NoRouteError) -> SwarmError:
@@ -147,8 +161,10 @@ def _explain_failed_routes(error: NoRouteError) -> SwarmError:
 
 
 def _raise_if_server_refused(response: Response) -> None:
-    """Raise ConfigError if the response is the ticket server's refusal, which is a JSON list of a problem and a hint."""
+    """Raise the ticket server's refusal, which is its protocol number, or a JSON list of a problem and a hint."""
     with suppress(ValueError):
+        if response.status == OTHER_PROTOCOL_STATUS:
+            _require_same_protocol(parse_ticket_message(ProtocolRefusal, response.body).protocol)
         if response.status in (400, 403) and isinstance(refusal := parse_untrusted_json(response.body), list):
             problem, hint = (str(text)[:300] for text in refusal)
             raise ConfigError(f"The inviter's node refused the request: {f'{problem} {hint}'!r}")

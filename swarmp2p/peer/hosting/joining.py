@@ -356,11 +356,8 @@ async def _negotiate(
                 "The founder asks this member to run a validator.", "Pass allow_validator=True to agree."
             )
         await _require_suitable_terms(terms, setup, previous)
-        if MODEL_HEADER_FILE in offer.files:  # A founder on release 0.2.0 does not offer it.
-            schema = await attempt(partial(_download_schema, founder, offer, terms.manifest))
-            await require_learner_fits(
-                None if setup.options.learner is None else running or setup.options.learner, schema
-            )
+        schema = await attempt(partial(_download_schema, founder, offer, terms.manifest))
+        await require_learner_fits(None if setup.options.learner is None else running or setup.options.learner, schema)
         whole = replace(terms.manifest, max_rounds=min(offer.merges + terms.manifest.max_rounds, UNLIMITED_ROUNDS))
         if setup.approve is not None and not await is_approved(setup.approve, replace(terms, manifest=whole)):
             with suppress(PeerUnreachable):
@@ -446,6 +443,6 @@ def _find_invitation(offer: MembershipOffer, key: Key) -> Invitation:
 
 def _store_seats(folder: Path, key: Key, offer: MembershipOffer, genesis: Genesis, roster: RosterFile) -> None:
     seats = Seats(folder, genesis, roster)
-    seats.adopt(offer.seats)
+    seats.save()
     if offer.seat and key.address not in seats.holders:
         raise ConfigError("The ticket carries a seat, but the founder has not granted it.", CONTACT_INVITER_HINT)

@@ -41,7 +41,6 @@ from swarmp2p.peer.hosting.outdated_founder import (
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain, lacks_merge
 from swarmp2p.peer.hosting.roster_exchange import MAX_ROSTER_MESSAGE_BYTES, RosterExchange, verify_roster
 from swarmp2p.peer.hosting.ticket_messages import (
-    MOVE_REVISION,
     RECORD_UPLOAD,
     ROSTER_UPLOAD,
     HistoryRequest,
@@ -131,7 +130,7 @@ class MemberHistories:
         claim = Merge(request.round, request.merges, bytes.fromhex(request.model))
         # Nobody may follow an order of a founder that is out of date, and an unknown member could not follow any.
         is_needed = self.newest is not None or (is_unknown and contract != self._ctx.manifest.contract)
-        if request.revision >= MOVE_REVISION and (is_needed or await self._lacks(contract, claim)):
+        if is_needed or await self._lacks(contract, claim):
             self._senders.setdefault(member, _Sender()).wanted = ""
             return True
         self.heard.add(member)

@@ -64,6 +64,6 @@ async def deliver(host: Host, protocol: str, member: Address, message: bytes) ->
         return (
             await send_request_and_read_response(host, member, protocol, message, len(ACKNOWLEDGMENT)) == ACKNOWLEDGMENT
         )
-    except (SwarmError, ValueError, *CONNECTION_ERRORS) as error:  # It is starting, or runs release 0.2.0.
+    except (SwarmError, ValueError, *CONNECTION_ERRORS) as error:  # It is starting, or is a minimal client.
         _log.debug("Could not deliver %s to 0x%s: %r", protocol, member.hex(), error)
         return False

@@ -52,7 +52,7 @@ class Membership:
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self.exchange = RosterExchange(ctx)
-        self.orders = OrderService(ctx, self.exchange)
+        self.orders = OrderService(ctx)
         self.records: FounderRecords | None = None
         self._follower: Follower | None = None
         self._has_waited_for_roster = False
@@ -217,13 +217,11 @@ async def watch_slow_start(
             nursery.cancel_scope.cancel()
 
 
-async def fetch_renewal(ask_founder: AskFounder, *, waits: bool) -> Invitation | None:
+async def fetch_renewal(ask_founder: AskFounder) -> Invitation | None:
     """Return the invitation that the founder has granted in this member's absence, if any."""
+    backoff = Backoff(FIRST_INQUIRY_DELAY, _MAX_RENEWAL_RETRY_DELAY)
     try:
-        if waits:
-            backoff = Backoff(FIRST_INQUIRY_DELAY, _MAX_RENEWAL_RETRY_DELAY)
-            return (await retry(ask_founder, PeerUnreachable, backoff, _log))[1]
-        return (await ask_founder())[1]
-    except (ConfigError, PeerUnreachable) as error:
+        return (await retry(ask_founder, PeerUnreachable, backoff, _log))[1]
+    except ConfigError as error:
         _log.info("Could not get a renewal from the founder: %s", error)
         return None

@@ -80,10 +80,7 @@ class NodeSettings:
 
     def save(self, home: Path) -> None:
         """Write the node's settings to its state directory `home`."""
-        state = asdict(self)
-        if not self.genesis:  # Earlier releases refuse these keys, which they should do only if they matter.
-            del state["genesis"], state["validator_port"]
-        save_command_state(home / NODE_SETTINGS_FILE, state)
+        save_command_state(home / NODE_SETTINGS_FILE, asdict(self))
 
     @property
     def chain(self) -> dict[str, Any]:

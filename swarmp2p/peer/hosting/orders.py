@@ -10,10 +10,8 @@ from typing import TypeAlias
 
 import trio
 
-from swarmp2p.common.identity import parse_address
 from swarmp2p.control.chain.enrollment import enroll_as_swarm_member, trim_multiaddrs_to_contract_limit
 from swarmp2p.control.terms.invitation import Invitation
-from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import CONTINUE, ROLLBACK, STOP, VoteOrder
 from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.messages import Vote
@@ -23,7 +21,6 @@ from swarmp2p.dataplane.network.interface import PREFIX, Stream
 from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT
-from swarmp2p.peer.hosting.roster_exchange import RosterExchange
 
 _log = logging.getLogger(__name__)
 
@@ -59,15 +56,11 @@ class OrderService:
 
     Args:
         ctx: The state of a peer whose swarm has one founder.
-        exchange: The peer's exchange of the roster.
     """
 
-    def __init__(self, ctx: Context, exchange: RosterExchange) -> None:
+    def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._exchange = exchange
         self._vote: SignBallot | None = None
-        self._is_told_to_stop = False
-        """The order of a founder on release 0.3.0."""
         self._renewal: Invitation | None = None
         self._barred: set[Address] = set()
         self._checked_ballot: tuple[int, Address] | None = None
@@ -105,11 +98,6 @@ class OrderService:
             return
         message = parse_untrusted_json(await receive_until_eof(stream, _MAX_MESSAGE_BYTES))
         self._renewal = Invitation.from_json(message["invitation"]) if "invitation" in message else None
-        if (
-            not ctx.site.roster.current.entries
-        ):  # A founder with a roster sends these only for members on release 0.3.0.
-            self._is_told_to_stop = message.get("stop") is True
-            await self._exchange.add(Roster(reported=map(parse_address, message.get("revoked", ()))))
         ctx.notify_change()
         await send_with_eof(stream, ACKNOWLEDGMENT)
 
@@ -128,8 +116,6 @@ class OrderService:
     async def _sign_next_vote(self) -> None:
         """Sign one decision at a time, because each one that passes voids the signatures on the others."""
         ctx, view = self._ctx, self._ctx.view
-        if view.phase is Phase.STOPPED or ctx.site.roster.current.entries:
-            self._is_told_to_stop = False
         me = view.member(ctx.store.me)
         if self._vote is None or me is None or not view.voters >> me.index & 1:
             return
@@ -147,8 +133,6 @@ class OrderService:
 
     def _find_ordered_vote(self) -> Decision | None:
         ctx = self._ctx
-        if self._is_told_to_stop:
-            return VoteKind.STOP, NO_ADDRESS, 0
         order = ctx.site.roster.current.open_order(ctx.manifest.contract)
         if order is None or order.ballot != ctx.view.ballot or order.action not in _VOTE_KINDS:
             return None

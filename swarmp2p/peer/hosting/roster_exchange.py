@@ -97,7 +97,7 @@ class RosterExchange:
                 theirs, ours = _read_ids(response["ids"]), self._ctx.site.roster.current.entries.keys()
                 request = {"entries": self._select(ours - theirs), "wanted": sorted(theirs - ours)}
                 await self._receive(await self._ask(member, request))
-        except (SwarmError, ValueError, *CONNECTION_ERRORS) as error:  # It is starting, or runs release 0.3.0.
+        except (SwarmError, ValueError, *CONNECTION_ERRORS) as error:  # It is starting, or is a minimal client.
             _log.debug("Could not compare the roster with that of 0x%s: %r", member.hex(), error)
             return False
         self.compared.set()

@@ -1,17 +1,12 @@
 """The members that hold a validator's seat, in a swarm that was created with `validators=True`.
 
-The roster says who has been given a seat, and a seat counts for as long as its holder is a member. Release 0.3.0 knows only
-a signed list, which the founder keeps up for it. Every member stores the holders' addresses, because it needs them before
-it can read the chain.
+The roster says who has been given a seat, and a seat counts for as long as its holder is a member. Every member stores the
+holders' addresses, because it needs them before it can read the chain.
 """
 
 import logging
-import re
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import Self
 
 import httpx
 import trio
@@ -22,63 +17,35 @@ from swarmp2p.common.home import SEATS_FILE
 from swarmp2p.common.identity import (
     ADDRESS_SIZE,
     ECDSA_SIGNATURE_BYTES,
-    Key,
     address_from_public_key,
-    keccak256,
     public_key_from_multiaddr,
-    recover_address,
 )
 from swarmp2p.common.project_dir import read_saved_command_state, save_command_state
 from swarmp2p.control.chain.interface import Control
 from swarmp2p.control.terms.manifest_schema import RPC_ENDPOINT_FORMAT
 from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.chain_view import View
-from swarmp2p.core.errors import MessageRefused, SwarmError
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Address, Status
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
-from swarmp2p.dataplane.network.interface import PREFIX, Stream
-from swarmp2p.dataplane.network.streams import receive_until_eof, send_with_eof
 from swarmp2p.peer.chain.chain_watcher import read_multiaddrs, update_network_allowlist
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.roster_file import RosterFile
-from swarmp2p.peer.hosting.member_updates import ACKNOWLEDGMENT, CHECK_INTERVAL, deliver, keep_members_informed
+from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
 
 _log = logging.getLogger(__name__)
 
-SEATS_PROTOCOL_ID = f"{PREFIX}/seats"
-"""The libp2p protocol on which a seat's holder sends a `SeatList` as text. The response is `ok`."""
 MAX_SEATS = 64
 """The limit of validator/Validators.sol, including the founder's seat."""
 
 
-@dataclass(frozen=True, slots=True)
-class SeatList:
-    """The accounts to which the founder has given a seat, beginning with its own."""
+def _read_listed_holders(text: str) -> frozenset[Address]:
+    """Return the accounts in a stored list of seats, which is a signature followed by addresses, in hexadecimal.
 
-    holders: tuple[Address, ...]
-    signature: bytes
-
-    @classmethod
-    def sign(cls, holders: tuple[Address, ...], genesis: Genesis, founder: Key) -> Self:
-        return cls(holders, founder.sign(_digest(holders, genesis)))
-
-    @classmethod
-    def parse(cls, text: str, genesis: Genesis) -> Self:
-        """Read the result of `str`. Raise `MessageRefused` unless the founder has signed it for this chain."""
-        if re.fullmatch(f"[0-9a-f]{{130}}([0-9a-f]{{40}}){{1,{MAX_SEATS}}}", text):
-            data = bytes.fromhex(text)
-            starts = range(ECDSA_SIGNATURE_BYTES, len(data), ADDRESS_SIZE)
-            seats = cls(tuple(data[start : start + ADDRESS_SIZE] for start in starts), data[:ECDSA_SIGNATURE_BYTES])
-            if recover_address(_digest(seats.holders, genesis), seats.signature) == genesis.founder:
-                return seats
-        raise MessageRefused("The list of the swarm's validators is not signed by its founder.")
-
-    def __str__(self) -> str:
-        return b"".join([self.signature, *self.holders]).hex()
-
-
-def _digest(holders: tuple[Address, ...], genesis: Genesis) -> bytes:
-    return keccak256(b"".join([b"swarmp2p seats 1", genesis.founder, genesis.key, *holders]))
+    It is the only record of the seats in a home that has no roster yet.
+    """
+    data = bytes.fromhex(text)
+    return frozenset(data[at : at + ADDRESS_SIZE] for at in range(ECDSA_SIGNATURE_BYTES, len(data), ADDRESS_SIZE))
 
 
 class Seats:
@@ -93,37 +60,25 @@ class Seats:
         self._roster = roster or RosterFile()
         self._file = home / SEATS_FILE
         state = read_saved_command_state(self._file)
-        self.signed = SeatList((), b"")
+        self._listed = ""
         self.occupied: dict[Address, list[str]] = {genesis.founder: []}
         if state.get("genesis") == str(genesis):
-            self.signed = SeatList.parse(state["seats"], genesis)
+            self._listed = state["seats"]
             self.occupied = {bytes.fromhex(holder): addresses for holder, addresses in state["occupied"].items()}
 
-    def _save(self, signed: SeatList, occupied: dict[Address, list[str]]) -> None:
+    def save(self) -> None:
+        self._store(self.occupied)
+
+    def _store(self, occupied: dict[Address, list[str]]) -> None:
         addresses = {holder.hex(): multiaddrs for holder, multiaddrs in occupied.items()}
-        save_command_state(self._file, {"genesis": str(self.genesis), "seats": str(signed), "occupied": addresses})
-        self.signed = signed
+        save_command_state(self._file, {"genesis": str(self.genesis), "seats": self._listed, "occupied": addresses})
         self.occupied = occupied
-
-    def can_list(self, holder: Address) -> bool:
-        return holder in self.signed.holders or len(self.signed.holders) < MAX_SEATS
-
-    def grant(self, holder: Address, founder: Key) -> None:
-        """Add an account to the signed list. That keeps former holders too, so it may have no room."""
-        if holder not in self.signed.holders and self.can_list(holder):
-            self._save(SeatList.sign((*self.signed.holders, holder), self.genesis, founder), self.occupied)
 
     @property
     def holders(self) -> frozenset[Address]:
-        """The accounts that have been given a seat, and have not been revoked."""
+        """The founder and the accounts that have been given a seat, unless they have been revoked."""
         roster = self._roster.current
-        return roster.seated.union(self.signed.holders) - roster.revoked
-
-    def adopt(self, text: str) -> None:
-        """Keep another member's list if it is newer. Raise `MessageRefused` if it is invalid."""
-        received = SeatList.parse(text, self.genesis)
-        if len(received.holders) > len(self.signed.holders):
-            self._save(received, self.occupied)
+        return roster.seated.union([self.genesis.founder], _read_listed_holders(self._listed)) - roster.revoked
 
     def _members_with_seat(self, view: View) -> list[Address]:
         holders = self.holders
@@ -146,7 +101,7 @@ class Seats:
             if not member.term and member.status is Status.NONE:
                 occupied[holder] = self.occupied[holder]
         if occupied != self.occupied:
-            self._save(self.signed, occupied)
+            self._store(occupied)
 
     @property
     def multiaddrs(self) -> list[str]:
@@ -159,34 +114,24 @@ class Seats:
         return [*dict.fromkeys([*valid, *self.multiaddrs])]
 
     async def keep_current(self, ctx: Context, on_refreshed: Callable[[], object]) -> None:
-        """Follow the seats and their addresses, and as a holder, tell the other members. This runs until cancelled."""
-        ctx.host.handle(SEATS_PROTOCOL_ID, partial(self._receive, ctx))
+        """Follow the seats and their addresses until cancelled."""
         refreshed = None
-        async with trio.open_nursery() as nursery:
-            if ctx.site.key.address in self.signed.holders:
-                send = partial(deliver, ctx.host, SEATS_PROTOCOL_ID)
-                nursery.start_soon(keep_members_informed, ctx.host, lambda _: str(self.signed).encode(), send)
-            while True:
-                changed = ctx.next_change_event()
-                # A holder that has moved connects first, and records its address before its next update.
-                connected = ctx.host.connected() & self.occupied.keys()
-                state = self._members_with_seat(ctx.view), self.awaited(ctx.view), connected, ctx.view.round
-                if state != refreshed:
-                    try:
-                        await self.refresh(ctx.contract, ctx.view)
-                        update_network_allowlist(ctx)
-                        on_refreshed()
-                        refreshed = state
-                    except (SwarmError, OSError) as error:
-                        _log.info("Could not update the addresses of the validators: %s", error)
-                        await trio.sleep(CHECK_INTERVAL)
-                        continue
-                await changed.wait()
-
-    async def _receive(self, ctx: Context, stream: Stream, _: Address) -> None:
-        self.adopt((await receive_until_eof(stream, 2 * (ECDSA_SIGNATURE_BYTES + MAX_SEATS * ADDRESS_SIZE))).decode())
-        ctx.notify_change()
-        await send_with_eof(stream, ACKNOWLEDGMENT)
+        while True:
+            changed = ctx.next_change_event()
+            # A holder that has moved connects first, and records its address before its next update.
+            connected = ctx.host.connected() & self.occupied.keys()
+            state = self._members_with_seat(ctx.view), self.awaited(ctx.view), connected, ctx.view.round
+            if state != refreshed:
+                try:
+                    await self.refresh(ctx.contract, ctx.view)
+                    update_network_allowlist(ctx)
+                    on_refreshed()
+                    refreshed = state
+                except (SwarmError, OSError) as error:
+                    _log.info("Could not update the addresses of the validators: %s", error)
+                    await trio.sleep(CHECK_INTERVAL)
+                    continue
+            await changed.wait()
 
 
 def _leads_to(multiaddr: str, holder: Address) -> bool:

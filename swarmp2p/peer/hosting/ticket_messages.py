@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from swarmp2p.common.experiment_names import EXPERIMENT_NAME_PATTERN
 from swarmp2p.control.validator.program import GENESIS_PATTERN
 from swarmp2p.core.untrusted_json import parse_untrusted_json
+from swarmp2p.core.version import UNNUMBERED_PROTOCOL
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -30,9 +31,8 @@ MAX_MEMBERSHIP_DAYS = 36_500
 MAX_MEMBER_AGGREGATION_WEIGHT = 2**32 - 1
 MEMBER_NAME_PATTERN = re.compile(r"\w[\w.-]{0,39}")
 """The pattern of a valid member name, which has at most 40 characters."""
-ROSTER_REVISION = 2
-TICKET_PROTOCOL_REVISION = MOVE_REVISION = 3
-"""Revision 1 adds the offer's `seat`, and the settings `every` and `offline_grace`. 2 adds the roster, and 3 moves."""
+OTHER_PROTOCOL_STATUS = 426
+"""The status with which an inviter answers another protocol number. The body is a `ProtocolRefusal`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,6 @@ class StandingRequest:
 
     contract: str
     observer: bool = False
-    revision: int = 0
     round: int = 0
     model: str = ""
     """The digest of the newest merged model that the member knows, which `round` has produced."""
@@ -124,16 +123,23 @@ class StepRequest:
     """The CID of the draft that the holder has signed as a founder, and the signature in hexadecimal."""
     invitations: list[str] = field(default_factory=list)
     """The founders' invitations that the holder has signed, as JSON."""
+    protocol: int | None = None
+    """The holder's protocol number. A minimal client states none, and neither does a release with protocol 1."""
     can_validate: bool = False
-    """Whether the holder's release understands the offer's `genesis`."""
-    revision: int = 0
-    """The holder's `TICKET_PROTOCOL_REVISION`. Release 0.2.0 and earlier ones send none."""
+    """The key by which such a release differs from a minimal client."""
     observer: bool = False
     """Whether the holder asks to join without training, so that no round waits for it."""
     seat: bool = False
     """Whether the holder takes a seat that the founder has offered apart from the ticket."""
     table_answer: str = ""
     """Whether the holder `trains` a table without consent, `consents` or `stays_out`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProtocolRefusal:
+    """The inviter's response to a holder with another protocol number."""
+
+    protocol: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,19 +173,17 @@ class MembershipOffer:
     """The `Genesis` of the swarm's chain, if the members run it together."""
     seat: bool = False
     """Whether the holder, which has its own learner, is to run a validator of that chain."""
-    seats: str = ""
-    """The `SeatList` of that chain, if the members have their own learners."""
     experiment: str = ""
     """The name of the swarm among its sole founder's experiments."""
     roster: list[dict[str, Any]] = field(default_factory=list)
     """The entries of that founder's roster, which come with the invitation."""
     merges: int = 0
     """The merges in the experiment's earlier parts, which `terms` does not count."""
+    protocol: int = UNNUMBERED_PROTOCOL
+    """The inviter's protocol number."""
 
     def encode(self) -> bytes:
-        """Return the offer as JSON. Earlier releases refuse unknown keys, so the later ones are left out unless set."""
-        later = "genesis", "seat", "seats", "experiment", "roster", "merges"
-        return json.dumps({key: value for key, value in asdict(self).items() if value or key not in later}).encode()
+        return json.dumps(asdict(self)).encode()
 
 
 MessageT = TypeVar("MessageT", bound="DataclassInstance")
@@ -222,11 +226,10 @@ _FIELD_CHECKS: Mapping[str, _Check] = {
     "at": lambda value: type(value) is int and value >= 0,
     "yes": _of_type(bool),
     "can_validate": _of_type(bool),
-    "revision": _of_type(int),
+    "protocol": _is_count,
     "observer": _of_type(bool),
     "table_answer": _TEXT,
     "seat": _of_type(bool),
-    "seats": _matching("[0-9a-f]*"),
     "experiment": _matching(f"({EXPERIMENT_NAME_PATTERN.pattern})?"),
     "roster": lambda value: isinstance(value, list) and all(isinstance(entry, dict) for entry in value),
     "contract": _matching("([0-9a-f]{40})?"),

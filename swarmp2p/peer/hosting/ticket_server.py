@@ -38,6 +38,7 @@ from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.core.config import PeerSettings, with_swarm_facts
 from swarmp2p.core.errors import AgreementMissing, InvitationRefused, MessageRefused
 from swarmp2p.core.types import Address, Status
+from swarmp2p.core.version import PROTOCOL, UNNUMBERED_PROTOCOL, VERSION
 from swarmp2p.dataplane.relay.rpc_proxy import HttpResponse
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
 from swarmp2p.peer.hosting.issued_tickets import (
@@ -51,10 +52,12 @@ from swarmp2p.peer.hosting.ticket_messages import (
     FILE_DOWNLOAD_ROUTE,
     HISTORY_ROUTE,
     MEMBERSHIP_OFFER_ROUTE,
+    OTHER_PROTOCOL_STATUS,
     STANDING_ROUTE,
     UPLOAD_ROUTE,
     FileRequest,
     MembershipOffer,
+    ProtocolRefusal,
     StandingRequest,
     StandingResponse,
     StepRequest,
@@ -100,6 +103,7 @@ class TicketServer:
         self._contract: Control | None = None
         self._now: Callable[[], float] = float
         self._lock = trio.Lock()
+        self._reported_mismatches: set[str] = set()
         self.last_request_times: dict[Address, float] = {}
         """The time of each ticket holder's latest request, on trio's clock."""
         self.changed = trio.Event()
@@ -193,7 +197,8 @@ class TicketServer:
     async def answer(self, caller: Address, target: bytes, body: bytes) -> HttpResponse:
         """Answer one HTTP request from the key `caller`, and return the status, headers and body.
 
-        The status is 403 for a refused ticket, 400 for a malformed request, and 503 for a local error.
+        The status is 403 for a refused ticket, 400 for a malformed request, 426 for another protocol number, and 503
+        for a local error.
         """
         try:
             if target in (HISTORY_ROUTE, UPLOAD_ROUTE):
@@ -201,6 +206,8 @@ class TicketServer:
             request = _parse_request(target, body)
             if isinstance(request, StandingRequest):
                 return 200, {}, json.dumps(asdict(await self._answer_standing(caller, request))).encode()
+            if isinstance(request, StepRequest) and (refusal := self._refuse_other_protocol(caller, request)):
+                return refusal
             async with self._lock:
                 issued = self._authenticate(caller, request.proof)
                 self.last_request_times[caller] = trio.current_time()
@@ -211,8 +218,8 @@ class TicketServer:
                 if request.file not in files or request.at > files[request.file][0]:
                     raise ValueError("the offer has no such file or offset")
                 return 200, {}, await trio.to_thread.run_sync(self._read_piece, request.file, request.at)
-        except TicketRefusal as refusal:
-            return 403, {}, json.dumps(refusal.args).encode()
+        except TicketRefusal as error:
+            return 403, {}, json.dumps(error.args).encode()
         except NotReadyError:
             return 503, {}, b""
         except (ValueError, InvitationRefused, AgreementMissing) as error:
@@ -221,6 +228,27 @@ class TicketServer:
         except Exception as error:  # No request may stop this node.
             _log.warning("Could not answer a request from an invited partner: %s", error)
             return 503, {}, b""
+
+    def _refuse_other_protocol(self, caller: Address, request: StepRequest) -> HttpResponse | None:
+        """Return the response to a holder with another protocol number. Its ticket is neither bound nor used."""
+        protocol = request.protocol
+        if protocol is None and request.can_validate:
+            protocol = UNNUMBERED_PROTOCOL
+        if protocol is None or protocol == PROTOCOL or request.declined:
+            return None
+        issued = find_presented_ticket(self._tickets.all().values(), caller, request.proof)
+        if issued is not None and issued.name not in self._reported_mismatches:
+            self._reported_mismatches.add(issued.name)
+            if protocol < PROTOCOL:
+                self._report(f"{issued.name} must upgrade swarmp2p to join. Its ticket stays valid.")
+            else:
+                self._report(f"{issued.name} runs a newer swarmp2p, and can join once you have upgraded this node.")
+        if request.protocol is None:  # Such a holder prints only this form of refusal.
+            raise TicketRefusal(
+                f"You must upgrade swarmp2p, because the inviter runs {VERSION} with protocol {PROTOCOL}.",
+                "Then try again. The ticket stays valid.",
+            )
+        return OTHER_PROTOCOL_STATUS, {}, json.dumps(asdict(ProtocolRefusal(PROTOCOL))).encode()
 
     def _authenticate(self, caller: Address, presented_proof: str) -> IssuedInvitationTicket:
         """Return the invitation ticket whose secret the caller has proved to know. On first use, the ticket is bound to
@@ -280,14 +308,16 @@ class TicketServer:
     ) -> MembershipOffer:
         """Store the signatures in a prospective member's request, and return the current offer to join the swarm."""
         issued = self._record_decline(issued, request)
-        if self._genesis and not request.can_validate:
-            raise TicketRefusal("The members of this swarm run its blockchain together.", "Upgrade swarmp2p.")
-        if self._terms.needs_release_0_3 and not request.revision:
-            self._report(f"{issued.name} must upgrade swarmp2p to join.")
-            raise TicketRefusal("This swarm's settings need swarmp2p 0.3 or later.", "Upgrade swarmp2p.")
+        if self._genesis and request.protocol is None:
+            raise TicketRefusal(
+                "The members of this swarm run its blockchain together, which a minimal client cannot do.",
+                "Join with swarmp2p.",
+            )
         names = {f"0x{item.hex()}": name for item, name in read_names(self._names_file).items()}
         files = await trio.to_thread.run_sync(self._list_files)
-        offer = MembershipOffer("", issued.name, names, issued.days, issued.max_weight, files, genesis=self._genesis)
+        offer = MembershipOffer(
+            "", issued.name, names, issued.days, issued.max_weight, files, genesis=self._genesis, protocol=PROTOCOL
+        )
         return await self._complete_offer(offer, issued, caller, request)
 
     async def _complete_offer(

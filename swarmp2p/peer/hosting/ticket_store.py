@@ -87,9 +87,6 @@ class TicketStore:
         """Store an invitation ticket, and return it. See `save_issued_ticket` for `is_update`."""
         record = asdict(issued)
         del record["is_revoked"]
-        for key in ("seat", "has_own_days"):
-            if not record[key]:  # Earlier releases refuse these keys, which they should do only if they matter.
-                del record[key]
         path = self._folder / f"{require_valid_member_name(issued.name)}.json"
         save_issued_ticket(path, record, is_update=is_update)
         return issued

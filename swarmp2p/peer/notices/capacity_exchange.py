@@ -189,7 +189,7 @@ class CapacityExchange:
         return any(item.capacity_in(round_) not in (None, Capacity()) for item in announcements for round_ in rounds)
 
     def _has_member_without_advice(self) -> bool:
-        """Return whether a member announces but does not follow the coordinator, as those of release 0.4.0 do."""
+        """Return whether a member announces but does not follow the coordinator, which a minimal client need not."""
         ctx = self._ctx
         advice = current_advice(ctx.view, ctx.store)
         followers = 0 if advice is None else advice.followers

@@ -63,7 +63,7 @@ class ModelAnnouncer:
         return model
 
     async def _announce(self, round_: int, model: _MergedModel) -> None:
-        """Announce a model unless another member does so first. The leader may have crashed, or run an old release."""
+        """Announce a model unless another member does so first. The leader may have crashed, or be a minimal client."""
         ctx = self._ctx
         leader = (ctx.chain.leaders_by_round.get(round_) or (NO_ADDRESS,))[0]
         line = [leader, *(member.address for member in ctx.view.members if member.address != leader)]

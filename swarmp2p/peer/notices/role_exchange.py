@@ -78,7 +78,7 @@ class RoleExchange:
                 self.known.save(self._ctx.site.home.path, self._ctx.manifest.contract)
 
     def note_finished(self, key: Address) -> None:
-        """Record a member's "finished" message, which is all that release 0.4.0 sends, unless a notice says more."""
+        """Record a member's "finished" message, which is all that a minimal client sends, unless a notice says more."""
         view = self._ctx.view
         member = view.member(key)
         old = None if member is None else self.known.notices.get(member.owner)

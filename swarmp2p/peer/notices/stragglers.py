@@ -159,9 +159,6 @@ class StragglerTracker:
             self._sent = notice
             self._sent_at = now
             self._delivery.send_transient(PROGRESS_TOPIC, encode_progress(notice))
-            if notice.phase is WorkPhase.UNAVAILABLE:  # Releases before 0.5 understand only this message.
-                hint = encode_change_notification(Hint(notice.round))
-                self._delivery.send_transient(UPDATE_READY_TOPIC, hint)
         is_change_pending = (
             notice.phase is not self._sent.phase and notice.phase in BUSY_PHASES and not ctx.is_large_swarm
         )

@@ -22,7 +22,7 @@ from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
-from swarmp2p.peer.status.member_versions import MemberVersions
+from swarmp2p.peer.status.member_versions import list_versions
 from swarmp2p.peer.status.pace import phases_of_members
 from swarmp2p.peer.status.round_log import membership_expiry_message
 from swarmp2p.peer.status.round_times import RoundTimes
@@ -163,7 +163,6 @@ async def maintain_status_file(context: Context, status: Callable[[], Status]) -
 
 async def _write_status_on_request(context: Context, status: Callable[[], Status]) -> None:
     home, contract, me = context.site.home.path, context.contract.address, context.store.me
-    versions = MemberVersions(context.host)
 
     def snapshot(privacy: Mapping[str, Any] | None) -> dict[str, Any]:
         current = status()
@@ -174,7 +173,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
             "metrics": dict(context.site.learner.metrics),
             "privacy": privacy,
             "listens": context.host.multiaddrs(),
-            "versions": versions.to_json(),
+            "versions": list_versions(context),
             "lack_of_mergers": _describe_lack_of_mergers(context, wait),
             "work": {f"0x{address.hex()}": phase.name.lower() for address, phase in phases_of_members(context).items()},
         }
@@ -193,22 +192,18 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
 
     last_text, heartbeat_at = "", -math.inf
     try:
-        async with trio.open_nursery() as nursery:
-            while True:
-                versions.forget_disconnected()
-                is_requested = is_status_requested(home)
-                # The file is always written once at startup, so that readers know that there is a peer to wait for.
-                if not last_text or is_requested:
-                    if last_text:
-                        await versions.refresh(nursery)
-                    document = snapshot(await trio.to_thread.run_sync(context.site.learner.privacy_spent))
-                    text = json.dumps(document)
-                    if text != last_text or trio.current_time() >= heartbeat_at:
-                        await trio.to_thread.run_sync(write_status_file, home, document, True)
-                        last_text, heartbeat_at = text, trio.current_time() + STATUS_FILE_HEARTBEAT_INTERVAL
-                if not is_requested:
-                    heartbeat_at = -math.inf  # The next reader waits for a new file.
-                await trio.sleep(STATUS_POLL_INTERVAL)
+        while True:
+            is_requested = is_status_requested(home)
+            # The file is always written once at startup, so that readers know that there is a peer to wait for.
+            if not last_text or is_requested:
+                document = snapshot(await trio.to_thread.run_sync(context.site.learner.privacy_spent))
+                text = json.dumps(document)
+                if text != last_text or trio.current_time() >= heartbeat_at:
+                    await trio.to_thread.run_sync(write_status_file, home, document, True)
+                    last_text, heartbeat_at = text, trio.current_time() + STATUS_FILE_HEARTBEAT_INTERVAL
+            if not is_requested:
+                heartbeat_at = -math.inf  # The next reader waits for a new file.
+            await trio.sleep(STATUS_POLL_INTERVAL)
     finally:
         write_status_file(home, snapshot(context.site.learner.privacy_spent()), False)
 

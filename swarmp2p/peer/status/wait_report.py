@@ -16,6 +16,8 @@ _PHRASES: Mapping[WaitReason, str] = {
     WaitReason.PROMISED_MEMBERS: "{names}",
     WaitReason.PAUSE: "the end of the pause between rounds",
     WaitReason.HANDOVER: "the founder to hand the training over to its next contract",
+    WaitReason.MEMBER_UPGRADE: "{names} to upgrade swarmp2p",
+    WaitReason.OWN_UPGRADE: "this member to upgrade swarmp2p to the release of {names}",
     WaitReason.MODEL: "this member's download of the latest model",
     WaitReason.WORK: "{names}",
     WaitReason.UPDATES: "{listed} of {count} members: {names}",
@@ -51,6 +53,8 @@ _STATE_NOTES: Mapping[MemberState, str] = {
 _FIRST_ROUND_REASONS = (WaitReason.JOINING, WaitReason.PROMISED_MEMBERS)
 _PROBLEMS = (
     *_FIRST_ROUND_REASONS,
+    WaitReason.MEMBER_UPGRADE,
+    WaitReason.OWN_UPGRADE,
     WaitReason.SUSPENSION,
     WaitReason.TOO_FEW_UPDATES,
     WaitReason.SIGNERS,
@@ -159,6 +163,10 @@ def report_wait(
 
 
 def _find_hint(wait: Wait, view: View, config: Config, tickets: int) -> str:
+    if wait.reason is WaitReason.MEMBER_UPGRADE:
+        return "Training continues as soon as each of them is upgraded or stopped."
+    if wait.reason is WaitReason.OWN_UPGRADE:
+        return "Upgrade swarmp2p, and restart this member with the same home directory."
     if wait.reason is WaitReason.MERGERS:
         return "Restart enough of them without `merge = false`."
     if wait.reason is WaitReason.TOO_FEW_UPDATES:

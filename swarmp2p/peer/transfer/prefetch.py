@@ -375,7 +375,6 @@ class ModelUpdatePrefetcher:
 
     def _on_announcement(self, author: Address, data: bytes) -> None:
         hint = decode_change_notification(data)
-        # Earlier releases also send an announcement without a digest when they start writing an update.
         if hint.digest != NO_DIGEST:
             self._ctx.plan.announcements[author] = hint
             self._start_new_fetches()  # Only the prefetcher needs to react, so no other task is woken.

@@ -145,7 +145,6 @@ class TrainingCompletionTracker:
         if self._has_finished():
             return self._members_in_training().bit_count() < (min_masking_group_size(self._ctx.config) if masked else 1)
         view = self._ctx.view
-        # In release 0.3.0, an observer announces that it has finished.
         other_finished = any(
             round_ == view.round and (member := view.member(address)) is not None and not member.is_observer
             for address, round_ in self._finished_rounds.items()

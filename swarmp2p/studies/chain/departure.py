@@ -61,8 +61,7 @@ async def give_up_seat(store: DocumentStore) -> None:
         if not await wait_for_handover(store.site.home):
             raise ChainUnreachable(
                 "This site has asked to give up its validator's seat, but the others have not voted for that yet.",
-                "Keep its node running until they have. `swarmp2p check` names missing validators, and those of release "
-                "0.2.0 vote only after `swarmp2p study remove-site`.",
+                "Keep its node running until they have. `swarmp2p check` names missing validators.",
             )
 
 

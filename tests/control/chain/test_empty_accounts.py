@@ -1,7 +1,7 @@
 """An account that has used up its test currency continues on the embedded chain, whichever side has been upgraded."""
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -12,7 +12,6 @@ from swarmp2p.common.identity import Key
 from swarmp2p.control.chain.abi_codec import load_compiled_contract
 from swarmp2p.control.chain.accounts import Transaction
 from swarmp2p.control.chain.fees import GWEI, GasFeeOffer
-from swarmp2p.control.chain.json_rpc import to_hex
 from swarmp2p.control.chain.rpc import RpcClient
 from swarmp2p.control.chain.transactions import TransactionSender
 from swarmp2p.control.devchain.embedded import evm
@@ -32,13 +31,6 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedC
         yield opened
 
 
-@pytest.fixture
-def old_chain(chain: EmbeddedChain, monkeypatch: pytest.MonkeyPatch) -> EmbeddedChain:
-    """A chain that refills no account by itself, like that of release 0.3.0."""
-    monkeypatch.setattr(chain, "_has_used_up_funds", lambda _: False)
-    return chain
-
-
 def sign_transfer(chain: EmbeddedChain, key: Key, wei: int = 0, price: int = PRICE) -> bytes:
     transaction = Transaction(chain.nonce(key.address), b"\x11" * 20, b"", GAS, GasFeeOffer(price), wei)
     return transaction.sign(key.secret, chain.chain_id)
@@ -50,11 +42,10 @@ def spend_down_to(chain: EmbeddedChain, wei: int) -> None:
 
 
 class ProxiedNode(httpx.AsyncBaseTransport):
-    """The chain behind a member's RPC proxy, without the methods in `hidden`."""
+    """The chain behind a member's RPC proxy."""
 
-    def __init__(self, chain: EmbeddedChain, hidden: Collection[str] = ()) -> None:
+    def __init__(self, chain: EmbeddedChain) -> None:
         self.methods: list[str] = []
-        self._hidden = hidden
         self._dispatcher = RpcDispatcher(chain)
         self._proxy = RpcProxy(self._forward)
         self.rpc = RpcClient(["http://127.0.0.1"], chain_id=chain.chain_id, transport=self)
@@ -66,8 +57,6 @@ class ProxiedNode(httpx.AsyncBaseTransport):
     async def _forward(self, body: bytes) -> tuple[int, bytes]:
         request = json.loads(body)
         self.methods.append(request["method"])
-        if request["method"] in self._hidden:
-            request["method"] = "unknown"
         return 200, json.dumps(await self._dispatcher.dispatch(request)).encode()
 
     async def send(self, count: int = 1) -> None:
@@ -97,32 +86,9 @@ def test_the_chain_refills_neither_strangers_nor_transfers_nor_absurd_prices(cha
     assert chain.blocks.head.block_number == before + 1
 
 
-async def test_a_member_asks_the_faucet_of_an_earlier_release(old_chain: EmbeddedChain) -> None:
-    old_chain.fund(MEMBER.address)
-    spend_down_to(old_chain, 0)
-    await ProxiedNode(old_chain).send()
-    assert old_chain.balance(MEMBER.address) > 10**18
-
-
-async def test_a_member_that_the_proxy_has_funded_before_continues_without_tips(old_chain: EmbeddedChain) -> None:
-    node = ProxiedNode(old_chain)
-    await node.rpc.call("swarm_faucet", to_hex(MEMBER.address))
-    remainder = GAS * GWEI
-    spend_down_to(old_chain, remainder)
-    await node.send(3)
-    assert 0 < remainder - old_chain.balance(MEMBER.address) < remainder // 10**6
-
-
-async def test_another_chain_is_never_asked_for_money(chain: EmbeddedChain) -> None:
-    node = ProxiedNode(chain, hidden=["swarm_waitForBlock"])
+async def test_an_account_that_the_chain_does_not_refill_is_named(chain: EmbeddedChain) -> None:
+    node = ProxiedNode(chain)
     with pytest.raises(TransactionFailed, match=MEMBER.address.hex()) as caught:
         await node.send()
     assert caught.value.error == "InsufficientFunds"
     assert "swarm_faucet" not in node.methods
-
-
-async def test_a_refill_is_tried_only_once_per_transaction(chain: EmbeddedChain) -> None:
-    node = ProxiedNode(chain, hidden=["swarm_faucet"])
-    with pytest.raises(TransactionFailed, match="insufficient funds"):
-        await node.send()
-    assert node.methods.count("swarm_faucet") == 1

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 import trio
-from OpenSSL import SSL
 
 from swarmp2p.common.identity import Key
 from swarmp2p.core.errors import PeerUnreachable
@@ -48,15 +47,6 @@ async def test_connection_through_a_silent_relay_times_out(monkeypatch: pytest.M
         with pytest.raises(TimeoutError, match="did not respond within"):
             await router._dialer._call(RELAY.address, OTHER.address, "request")
     taken[0].close()
-
-
-async def test_member_of_an_earlier_release_is_dropped_as_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls, "_select_alpn", lambda *_: SSL.NO_OVERLAPPING_PROTOCOLS)  # earlier releases have no ALPN
-    async with connected() as (router, _):
-        assert router.relays_to(OTHER.address) == [RELAY.address]
-        with pytest.raises(ConnectionError, match="older swarmp2p release"):
-            await router._dialer._call(RELAY.address, OTHER.address, "request")
-        assert router.relays_to(OTHER.address) == []
 
 
 async def test_relay_rejects_everyone_until_it_knows_the_members() -> None:

@@ -23,7 +23,7 @@ from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.files.saved_models import Merge, read_latest_merge
 from swarmp2p.peer.hosting.accepted_models import list_accepted_models
 from swarmp2p.peer.hosting.member_histories import MemberHistories
-from swarmp2p.peer.hosting.ticket_messages import MOVE_REVISION, HistoryRequest, StandingRequest
+from swarmp2p.peer.hosting.ticket_messages import HistoryRequest, StandingRequest
 from tests.cli.in_process import swarmp2p
 from tests.harness.clocks import WATCHDOG_SECONDS
 from tests.peer.guest_support import real_peers
@@ -194,7 +194,7 @@ def test_a_later_roster_refutes_a_report_with_the_terms_of_another_swarm(tmp_pat
     lost = b"l" * 20
 
     async def report(member, contract):
-        assert await histories.asks(member, StandingRequest(contract.hex(), False, MOVE_REVISION))
+        assert await histories.asks(member, StandingRequest(contract.hex()))
         text = render(replace(terms, contract=contract))
         await histories.answer(
             member, HistoryRequest(text, "lost", ctx.site.roster.current.digest, [], [], 9, "6" * 64, 9)

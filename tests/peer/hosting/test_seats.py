@@ -6,14 +6,16 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from swarmp2p.common.home import SEATS_FILE
 from swarmp2p.common.identity import Key
-from swarmp2p.control.terms.roster_facts import Revocation
+from swarmp2p.common.project_dir import save_command_state
+from swarmp2p.control.terms.roster_facts import Revocation, SeatOffer
 from swarmp2p.control.validator.program import Genesis
-from swarmp2p.core.errors import ConfigError, MessageRefused, NotAMember
+from swarmp2p.core.errors import ConfigError, NotAMember
 from swarmp2p.core.types import Status
 from swarmp2p.peer.files.roster_file import RosterFile
 from swarmp2p.peer.hosting import member_validator
-from swarmp2p.peer.hosting.seats import MAX_SEATS, SeatList, Seats
+from swarmp2p.peer.hosting.seats import MAX_SEATS, Seats
 from swarmp2p.peer.hosting.ticket_planning import plan_ticket
 
 FOUNDER, SOUTH, EAST, DEVICE = map(Key.from_seed, ["founder", "south", "east", "device"])
@@ -21,28 +23,24 @@ GENESIS = Genesis(FOUNDER.address, bytes(32))
 HOLDERS = FOUNDER.address, SOUTH.address, EAST.address
 
 
-def test_only_a_newer_list_of_the_founder_is_adopted(tmp_path):
-    seats = Seats(tmp_path, GENESIS)
-    valid = SeatList.sign(HOLDERS, GENESIS, FOUNDER)
-    other_chain = SeatList.sign(HOLDERS, Genesis(FOUNDER.address, b"x" * 32), FOUNDER)
-    for forged in (
-        SeatList.sign(HOLDERS, GENESIS, SOUTH),
-        other_chain,
-        f"{valid}{DEVICE.address.hex()}",
-        "",
-        "0" * 170,
-    ):
-        with pytest.raises(MessageRefused):
-            seats.adopt(str(forged))
-    seats.adopt(str(valid))
-    seats.adopt(str(SeatList.sign(HOLDERS[:2], GENESIS, FOUNDER)))
-    assert Seats(tmp_path, GENESIS).signed == valid
+def store_listed_seats(home):
+    listed = bytes(65) + b"".join(HOLDERS)
+    state = {"genesis": str(GENESIS), "seats": listed.hex(), "occupied": {FOUNDER.address.hex(): []}}
+    save_command_state(home / SEATS_FILE, state)
+
+
+def test_the_founder_the_roster_and_a_stored_list_give_seats(tmp_path):
+    assert Seats(tmp_path, GENESIS).holders == {FOUNDER.address}
+    store_listed_seats(tmp_path)
+    Seats(tmp_path, GENESIS).save()
+    roster = RosterFile()
+    roster.sign([SeatOffer(DEVICE.address, is_taken=True)], FOUNDER)
+    assert Seats(tmp_path, GENESIS, roster).holders == {*HOLDERS, DEVICE.address}
 
 
 async def test_a_seat_needs_a_membership_and_lists_only_its_holders_addresses(tmp_path):
+    store_listed_seats(tmp_path)
     seats = Seats(tmp_path, GENESIS)
-    for holder in HOLDERS:
-        seats.grant(holder, FOUNDER)
     own, other = (f"/ip4/192.0.2.1/tcp/1/p2p/{key.peer_id}" for key in (SOUTH, DEVICE))
     recorded = {SOUTH.address: [own, other, "nonsense", f"/ip4/[/tcp/x/p2p/{SOUTH.peer_id}"]}
     members = [SimpleNamespace(address=key.address, status=Status.ACTIVE) for key in (SOUTH, DEVICE)]

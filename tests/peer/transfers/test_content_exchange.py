@@ -4,8 +4,6 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-import pytest
-from libp2p.custom_types import TProtocol
 from multiaddr import Multiaddr
 
 from swarmp2p.common.identity import Key
@@ -17,8 +15,6 @@ from swarmp2p.dataplane.content.exchange import Fetcher, LiveRegistry
 from swarmp2p.dataplane.content.interface import Stream
 from swarmp2p.dataplane.network.addresses import host_and_port
 from swarmp2p.dataplane.network.host import Libp2pHost, open_host
-from swarmp2p.dataplane.network.libp2p_stream import ProtocolRefusedError
-from swarmp2p.dataplane.network.tls_endpoint_info import TLS_ENDPOINT_PROTOCOL_ID, TLS_HOSTNAMES_PROTOCOL_ID
 from swarmp2p.peer.connections.transfers import TlsConnectionManager, open_tls_connection_manager
 from tests.dataplane.content.wire import pattern
 
@@ -104,32 +100,6 @@ async def test_tls_connects_to_the_announced_address(tmp_path: Path) -> None:
         assert await b.fetches_from(a)
         (endpoint,) = b.tls.links._endpoints.values()
         assert endpoint.addresses == (("localhost", port),)
-
-
-def make_older(node: Node) -> None:
-    """Restrict the node to the endpoint protocol of the first releases."""
-    host, open_stream = node.host, node.host.open_stream
-
-    async def open_known(address: Address, protocol: str) -> Stream:
-        if protocol != TLS_ENDPOINT_PROTOCOL_ID:
-            raise ProtocolRefusedError("this release has no such protocol")
-        return await open_stream(address, protocol)
-
-    host.open_stream = open_known  # type: ignore[method-assign]
-    del host._host.get_mux().handlers[TProtocol(TLS_HOSTNAMES_PROTOCOL_ID)]
-
-
-@pytest.mark.parametrize("older_begins", [True, False])
-async def test_old_releases_receive_ip_addresses_instead_of_hostnames(tmp_path: Path, older_begins: bool) -> None:
-    """They would reject an endpoint message that contains a hostname."""
-    (port,) = free_ports(1)
-    async with pair(tmp_path, f"localhost:{port}") as (newer, older):
-        make_older(older)
-        for one, other in [(older, newer), (newer, older)][:: 1 if older_begins else -1]:
-            assert await one.fetches_from(other)
-        (endpoint,) = older.tls.links._endpoints.values()
-        assert ("127.0.0.1", port) in endpoint.addresses
-        assert not any(host == "localhost" for host, _ in endpoint.addresses)
 
 
 async def test_a_key_that_is_connected_only_as_a_validator_gets_nothing_over_tls(tmp_path):

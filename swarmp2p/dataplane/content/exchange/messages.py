@@ -30,7 +30,7 @@ DELTA_BASE_HEADER = "Swarmp2p-Earlier"
 CONFIRM_HEADER = "Swarmp2p-Confirm", "1"
 """The last header of a response whose server times the transfer.
 
-Release 0.4.0 cannot parse it, so it answers only requests with `Prefer: wait=0`, which that release accepts but never sends.
+A plain HTTP client would not confirm, so the header answers only requests with `Prefer: wait=0`.
 """
 CONFIRMATION = b"\r\n\r\n"
 """The empty lines with which a client then reports that all its requests are answered."""
