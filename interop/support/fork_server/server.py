@@ -11,7 +11,6 @@ from multiprocessing import forkserver
 from pathlib import Path
 
 import swarmp2p
-from swarmp2p.cli.lazy_imports import install_lazy_modules
 
 PRELOADED_PACKAGES = (
     "apps/demo",
@@ -25,7 +24,7 @@ PRELOADED_PACKAGES = (
     "statistics",
     "studies",
 )
-NOT_PRELOADED = {"__main__", "templates", "legacy", "ray_workers", "gpu_workers"}
+NOT_PRELOADED = {"__main__", "templates", "ray_workers", "gpu_workers"}
 """The modules and directories that run a program when they are imported, or that few commands need."""
 HEAVY = {"demo", "simulation", "statistics", "studies", "table_baselines", "reporting"}
 """The modules and directories that a light server leaves out. They import libraries such as PyTorch and scikit-learn."""
@@ -33,7 +32,6 @@ PRELOADED_LIBRARIES = ("httpcore", "pandas", "interop.support.fork_server.popen"
 
 
 def preload(excluded: set[str]) -> None:
-    install_lazy_modules()
     root = Path(swarmp2p.__file__).parent
     for package in PRELOADED_PACKAGES:
         for path in sorted((root / package).rglob("*.py")):
