@@ -14,7 +14,6 @@ from interop.support.cli_runner import Site, edit, run_in_process, tickets_of
 from swarmp2p.cli import cli
 from swarmp2p.common.ports import free_ports
 from swarmp2p.ml.boosting.model import Stage, read_stage
-from swarmp2p.ml.boosting.slots import read_training_sites
 from swarmp2p.ml.tabular.scaling import column_means
 from tests.ml.tabular.reader import save
 
@@ -109,39 +108,6 @@ def test_a_partners_own_codes_limits_and_patients_need_only_the_printed_line(tmp
     predicted = pd.read_csv(tmp_path / "out.csv")
     assert predicted.warning.isna().all()
     assert (predicted.prediction == theirs.outcome).mean() > 0.85
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("consents", [False, True])
-def test_a_script_of_0_5_0_makes_a_partner_with_few_events_decide_before_it_signs(
-    consents: bool, tmp_path: Path
-) -> None:
-    theirs = patients("binary", seed=2)
-    theirs = theirs[(theirs.outcome == theirs.outcome.iloc[0]) | (theirs.groupby("outcome").cumcount() < 8)]
-    with ExitStack() as stack:
-        founder, partner = Site(stack, tmp_path / "a"), Site(stack, tmp_path / "b")
-        run_in_process(founder.folder, "new", "heart", "--data", save(patients("binary"), tmp_path / "ours.csv"))
-        edit(founder.cd("heart") / "program/train.py", "= BoostingLearner(", "= BoostingLearner(  # Needs swarmp2p 0.5")
-        opened = founder.start("open", "south", "--listen", f"127.0.0.1:{free_ports(1)[0]}", given="Who falls ill.\n")
-        accept = ("accept", *tickets_of(opened, "south"), "--data", save(theirs, tmp_path / "t.csv"))
-        said = partner(*accept, given="y\n", code=1)
-        assert "whole rows" in said
-        assert "whole rows" in (partner.cd("heart") / "REVIEW.md").read_text()
-        assert "has approved" not in opened.said
-        key = "send_small_groups" if consents else "stay_out"
-        (partner.folder / "data/own.toml").write_text(re.findall(rf"{key} = \[.*\]", said)[0])
-        said += partner(*accept, given="y\n")
-        opened.until(f"(?s)south will {'train, and has consented' if consents else 'only evaluate'}.*Created the swarm")
-        output = partner("run")
-        opened.until(BEST)
-        assert bool(re.search("south: .*only evaluates", founder("status"))) != consents
-        assert "changed no" not in output
-        print(said, output, partner("sites"))
-        results = [founder("report"), founder("export"), founder("predict", tmp_path / "t.csv", "--out", "-")]
-    assert ["only evaluated it" in each for each in results] == [not consents] * 3
-    assert ("not trained on the data of south" in results[0]) != consents
-    assert "its AUC is 0." in output or "its AUC is 1" in output
-    assert read_training_sites(load_file(founder.folder / "best_model.safetensors")["sums.sites"])[0] == 1 + consents
 
 
 def test_the_totals_of_analyses_stay_in_the_home(tmp_path: Path) -> None:

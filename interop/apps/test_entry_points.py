@@ -154,9 +154,9 @@ def test_founders_and_ticket_holders_have_the_same_duties_at_every_entry_point(t
             founder.stop()
 
 
-def project_of_0_3_0(stack, disks):
+def archived_project(stack, disks):
     require_tools()
-    extract_archive(RELEASED / "unfinished_table_projects/a5528a94.tar.xz", disks)
+    extract_archive(RELEASED / "masked_table_projects/116b3d5b.tar.xz", disks)
     host = stack.enter_context(Namespace())
     members = [Member(Site(stack, disks / name / "heart", within=host.within), "me") for name in ("founder", "partner")]
     return members, {"chain", "tickets"}, {"tickets"}
@@ -178,7 +178,7 @@ def project_with_validators(stack, disks):
 @pytest.mark.parametrize(
     "prepare",
     [
-        project_of_0_3_0,
+        archived_project,
         pytest.param(project_with_validators, marks=[pytest.mark.long, pytest.mark.needs("validator")]),
     ],
 )

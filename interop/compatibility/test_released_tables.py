@@ -1,12 +1,10 @@
 """A table project of an earlier release keeps its reading of the table, and its predictions, and can be finished."""
 
-import json
 import shutil
 import tarfile
 from contextlib import ExitStack
 from pathlib import Path
 
-import numpy as np
 import pandas as pd
 import pytest
 from safetensors.numpy import load_file
@@ -16,17 +14,17 @@ from interop.released.make_table_project import (
     ARCHIVES,
     MASKED_ARCHIVES,
     UNFINISHED_ARCHIVES,
-    simulate_nonlinear_patients,
 )
 from interop.support.cli_runner import Site, run_in_process
 from interop.support.namespaces import Namespace, require_tools
-from swarmp2p import load_model, load_weights, read_table
+from swarmp2p import load_model, read_table
 from swarmp2p.adapters.boosted_model import BoostedModel
 from swarmp2p.adapters.boosting import BoostingLearner
 from swarmp2p.common.project_dir import ProjectDir
-from swarmp2p.ml.boosting.model import VERSION, kept_trees, read_version
+from swarmp2p.ml.boosting.model import VERSION, read_version
+from swarmp2p.project.fits.progress import require_trainable_fit
+from swarmp2p.sandbox.dry_run import load_project_swarm_settings
 from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
-from tests.long_runs import long_cases
 
 
 def unpack(file, folder):
@@ -44,6 +42,7 @@ def disks(tmp_path):
 @pytest.mark.parametrize("file", sorted(make_boosted_project.ARCHIVES.iterdir()), ids=lambda file: file.name)
 def test_boosted_trees_predict_as_before(file, tmp_path):
     site = unpack(file, tmp_path) / "founder"
+    require_trainable_fit(site / "heart", site / "heart/me", load_project_swarm_settings(ProjectDir(site / "heart")))
     now = load_model(site / "heart").predict(site / "patients.csv")
     assert [*now.probability_yes] == pytest.approx([*pd.read_csv(site / "predictions.csv").probability_yes])
     rows = read_table(site / "patients.csv", site / "heart/program/data.toml")
@@ -96,49 +95,9 @@ def test_a_recorded_migration_is_not_repeated(disks):
 
 
 @pytest.mark.needs("sandbox")
-@pytest.mark.parametrize("commit", ["028d8fb2", *long_cases(["a5528a94"])])
-def test_an_unfinished_project_adds_to_its_trees_and_predicts(commit: str, tmp_path: Path) -> None:
+def test_a_masked_project_resumes_with_its_small_site_and_grows_trees(tmp_path: Path) -> None:
     require_tools()
-    unpack(UNFINISHED_ARCHIVES / f"{commit}.tar.xz", tmp_path)
-    then = json.loads((tmp_path / "mail/status.json").read_text())
-    archived_trees = kept_trees(load_weights(tmp_path / "partner/heart/me", "latest"))
-    with Namespace() as host, ExitStack() as stack:
-        founder, partner = (Site(stack, tmp_path / name, within=host.within) for name in ("founder", "partner"))
-        for site in (founder, partner):
-            site.cd("heart")
-        node = founder.start("run")
-        partner("run")
-        node.until("Saved the best model to")
-        audit = json.loads(founder("audit", "--json"))
-        shared = founder("sites")
-        assert (shared.count(", alone"), shared.count("last update")) == (2, 0)
-
-        # The script of 0.3.0 now tests on rows that it has trained on.
-        rows = pd.read_csv(tmp_path / "partner/patients.csv")
-        pd.concat([rows, rows[:10]]).to_csv(tmp_path / "partner/patients.csv", index=False)
-        warnings = partner("run")
-        assert ("may now be test rows" in warnings) == (commit == "a5528a94")
-        assert "The shared results stay as they were" in warnings
-        assert founder("sites") == shared
-    assert audit["finding"] is None
-    assert audit["rounds"][then["merged_rounds"] - 1]["merged"] == then["head"]
-    assert len({(site.folder / "best_model.safetensors").read_bytes() for site in (founder, partner)}) == 1
-    trees = kept_trees(load_weights(partner.folder / "me", "best"))
-    assert 0 < len(archived_trees) < len(trees)
-    np.testing.assert_array_equal(trees[: len(archived_trees)], archived_trees)
-
-    new = simulate_nonlinear_patients(seed=2, count=1000)
-    new.to_csv(tmp_path / "new.csv", index=False)
-    risk = load_model(partner.folder).predict(tmp_path / "new.csv").probability_yes
-    only_trees_know = ((new.weight - 80).abs() > 15) & (new.grade <= 2)
-    assert risk[only_trees_know].mean() > 0.7
-
-
-@pytest.mark.needs("sandbox")
-@pytest.mark.parametrize("commit", ["6ea9773b", *long_cases(["97b59142", "116b3d5b"])])
-def test_a_masked_project_resumes_with_its_small_site_and_grows_trees(commit: str, tmp_path: Path) -> None:
-    require_tools()
-    unpack(MASKED_ARCHIVES / f"{commit}.tar.xz", tmp_path)
+    unpack(MASKED_ARCHIVES / "116b3d5b.tar.xz", tmp_path)
     with Namespace() as host, ExitStack() as stack:
         founder, *partners = (
             Site(stack, tmp_path / name / "heart", within=host.within) for name in ("founder", "partner", "small")

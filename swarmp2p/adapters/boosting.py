@@ -13,21 +13,20 @@ from numpy.typing import NDArray
 
 from swarmp2p.adapters.boosted_model import BoostedModel, describe_table, require_known_version
 from swarmp2p.adapters.boosting_masked import MaskedSite
-from swarmp2p.adapters.boosting_restarts import RestartingMaskedSite
 from swarmp2p.adapters.boosting_rows import SiteData, SiteRows
 from swarmp2p.adapters.boosting_site import Site
 from swarmp2p.adapters.table_encoding import encode_training_table
 from swarmp2p.adapters.tensor_selection import require_callable, require_matching_shapes
 from swarmp2p.common.extras import require_package_extra_installed
-from swarmp2p.common.project_dir import TRAINING_SCRIPT_DIR, TRAINING_SCRIPT_FILE
 from swarmp2p.common.study_parameters import VALIDATION_PARAMETER
-from swarmp2p.common.table_program import RELEASE_0_5_COMMENT, masked_fit_terms
+from swarmp2p.common.table_program import masked_fit_terms
 from swarmp2p.core.errors import ConfigError, SchemaMismatch
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.boosting.losses import Loss
 from swarmp2p.ml.boosting.masked_format import unpack
 from swarmp2p.ml.boosting.model import (
+    EARLIER_FORMAT_PROBLEM,
     VERSION,
     Stage,
     is_fixed_fit,
@@ -35,7 +34,6 @@ from swarmp2p.ml.boosting.model import (
     read_count,
     read_scaling,
     read_stage,
-    read_version,
 )
 from swarmp2p.ml.boosting.omissions import Fact
 from swarmp2p.ml.boosting.roll_call import ROLL_TENSOR, RollCall
@@ -59,6 +57,10 @@ MAX_DEPTH = 10
 _MERGE_RULE_HINT = (
     'Use rule = "weighted_mean", with or without secure aggregation, and apply = "replace". For other settings, create '
     "the project with `--for numpy` or `--for torch`."
+)
+_EARLIER_FORMAT_HINT = (
+    'To fit again with the same keys and tickets, every member passes the same new name, such as experiment="second", to '
+    "`create` or `join`, without `start_from` or `initial_model`."
 )
 
 _log = logging.getLogger(__name__)
@@ -157,14 +159,12 @@ class BoostingLearner(BoostedModel):
             ),
             validation_fraction,
         )
-        self._create_site(data, minimum, censors=False)
+        self._create_site(data, minimum)
         self._place: int | None = None
         self._has_forgotten_model = False
         self._has_reported_failures = False
         self._name_checksums = np.array([*map(_checksum, [*self._encoder.names, *table.classes])], np.int32)
-        # Members on earlier releases can train only the versions that they know.
-        version = 3 if _script_contains(RELEASE_0_5_COMMENT) else VERSION
-        initial = self._initial_tensors(version) | {"names": self._name_checksums}
+        initial = self._initial_tensors(VERSION) | {"names": self._name_checksums}
         super().__init__(initial, self._encoder.names, table.classes, self._encoder.encode)
         self.weight = self._weighed_rows = max(1, len(table.inputs))
         self._only_evaluates = minimum.stays_out or not len(table.inputs)
@@ -178,10 +178,9 @@ class BoostingLearner(BoostedModel):
             for finding in describe_extreme_columns(columns):
                 _log.warning("The %s.", finding)
 
-    def _create_site(self, data: SiteData, minimum: SiteMinimum, *, censors: bool) -> None:
-        self._site = Site(data, self._encoder.names, minimum, censors=censors)
+    def _create_site(self, data: SiteData, minimum: SiteMinimum) -> None:
+        self._site = Site(data, self._encoder.names, minimum)
         self._masked_site = MaskedSite(self._site, self._schedule)
-        self._restarting_site = RestartingMaskedSite(self._site, self._schedule)
 
     @property
     def only_evaluates(self) -> bool:
@@ -189,12 +188,12 @@ class BoostingLearner(BoostedModel):
         return self._only_evaluates
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Unpickle a learner. One of an earlier release has other attributes, so it is created again."""
+        """Unpickle a learner. If a stored one has other attributes, its site or the whole learner is created again."""
         if "_site" in state:
             vars(self).update(state)
-            if "_restarting_site" not in state:
-                site = self._site
-                self._create_site(site.data, site.minimum, censors=site.censors)
+            vars(self).pop("_restarting_site", None)
+            if hasattr(site := self._site, "censors"):
+                self._create_site(site.data, site.minimum)
                 self._site.secret = site.secret
             return
         classes = state["classes_"]
@@ -230,7 +229,7 @@ class BoostingLearner(BoostedModel):
             members: The number of training members.
             may_mask: Whether the founder's settings permit secure aggregation among all of them.
         """
-        is_new_fit = read_stage(self._model) is Stage.INITIAL and not self._site.censors
+        is_new_fit = read_stage(self._model) is Stage.INITIAL
         terms = masked_fit_terms(members) if may_mask and is_new_fit else {}
         return terms | {"rounds": {**terms.get("rounds", {}), "max_rounds": MAX_ROUNDS}}
 
@@ -254,11 +253,11 @@ class BoostingLearner(BoostedModel):
             is_finished_fit = self.finished and is_fixed_fit(self._model) and not plan.exposure.is_alone
             if is_finished_fit and not self._has_trained_model():
                 self._site.warn_of_finished_model()
-        elif context := get_script_context():
+        elif (context := get_script_context()) and (
+            not self._exposure.is_masked or context.params.get(VALIDATION_PARAMETER)
+        ):
             # This is a trial run. A validation site never has to decide, and any other is asked once its fit has begun.
-            is_asked_later = is_fixed_fit(self._model) and not self._exposure.is_masked
-            if is_asked_later or context.params.get(VALIDATION_PARAMETER):
-                self._exposure = Exposure("private")
+            self._exposure = Exposure("private")
 
     def _follow_fit(self) -> None:
         if is_fixed_fit(self._model):
@@ -272,7 +271,7 @@ class BoostingLearner(BoostedModel):
         return (slot := roll.find(self._site.tag)) is not None and roll.has_fingerprint(slot, fingerprint)
 
     def _has_trained_model(self) -> bool:
-        """Return whether a fit of version 4 has the site's present table, as far as the merged model can show that."""
+        """Return whether the fit has the site's present table, as far as the merged model can show that."""
         share = len(self._site.data.table.inputs) / 10 ** self._model["log_rows"].clip(0, 12)[0]
         is_too_small_to_show = not is_masked_fit(self._model) and share < 10 * slots.MIN_SHARE
         return bool(is_too_small_to_show) or self._is_recorded(self._site.fingerprint)
@@ -281,36 +280,38 @@ class BoostingLearner(BoostedModel):
         """Compute this member's part of the next step. There is one step per merge, whatever `interval` is.
 
         Raises:
-            ConfigError: If the site must first consent or stay out, or the merge rule is unsuitable.
+            ConfigError: If the site must first consent or stay out, the merge rule is unsuitable, or the model has an
+                earlier format.
         """
         if self._update is not None or self.finished:
             return
+        if not is_fixed_fit(self._model):
+            raise ConfigError(EARLIER_FORMAT_PROBLEM, _EARLIER_FORMAT_HINT)
         self._follow_fit()
         site = self._site
         exposure = Exposure("private") if self._has_forgotten_model else self._exposure
         if exposure.kind == "masked" and self._schedule.max_trees and read_count(self._model, "round") == 1:
             _log.warning("Secure aggregation cannot hide trees, so only the linear model is trained.")
-        if exposure.is_masked and not site.censors:
+        if exposure.is_masked:
             self._require_mean(self._loaded[ROLL_TENSOR], 0)
-            masked = self._masked_site if is_fixed_fit(self._model) else self._restarting_site
+            masked = self._masked_site
             self._update = masked.train(self._model, exposure, self._place)
             self._weigh(0 if masked.is_out else len(site.data.table.inputs))
             self._only_evaluates = masked.only_evaluates
-        elif exposure.kind == "masked_sums" or is_masked_fit(self._model):
+        elif is_masked_fit(self._model):
             raise ConfigError(
                 "The model's fit began with another merge rule than this swarm has.",
                 "Start from the untrained model of a new BoostingLearner.",
             )
         elif exposure.is_alone:
-            is_censored = exposure.kind == "lent" and site.censors and (site.has_consent or not site.unmasked_risk)
-            self._update = self._sum_rows(site.choose_rows() if is_censored else site.all_rows, exposure)
+            self._update = self._sum_rows(site.all_rows, exposure)
         else:
-            rows = self._choose_fixed_rows() if is_fixed_fit(self._model) else site.choose_rows()
+            rows = self._choose_readable_rows()
             self._weigh(len(rows.table.inputs))
             self._update = self._sum_rows(rows, exposure)
 
-    def _choose_fixed_rows(self) -> SiteRows:
-        """Return the rows for an unmasked fit of version 4, which a site can enter only until the columns are scaled."""
+    def _choose_readable_rows(self) -> SiteRows:
+        """Return the rows for an unmasked fit, which a site can enter only until the columns are scaled."""
         site = self._site
         if read_stage(self._model) is not Stage.INITIAL and not self._has_trained_model():
             if slots.has_trained(self._model["sums.slots"], site.tag):
@@ -337,21 +338,14 @@ class BoostingLearner(BoostedModel):
         may_grow_trees = not is_masked and self._schedule.max_trees > 0
         state = self._schedule.next_state(self._model, may_grow_trees=may_grow_trees)
         rng = site.make_rng("round", read_count(state, "round"))
-        tag = site.tag if is_fixed_fit(state) else site.choose_tag(self._model, rows)
         weight = max(1, len(rows.table.inputs)) if exposure.is_alone else self.weight
-        slot, headers = slots.claim_slot(self._model["sums.slots"], tag, weight, rng)
+        slot, headers = slots.claim_slot(self._model["sums.slots"], site.tag, weight, rng)
         own = rows.sum(state, slot, rng) if exposure.kind == "private" else site.sum(rows, state, slot, rng)
         update = state | {"sums.slots": headers} | own
-        if read_version(state) == 1:
-            for prefix, scaler in rows.version_1_scalers.items():
-                scaler.set_weights({name: self._model[prefix + name] for name in scaler.get_weights()})
-                scaler.used()
-            update |= _read_version_1_scalers(rows)
-        elif rows.group.size:
-            update["sums.sites"] = slots.mark_site(site.fingerprint if is_fixed_fit(state) else tag)
+        if rows.group.size:
+            update["sums.sites"] = slots.mark_site(site.fingerprint)
         if read_stage(state) is Stage.FINISHED:
             record = rows.find_omissions(state)
-            record.facts[Fact.CONSENT_ASSUMED] = site.has_assumed_consent
             record.facts[Fact.MUST_STAY_PRIVATE] = (
                 exposure.is_alone and rows.minimum == 1 and not site.has_consent and bool(site.readable_risk)
             )
@@ -362,12 +356,8 @@ class BoostingLearner(BoostedModel):
 
     def _require_hidden_among_others(self, rows: SiteRows, needed: int) -> None:
         """Raise `ConfigError` if sites that only evaluate leave secure aggregation too few updates to hide one among."""
-        if read_version(self._model) == 1:  # Members on 0.3.0 would not notice.
-            is_exposed = not rows.group.size
-        else:
-            sites, share = slots.read_training_sites(self._model["sums.sites"])
-            is_exposed = bool(rows.group.size) and 0 < sites < needed and share < 1 - slots.MIN_SHARE / 2
-        if is_exposed:
+        sites, share = slots.read_training_sites(self._model["sums.sites"])
+        if rows.group.size and 0 < sites < needed and share < 1 - slots.MIN_SHARE / 2:
             raise ConfigError(
                 f"Secure aggregation needs {needed} sites that train, but a site has too few patients and only evaluates, so "
                 "the others' updates might not be hidden.",
@@ -412,8 +402,8 @@ class BoostingLearner(BoostedModel):
             tensors,
             columns=self._encoder.names,
             classes=[*map(str, self.classes_)] or None,
-            optional=tensors.keys()
-            - self._initial_tensors(1).keys(),  # This lets the learner join a swarm of version 1.
+            # A stored swarm's model may have an earlier format, which lacks some of these tensors.
+            optional=tensors.keys() - self._initial_tensors(1).keys(),
         )
         described.metadata[TABLE_METADATA_KEY] = json.dumps(describe_table(self._encoder, self.classes_))
         return described
@@ -440,7 +430,6 @@ class BoostingLearner(BoostedModel):
         is_own = self._update is not None and np.array_equal(merged["sums.slots"], self._update["sums.slots"])
         self._has_forgotten_model &= is_own
         self._model = self._schedule.without_invalid_trees(unpack(merged))
-        self._site.censors = version <= 2
         self._loaded = merged if is_masked_fit(merged) else self._model
         self._update = None
         if self.finished and self._reports_failures():
@@ -456,8 +445,13 @@ class BoostingLearner(BoostedModel):
         """Return to an untrained model, to train a local one for comparison.
 
         The learner then uses all its rows, until it loads anything but its own update. Do not send those updates.
+
+        Raises:
+            ConfigError: If the loaded model has an earlier format.
         """
-        self.set_weights(self._initial_tensors(read_version(self._model)) | {"names": self._name_checksums})
+        if not is_fixed_fit(self._model):
+            raise ConfigError("The swarm's model has an earlier format, in which no local model can be trained.")
+        self.set_weights(self._initial_tensors(VERSION) | {"names": self._name_checksums})
         self._has_forgotten_model = True
 
     def _require_same_order(self, checksums: NDArray[np.int32]) -> None:
@@ -469,11 +463,6 @@ class BoostingLearner(BoostedModel):
                 f"The model has the column, category or class {name!r} in another position than this learner.",
                 "Use the order of the training. To predict, call `BoostedModel.load`, which finds them by name.",
             )
-
-
-def _read_version_1_scalers(rows: SiteRows) -> Tensors:
-    scalers = rows.version_1_scalers.items()
-    return {prefix + name: value for prefix, scaler in scalers for name, value in scaler.get_weights().items()}
 
 
 def _checksum(name: Any) -> int:
@@ -489,13 +478,6 @@ def _number_patients(patients: Any, table: TrainingTable) -> NDArray[np.uint64]:
 def _require_positive(name: str, value: Any, maximum: float) -> None:
     if not isinstance(value, Real) or not 0 < float(value) <= maximum:
         raise ConfigError(f"Invalid value for `{name}`: {value!r}.", f"Pass a number above 0 and at most {maximum:g}.")
-
-
-def _script_contains(text: bytes) -> bool:
-    if (context := get_script_context()) is None:
-        return False
-    script = context.folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE
-    return script.is_file() and text in script.read_bytes()
 
 
 def _check_project_rule() -> Exposure:

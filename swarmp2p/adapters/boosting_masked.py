@@ -1,6 +1,5 @@
 """A site's rounds in a masked fit, where the minimum count applies to the totals and not to the site's own sums."""
 
-from abc import ABC, abstractmethod
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -25,8 +24,12 @@ from swarmp2p.ml.disclosure.training_rows import CheckedRows
 from swarmp2p.ml.disclosure.withholding import Withholding, find_rows_of_classes, find_withheld_groups, select_gaps
 
 
-class MaskedRounds(ABC):
-    """A site's side of `masked_schedule`. It keeps nothing between rounds that it cannot compute again."""
+class MaskedSite:
+    """A site's side of `masked_schedule`. It keeps nothing between rounds that it cannot compute again.
+
+    The site derives its question from each round's state, and looks up the operator's answer again. So an answer never
+    covers more than what the operator saw, even if the others count again after a site has stayed out.
+    """
 
     def __init__(self, site: Site, schedule: Schedule) -> None:
         self._site = site
@@ -37,6 +40,12 @@ class MaskedRounds(ABC):
         """Whether the site has stayed out of the last round."""
         self.only_evaluates = False
         """Whether none of its rows count, or it may yet stay out."""
+        self._is_readable = False
+        """Whether too few sites train for the masks to hide one. The site then decides as if there were no masks."""
+        self._consents = False
+        """Whether the operator has consented to the question of the last round."""
+        self._has_tiny_site = False
+        self._rows: tuple[object, SiteRows] | None = None
 
     def train(self, merged: Tensors, exposure: Exposure, place: int | None) -> Tensors:
         """Return the site's update for an unpacked model, or raise `ConfigError` if its operator must decide first."""
@@ -46,7 +55,7 @@ class MaskedRounds(ABC):
         roll = RollCall.read(merged)
         rng = site.make_rng("round", read_count(state, "round"))
         slot = roll.find(site.tag)
-        status = self._decide(merged, state, slot, place, exposure.colluders)
+        status = self._decide(merged, state, slot, exposure.colluders)
         if slot is None:
             free = np.flatnonzero(roll.shares == 0)
             slot = place if place is not None and place in free else int(rng.choice(free if len(free) else slots.SLOTS))
@@ -58,7 +67,7 @@ class MaskedRounds(ABC):
         update = state | {ROLL_TENSOR: write_entry(slot, status, sizes, site.tag, site.fingerprint)}
         if read_check(state) is Check.DONE:
             update |= self._sum_rows(state, roll, slot, status, rng)
-        elif status is Status.TRAINS and read_check(state) > Check.SITES and self._sends_counts:
+        elif status is Status.TRAINS and read_check(state) > Check.SITES and not self._is_readable:
             update |= self._sum_counts(state, roll, slot)
         if read_stage(state) is Stage.FINISHED:
             record = self._find_omissions(state, status)
@@ -68,26 +77,6 @@ class MaskedRounds(ABC):
             if "fit.measured" in update:  # The finished model is exported, and these totals give the few gaps.
                 update["fit.measured"] = np.zeros_like(update["fit.measured"])
         return masked_format.pack(update)
-
-    @property
-    def _sends_counts(self) -> bool:
-        return True
-
-    @abstractmethod
-    def _decide(self, merged: Tensors, state: Tensors, slot: int | None, place: int | None, colluders: int) -> Status:
-        """Return the site's part in the next round. `slot` is None until the site is in the roll call."""
-
-    @abstractmethod
-    def _find_kept_rows(self, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
-        """Return the rows whose class the site does not leave out."""
-
-    @abstractmethod
-    def _select_rows(self, state: Tensors) -> SiteRows:
-        """Return the rows and values that the site uses in the stage of `state`."""
-
-    @abstractmethod
-    def _find_omissions(self, state: Tensors, status: Status) -> Omissions:
-        """Return what was left out."""
 
     def _count(self, verdicts: NDArray[Any]) -> GroupCounts:
         """Count the groups among the classes that are not left out."""
@@ -127,30 +116,12 @@ class MaskedRounds(ABC):
                 sums |= scaling.hide_partial_totals(state | sums, prefix, draw_noise)
         return sums
 
-
-class MaskedSite(MaskedRounds):
-    """The decisions of a site in a masked fit whose sites and tables are fixed from the first sum on.
-
-    The site derives its question from each round's state, and looks up the operator's answer again. So an answer never
-    covers more than what the operator saw, even if the others count again after a site has stayed out.
-    """
-
-    _is_readable = False
-    """Whether too few sites train for the masks to hide one. The site then decides as if there were no masks."""
-    _consents = False
-    """Whether the operator has consented to the question of the last round."""
-    _has_tiny_site = False
-    _rows: tuple[object, SiteRows] | None = None
-
-    @property
-    def _sends_counts(self) -> bool:
-        return not self._is_readable
-
     @cached_property
     def _all_counts(self) -> GroupCounts:
         return group_counts.count_groups(self._table, self._site.minimum.count)
 
-    def _decide(self, merged: Tensors, state: Tensors, slot: int | None, place: int | None, colluders: int) -> Status:
+    def _decide(self, merged: Tensors, state: Tensors, slot: int | None, colluders: int) -> Status:
+        """Return the site's part in the next round. `slot` is None until the site is in the roll call."""
         site = self._site
         roll = RollCall.read(merged)
         is_counting_sites = read_check(state) is Check.SITES
@@ -219,6 +190,7 @@ class MaskedSite(MaskedRounds):
         return withheld
 
     def _find_kept_rows(self, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
+        """Return the rows whose class the site does not leave out."""
         is_withheld = self._all_counts.is_small & (verdicts == Verdict.LEFT_OUT) & (not self._site.has_consent)
         return ~find_rows_of_classes(self._table, is_withheld)
 
@@ -234,6 +206,7 @@ class MaskedSite(MaskedRounds):
         return kept, Withholding(table, counts, verdicts, groups, self._site.minimum.count, self._has_tiny_site)
 
     def _select_rows(self, state: Tensors) -> SiteRows:
+        """Return the rows and values that the site uses in the stage of `state`."""
         site = self._site
         if self._is_readable:
             return site.select_readable_rows(site.choose_readable(may_stay_out=False))

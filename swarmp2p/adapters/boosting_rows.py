@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from swarmp2p.adapters.feature_scaler import SwarmScaler, compute_column_moments, warn_if_columns_differ
+from swarmp2p.adapters.feature_scaler import compute_column_moments, warn_if_columns_differ
 from swarmp2p.ml.boosting import linear, missing, scaling
 from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.boosting.losses import Loss
@@ -17,14 +17,12 @@ from swarmp2p.ml.boosting.model import (
     ScoredRows,
     Stage,
     grown_trees,
-    is_fixed_fit,
     is_masked_fit,
     kept_trees,
     read_scaling,
     read_stage,
     read_statistics,
     read_verdicts,
-    read_version,
 )
 from swarmp2p.ml.boosting.omissions import Fact, Omissions
 from swarmp2p.ml.boosting.schedule import count_stage_rounds
@@ -80,8 +78,7 @@ class SiteRows:
         self._patient_numbers = data.patient_numbers[checked.group.rows]
         self._patients = pd.factorize(self._patient_numbers)[0]
         self._checked_design: tuple[FloatArray, NDArray[np.bool_]] | None = None
-        self._held_out: dict[int, tuple[NDArray[np.intp], ScoredRows]] = {}
-        self._rare_outcomes: dict[tuple[int, int], bool] = {}
+        self._rare_outcomes: dict[int, bool] = {}
         self._has_compared_columns = False
         numeric = [*data.table.numeric]
         self._scaled = {"": pd.DataFrame(checked.inputs[:, : len(numeric)], columns=numeric, copy=False)}
@@ -105,13 +102,6 @@ class SiteRows:
         }
 
     @cached_property
-    def version_1_scalers(self) -> dict[str, SwarmScaler]:
-        """The scalers of a model of release 0.3.0, by the prefix of their tensors."""
-        return {
-            prefix: SwarmScaler(table, send_small_groups=self.minimum == 1) for prefix, table in self._scaled.items()
-        }
-
-    @cached_property
     def _sparse_columns(self) -> NDArray[np.intp]:
         """The inputs that the linear fit ignores at this site, because their sum over a class would describe few."""
         if self.minimum == 1:
@@ -122,19 +112,19 @@ class SiteRows:
         """Return the site's sums for the stage of `state`, or raise `UncheckedArrayError` if one has too few patients."""
         return sums.release_large(self._sum(state, slot, rng, grows_tree), self.minimum) if self.group.size else {}
 
-    def has_rare_outcome(self, version: int, minimum: int) -> bool:
+    def has_rare_outcome(self, minimum: int) -> bool:
         """Return whether a class, or an outcome other than the usual one, has too few of the patients who grow the trees."""
-        if (version, minimum) not in self._rare_outcomes:
+        if minimum not in self._rare_outcomes:
             is_growing = np.ones(len(self._order), np.bool_)
-            is_growing[self._hold_out(version)[0]] = False
+            is_growing[self._validation[0]] = False
             outcomes = replace(self.table, inputs=self.table.inputs[:, :0], numeric=[], categorical={})
             is_small = count_groups(outcomes.select(is_growing), minimum).is_small[:, OUTCOME]
-            self._rare_outcomes[version, minimum] = bool(is_small.any())
-        return self._rare_outcomes[version, minimum]
+            self._rare_outcomes[minimum] = bool(is_small.any())
+        return self._rare_outcomes[minimum]
 
     def _sum(self, state: Tensors, slot: int, rng: np.random.Generator, grows_tree: bool) -> dict[str, PatientSum]:
         match read_stage(state):
-            case Stage.SCALING if read_version(state) > 1:
+            case Stage.SCALING:
                 is_first = count_stage_rounds(state) == 1
                 return {
                     name: self.group.summarize_columns(values, self._scaled[prefix].notna().to_numpy())
@@ -143,9 +133,9 @@ class SiteRows:
                 }
             case Stage.LINEAR:
                 self._compare_columns(state)
-                return self._sum_gradients(state) | self._count_events(state)
+                return self._sum_gradients(state) | self._count_events()
             case Stage.TREES:
-                return self._grow_tree(state, slot, rng, grows_tree) | self._count_events(state)
+                return self._grow_tree(state, slot, rng, grows_tree) | self._count_events()
             case Stage.FINISHED:
                 rows = self._order[:MAX_ROWS_FOR_IMPORTANCE]
                 if (group := self._select(rows)).size >= self._data.min_leaf_patients or self._is_pooled:
@@ -156,7 +146,7 @@ class SiteRows:
         return {}
 
     def find_omissions(self, state: Tensors) -> Omissions:
-        """Return what the site has left out. Before version 4, a column is marked as a whole, with all its categories."""
+        """Return what the site has left out."""
         record = Omissions.read(state)
         is_used = self.group.rows.copy()
         if is_used.any():
@@ -172,22 +162,23 @@ class SiteRows:
         for name, positions in self.table.positions.items():
             values = before[:, positions]
             is_gap = ~values.any(axis=1) if name in self.table.categorical else np.isnan(values[:, 0])
-            record.values[positions] = is_changed[~is_gap, positions].any()
-            if is_fixed_fit(state) and name in self.table.categorical:
+            if name in self.table.categorical:
                 record.values[positions] = (is_changed[:, positions] & (values > 0)).any(axis=0)
+            else:
+                record.values[positions] = is_changed[~is_gap, positions].any()
             record.gaps[positions] = is_changed[is_gap, positions].any()
         record.values[self._sparse_columns] = True
         record.learned[:] = self.table.find_informative_inputs()
         record.learned[self._sparse_columns] = False
         return record
 
-    def _count_events(self, state: Tensors) -> dict[str, PatientSum]:
+    def _count_events(self) -> dict[str, PatientSum]:
         """Return the expected validation patients of each class, per row. A numeric outcome counts as two equal classes.
 
         The actual numbers would show the outcomes of the validation patients, and the gradients already give these.
         The rounds of the trees repeat the numbers of the linear fit, because the state does not keep them.
         """
-        if not is_fixed_fit(state) or not len(self._hold_out(read_version(state))[0]):
+        if not len(self._validation[0]):
             return {}
         patients = [self.group.where(each).size for each in self.table.class_indicators.T] or [self.group.size // 2] * 2
         factor = self._data.validation_fraction / len(self._order)
@@ -219,7 +210,7 @@ class SiteRows:
         return missing.separate_sums(joined, state)
 
     def _compare_columns(self, state: Tensors) -> None:
-        if read_version(state) > 1 and not self._has_compared_columns:
+        if not self._has_compared_columns:
             self._has_compared_columns = True
             for prefix, moments in self.moments.items():
                 # The mean and the spread of a few values differ from the swarm's by chance.
@@ -239,31 +230,24 @@ class SiteRows:
             return self.table.targets
         mean, deviation = read_scaling(state, TARGET_PREFIX)
         targets = (self.table.targets - mean) / deviation
-        if read_version(state) == 1:
-            return targets
         has_fences = len(targets) >= MIN_PATIENTS_FOR_SCALING
         low, high = find_fences(targets[:, 0], _OUTCOME_FENCE_WIDTHS) if has_fences else (0, 0)
         return targets.clip(min(low, -MAX_STANDARD_SCORE), max(high, MAX_STANDARD_SCORE))
 
-    def _hold_out(self, version: int) -> tuple[NDArray[np.intp], ScoredRows]:
-        """Return the validation rows. Those of an unfinished model of version 1 must stay the same."""
-        if version not in self._held_out:
-            fraction = self._data.validation_fraction
-            if version == 1:
-                rows = np.sort(self._order[: int(fraction * len(self._order))])
-            else:
-                rows = split_patients(self._patient_numbers, test=0, validation=fraction).validation
-            if count_patients(self._patients[rows]) < self._data.min_leaf_patients:
-                rows = rows[:0]
-            self._held_out[version] = (rows, ScoredRows(self._rows.inputs[rows], self._data.tree_format))
-        return self._held_out[version]
+    @cached_property
+    def _validation(self) -> tuple[NDArray[np.intp], ScoredRows]:
+        """The positions and the inputs of the validation rows."""
+        rows = split_patients(self._patient_numbers, test=0, validation=self._data.validation_fraction).validation
+        if count_patients(self._patients[rows]) < self._data.min_leaf_patients:
+            rows = rows[:0]
+        return rows, ScoredRows(self._rows.inputs[rows], self._data.tree_format)
 
     def _grow_tree(
         self, state: Tensors, slot: int, rng: np.random.Generator, grows_tree: bool
     ) -> dict[str, PatientSum]:
         targets = self._scale_targets(state)
         scores = self._rows.scores(state, grown_trees(state))
-        validation, validation_rows = self._hold_out(read_version(state))
+        validation, validation_rows = self._validation
         update = {"sums.trees": sums.declare_shared(np.zeros_like(state["sums.trees"]))}
         if len(validation):
             compared = (validation_rows.scores(state, kept_trees(state)), scores[validation])

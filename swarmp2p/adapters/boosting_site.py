@@ -3,7 +3,6 @@
 import hashlib
 import logging
 import secrets
-import zlib
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any
@@ -15,12 +14,12 @@ from swarmp2p.adapters.boosting_rows import SiteData, SiteRows
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.boosting import slots
 from swarmp2p.ml.boosting.linear import Tensors
-from swarmp2p.ml.boosting.model import Stage, read_count, read_stage, read_version
+from swarmp2p.ml.boosting.model import Stage, read_count, read_stage
 from swarmp2p.ml.boosting.omissions import Fact, Note, Omissions
 from swarmp2p.ml.disclosure import risks
 from swarmp2p.ml.disclosure.group_counts import GroupCounts
 from swarmp2p.ml.disclosure.questions import Answer, Choice, DecisionNeededError, Question
-from swarmp2p.ml.disclosure.risks import describe_censored_risk, describe_readable_risk
+from swarmp2p.ml.disclosure.risks import describe_readable_risk
 from swarmp2p.ml.disclosure.sums import whole_site
 from swarmp2p.ml.disclosure.training_rows import CheckedRows, check_training_rows
 from swarmp2p.ml.disclosure.withholding import impute_few_gaps
@@ -42,57 +41,36 @@ class Site:
         data: All of its rows.
         names: The names of the inputs.
         minimum: Its minimum count and its answer.
-        censors: Whether it leaves out its small groups without asking, as in a stored fit before version 3.
     """
 
-    _began_without_consent = False
-
-    def __init__(self, data: SiteData, names: Sequence[Any], minimum: SiteMinimum, *, censors: bool) -> None:
+    def __init__(self, data: SiteData, names: Sequence[Any], minimum: SiteMinimum) -> None:
         self.data = data
         self.names = names
         self.minimum = minimum
-        self.censors = censors
         self.secret = secrets.token_hex()
         """The source of all random choices. A node replaces it with one that survives a restart."""
         self.answers: Sequence[Answer] | None = None
         """The operator's answers, or None if there is no node that could ask for more."""
-        self.has_assumed_consent = False
-        """Whether a simulation has assumed consent to everything, in a fit before version 4."""
         self.has_consented = False
         """Whether the site has consented to a question of this fit."""
+        self._began_without_consent = False
         self._warnings: set[str] = set()
 
     @property
     def has_consent(self) -> bool:
         """Whether the site sends sums over any number of patients."""
-        return (self.minimum.has_consent and not self._began_without_consent) or self.has_assumed_consent
+        return self.minimum.has_consent and not self._began_without_consent
 
     def follow_fit(self, is_recorded: Callable[[FloatArray], bool], *, has_begun: bool) -> None:
         """Find out from the site's fingerprint in the model whether the fit began without its consent.
 
-        Later consent waits for the next fit, because the columns were scaled without the values that it would add. Fits
-        that earlier releases began have only the plain fingerprint.
+        Later consent waits for the next fit, because the columns were scaled without the values that it would add. A stored
+        fit may have the plain fingerprint even without consent.
         """
         if self.minimum.has_consent:
             self._began_without_consent = has_begun and is_recorded(self._make_fingerprint("without consent"))
         else:
             self._began_without_consent = not is_recorded(self._make_fingerprint())
-
-    def accepts(self, risk: str, *, may_stay_out: bool = True) -> bool:
-        """Return whether the site trains despite a `risk`, or raise `ConfigError` if its operator has not answered."""
-        if not risk or self.has_consent:
-            return True
-        if self.minimum.stays_out and may_stay_out:
-            return False
-        if not self.minimum.is_simulated:
-            raise self.minimum.ask(risk, may_stay_out=may_stay_out)
-        self.has_assumed_consent = True
-        _log.warning(
-            "A real site would have to consent or stay out, and the simulation assumes consent. %s %s",
-            risk,
-            self.minimum.stay_out_hint,
-        )
-        return True
 
     def choose(self, question: Question, *, may_stay_out: bool, is_pooled: bool = False) -> Choice:
         """Return the operator's choice. Without one, the site does without its small groups if the model stays sound.
@@ -179,12 +157,12 @@ class Site:
 
     def sum(self, rows: SiteRows, state: Tensors, slot: int, rng: np.random.Generator) -> Tensors:
         """Return the sums of `rows` that other members may see."""
-        withholds_tree = read_stage(state) is Stage.TREES and self._withholds_trees(rows, state)
+        withholds_tree = read_stage(state) is Stage.TREES and self._withholds_trees(rows)
         return rows.sum(state, slot, rng, grows_tree=not withholds_tree)
 
-    def _withholds_trees(self, rows: SiteRows, state: Tensors) -> bool:
+    def _withholds_trees(self, rows: SiteRows) -> bool:
         """Return whether the site has too few cases. Only their leaves would be positive, and those overlap in the cases."""
-        return not self.has_consent and rows.has_rare_outcome(read_version(state), self.minimum.count)
+        return not self.has_consent and rows.has_rare_outcome(self.minimum.count)
 
     def complete_record(
         self, record: Omissions, state: Tensors, rows: SiteRows | None, *, may_grow_trees: bool
@@ -196,25 +174,12 @@ class Site:
         if may_grow_trees and rows is not None and rows.group.size:
             has_tried_trees = read_count(state, "trees.rounds") > 0
             record.notes[Note.TREES_SKIPPED] = not has_tried_trees
-            record.notes[Note.TREES_WITHHELD] = has_tried_trees and self._withholds_trees(rows, state)
+            record.notes[Note.TREES_WITHHELD] = has_tried_trees and self._withholds_trees(rows)
 
     @cached_property
     def readable_risk(self) -> str:
         """What others could recover from the site's own sums over all its rows."""
         return describe_readable_risk(self.data.table, self.minimum.count)
-
-    @property
-    def unmasked_risk(self) -> str:
-        """What the site must decide on before it uses `choose_rows`."""
-        if self.censors:
-            return describe_censored_risk(self.data.table, self.censored_rows.group.size)
-        return self.readable_risk
-
-    def choose_rows(self) -> SiteRows:
-        """Return the rows for a fit whose totals are not judged, with the errors of `accepts`."""
-        if not self.has_consent and not self.accepts(self.unmasked_risk):
-            return self.no_rows
-        return self.all_rows if self.has_consent else self.censored_rows
 
     @cached_property
     def no_rows(self) -> SiteRows:
@@ -244,9 +209,6 @@ class Site:
     def censored_rows(self) -> SiteRows:
         """The rows without the site's small groups."""
         checked = self._checked_rows
-        if checked.omissions and self.censors and not self.minimum.is_predicting:
-            advice = "In a new fit, three sites can use such rows."
-            _log.warning("%s %s %s", " ".join(checked.omissions), advice, self.minimum.consent_hint)
         if checked.warning and not self.minimum.is_predicting:
             _log.warning("%s", checked.warning)
         return SiteRows(self.data, checked, self.minimum.count)
@@ -267,15 +229,3 @@ class Site:
     def tag(self) -> FloatArray:
         """Random numbers by which the site finds its slot, whatever its table is."""
         return self.make_rng("site").random(slots.TAG_LENGTH)
-
-    def choose_tag(self, model: Tensors, rows: SiteRows) -> FloatArray:
-        """Return the tag for `slots`, by which others notice that the site's rows have changed.
-
-        Up to release 0.4.0, it followed from the rows alone. The site keeps such a tag where the model already has it,
-        because a new one would make training start again.
-        """
-        if self.censors and read_stage(model) is not Stage.INITIAL:
-            seed = zlib.crc32(rows.table.inputs[:1000].tobytes() + rows.table.targets.tobytes()) % 2**24
-            if slots.is_known(model, earlier := np.random.default_rng(seed).random(slots.TAG_LENGTH)):
-                return earlier
-        return self.make_rng("tag", rows.checksum).random(slots.TAG_LENGTH)

@@ -420,10 +420,11 @@ def execute_run_command(
                 _prepare_home(ticket, experiment, allow_validator, manifest, open_kwargs)
                 terms = load_manifest(manifest)
         elif trainer is not None:
-            from swarmp2p.project.fits.progress import describe_resumed_fit
+            from swarmp2p.project.fits.progress import describe_resumed_fit, require_trainable_fit
             from swarmp2p.project.member_background_tasks import MemberNodeServices
 
             kind_in(trainer.folder.path).require_run_options(exports=bool(export or keep_best))
+            require_trainable_fit(trainer.folder.path, trainer.home, terms)
             if hint := describe_resumed_fit(trainer.folder.path, trainer.home, terms):
                 output.print_message(hint)
             stack.enter_context(record_command(expand_user(home)))

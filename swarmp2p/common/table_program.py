@@ -7,8 +7,6 @@ from typing import Any
 MASKED_SUMS_RULE = "weighted_mean;codec=masked;top=1;hides=sums"
 MASKED_SITE_COUNTS = range(3, 65)
 """The numbers of sites that can mask their sums together."""
-RELEASE_0_5_COMMENT = b"# Needs swarmp2p 0.5"
-"""The promise in a script that members on that release can train it. They know only version 3 of the model."""
 UNMASKED_TABLE_HINT = 'To train a table without masks, set `merge.rule = "weighted_mean"` in draft.toml.'
 
 

@@ -120,9 +120,7 @@ class MemberNodeServices:
                 self._prepare_startup()
                 stack.callback(lambda: self._notices.end(*(self._final_notices or [command_terminated_message("run")])))
                 program, ledger = self._programs.load_active(self._folder, self._manifest), self._runner.ledger_name
-                warn_if_table_changed(
-                    self._folder, self._home, program, self._manifest, has_trained=bool(self._metrics)
-                )
+                warn_if_table_changed(self._folder, self._home, program, has_trained=bool(self._metrics))
                 start, timeout = self._make_starter(program), self._runner.timeout
                 self._learner = TrainingScriptProxyLearner(
                     start,

@@ -45,12 +45,6 @@ def make_sites(task="binary", parts=PARTS, **options):
     return [BoostingLearner(x.iloc[part], y.iloc[part], **{"max_trees": 45, **options}) for part in parts]
 
 
-def resume_version_2(site):
-    """Load the initial model of a stored fit in which each site leaves out its own small groups."""
-    site.set_weights(site._initial_tensors(2) | {"names": site.get_weights()["names"]})
-    return site
-
-
 def train(sites, **options):
     return simulate(lambda member: sites[member], members=len(sites), **{"rounds": MAX_ROUNDS, **options})
 

@@ -252,20 +252,15 @@ def test_trees_need_thirty_validation_events(events, has_trees):
     assert bool(Swarm(sites).run().n_trees_) == has_trees
 
 
-@pytest.mark.parametrize(
-    ("version", "events", "required"), [(4, 40, 0.025), (4, 200, 0.005), (4, 5000, 0.001), (3, 40, 0.001)]
-)
+@pytest.mark.parametrize(("events", "required"), [(40, 0.025), (200, 0.005), (5000, 0.001)])
 @pytest.mark.parametrize("factor", [0.95, 1.05])
-def test_further_trees_need_a_larger_gain_with_fewer_validation_events(version, events, required, factor):
+def test_further_trees_need_a_larger_gain_with_fewer_validation_events(events, required, factor):
     schedule = Schedule(TreeFormat(2, 1, 1), max_trees=9, learning_rate=0.5, l2=1)
-    merged = schedule.initial_tensors(1, 2, version) | scalars(
-        {"stage": Stage.TREES, "trees.grown": 6, "trees.kept": 3}
-    )
+    merged = schedule.initial_tensors(1, 2, 4) | scalars({"stage": Stage.TREES, "trees.grown": 6, "trees.kept": 3})
     rows = 20 * events
     merged["sums.slots"][0, :2] = [1, np.log10(rows)]
     merged["sums.validation"] = 0.4 * np.array([1, 1 - factor * required])
-    if version == 4:
-        merged["sums.events"] = np.array([2 * events, events]) / rows
+    merged["sums.events"] = np.array([2 * events, events]) / rows
     assert len(kept_trees(schedule.next_state(merged, may_grow_trees=True))) == (6 if factor > 1 else 3)
 
 

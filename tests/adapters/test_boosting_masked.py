@@ -17,7 +17,7 @@ from swarmp2p.peer.hosting.learner_defaults import with_learner_defaults
 from swarmp2p.peer.training.learner_capabilities import TrainingPlan
 from swarmp2p.simulation.standard_models import predict_with_standard_models
 from swarmp2p.testing.memory_swarm import run_memory_swarm
-from tests.adapters.test_boosting import TASKS, describe, make_sites, patients, resume_version_2, train
+from tests.adapters.test_boosting import TASKS, describe, make_sites, merge_round, patients, train
 
 
 def draw_tables(*counts, columns=4):
@@ -48,11 +48,6 @@ def merge_until(stage, sites, model=None):
         )
     sites[0].set_weights(models[-1])
     return models[1:]
-
-
-def start_version_3(site):
-    """Return the first model of a fit that release 0.5.0 has begun."""
-    return site._initial_tensors(3) | {"names": site.get_weights()["names"]}
 
 
 def fit(sites, model=None):
@@ -186,16 +181,6 @@ def test_a_test_that_one_site_does_often_is_learned_without_the_few_results_of_a
     pd.testing.assert_frame_equal(model.coefficients_, fit_with(-2).coefficients_, check_exact=True)
 
 
-def test_trees_use_a_column_that_the_linear_model_of_version_3_leaves_out():
-    tables = draw_tables((200, 200), (50, 40), (50, 40))
-    for (x, y), measured in zip(tables, (400, 3, 0), strict=True):
-        x["platelets"] = (200 + 100 * y + x.x3).where(x.index < measured, 0)
-    sites = [BoostingLearner(x[["x2", "platelets"]], y, classes=[0, 1], max_trees=9) for x, y in tables]
-    model = fit(sites, start_version_3(sites[0]))
-    assert "'platelets'" in model.omissions_[0]
-    assert (model.predict(tables[0][0]) == tables[0][1]).mean() > 0.9
-
-
 def test_one_of_two_sites_decides_on_its_small_groups():
     tables = draw_tables((50, 40), (50, 9))
     with pytest.raises(ConfigError, match="outcome '1'"):
@@ -207,28 +192,13 @@ def test_one_of_two_sites_decides_on_its_small_groups():
     assert "only evaluated" in sites[0].failures_[0]
 
 
-@pytest.mark.parametrize("stage", [Stage.SCALING, Stage.LINEAR])
-def test_version_3_judges_a_late_site_as_if_it_had_no_masks(stage):
-    *tables, large, small = draw_tables((50, 40), (50, 9), (50, 3), (50, 30), (50, 3))
-    sites = make_learners(tables)
-    model = merge_until(stage, sites, start_version_3(sites[0]))[-1]
-    with pytest.raises(ConfigError, match="began without this site"):
-        merge_until(stage, make_learners([*tables, small]), model)
-    assert_is_pooled(fit(make_learners([*tables, large]), model), [*tables, large])
-    without = fit(make_learners([*tables, small], stay_out=True), model)
-    assert_is_pooled(without, tables)
-    assert "only evaluated" in without.failures_[0]
-
-
-def test_version_3_needs_consent_for_a_changed_table_but_not_for_another_order():
-    *tables, (x, y) = draw_tables((50, 40), (50, 20), (50, 30))
-    sites = make_learners([*tables, (x, y)])
-    model = merge_until(Stage.LINEAR, sites, start_version_3(sites[0]))[-1]
-    assert len(merge_until(Stage.LINEAR, make_learners([*tables, (x[::-1], y[::-1])]), model)) == 1
-    tables.append((x[1:], y[1:]))
-    with pytest.raises(ConfigError, match="table has changed"):
-        fit(make_learners(tables, stay_out=True), model)
-    assert_is_pooled(fit(make_learners(tables, send_small_groups=True), model), tables)
+@pytest.mark.parametrize("version", [1, 2, 3])
+@pytest.mark.parametrize("rule", ["weighted_mean", MASKED_SUMS_RULE])
+def test_an_earlier_format_is_not_trained(version, rule):
+    sites = make_sites()
+    sites[0].set_weights(sites[0]._initial_tensors(version) | {"names": sites[0].get_weights()["names"]})
+    with pytest.raises(ConfigError, match=r"(?s)no longer trained.*experiment="):
+        train(sites, rule=rule)
 
 
 def test_no_total_has_the_moments_of_only_some_sites():
@@ -242,8 +212,10 @@ def test_no_total_has_the_moments_of_only_some_sites():
 
 
 def test_the_rule_and_the_learner_must_agree():
+    sites = make_sites()
+    model = merge_until(Stage.SCALING, sites)[-1]
     with pytest.raises(ConfigError, match="untrained model of a new"):
-        train([*map(resume_version_2, make_sites())], rule=MASKED_SUMS_RULE)
+        merge_round(sites, model)
     with pytest.raises(ConfigError, match="top=1"):
         train(make_sites(), rule="weighted_mean;codec=masked;hides=sums")
 

@@ -1,4 +1,4 @@
-"""The default model for tables with mistyped cells, gaps, repeated patients and late sites, and once it is saved."""
+"""The default model for tables with mistyped cells, gaps and repeated patients, and once it is saved."""
 
 import runpy
 import tomllib
@@ -28,7 +28,7 @@ from swarmp2p.ml.merge.registry import rule_from_draft
 from swarmp2p.ml.merge.tensors import write_weights
 from swarmp2p.peer.files.saved_models import SavedModels
 from swarmp2p.project.default_script import is_default_script
-from tests.adapters.test_boosting import describe, make_sites, merge_round, patients, resume_version_2, train
+from tests.adapters.test_boosting import describe, make_sites, merge_round, patients, train
 from tests.reporting.told_swarm import SWARM, report_of
 
 MASKED = "weighted_mean;wire=masked"
@@ -43,10 +43,6 @@ def finish(sites, model=None):
     for site in sites:
         site.set_weights(model)
     return sites[0]
-
-
-def resume_stored_fit():
-    return [*map(resume_version_2, make_sites(max_trees=9))]
 
 
 def divide(x, y, **options):
@@ -86,18 +82,14 @@ def test_no_value_of_a_few_patients_is_sent_for_scaling():
     assert [*send(17.0)] == [*send(4000.0)] != []
 
 
-@pytest.mark.parametrize(
-    ("rule", "rows", "version"),
-    [*product(["weighted_mean", None], [8, 300], [4]), (MASKED, 300, 4), (MASKED, 8, 2)],
-)
-def test_scales_are_the_pooled_ones_in_any_unit(rule, rows, version):
+@pytest.mark.parametrize(("rule", "rows"), [*product(["weighted_mean", None], [8, 300]), (MASKED, 300)])
+def test_scales_are_the_pooled_ones_in_any_unit(rule, rows):
     rng = np.random.default_rng(0)
     x = rng.uniform(-1, 1, (3 * rows, 7)) * [600, 5, 3e6, 1e-9, 0, 1, 1] + [3200, 2000, 1.7e9, 1e-7, 7.4, 0, 0]
     x[::3, 0] = np.nan  # The founder lacks a column.
     x[1::3, 5] *= 1000
     x[:, 6] = np.arange(len(x)) % 3
     sites = divide(x, np.arange(len(x)) % 2, classes=[0, 1], max_trees=0, send_small_groups=rows < 20)
-    sites = [*map(resume_version_2, sites)] if version == 2 else sites
     train(sites, rule=rule, rounds=scaling.MAX_ROUNDS + len(Check) + 1)
     varies = np.arange(7) != 4
     deviations = np.nanstd(x, axis=0)[varies]
@@ -156,33 +148,6 @@ def test_a_leaf_has_ten_patients_however_many_rows_they_have():
     sizes = pd.Series(owners).groupby(shape.find_leaves(tree, bins)).nunique()
     assert len(sizes) > 1
     assert sizes.min() >= 10
-
-
-@pytest.mark.parametrize("stage", [Stage.LINEAR, Stage.TREES])
-def test_a_late_site_enters_the_scales_and_the_linear_fit_of_version_2(stage):
-    sites = resume_stored_fit()
-    model = sites[0].get_weights()
-    while read_stage(model := merge_round(sites[:2], model)) is not stage:
-        pass
-    late, punctual = finish(sites, model), finish(resume_stored_fit())
-    pd.testing.assert_frame_equal(late.scaling_, punctual.scaling_)
-    pd.testing.assert_frame_equal(late.coefficients_, punctual.coefficients_, atol=1e-4)
-    assert late.failures_ == []
-
-
-def test_a_site_that_is_too_late_or_stays_away_is_a_failure_of_version_2(monkeypatch):
-    sites = resume_stored_fit()
-    model = merge_round(sites, sites[0].get_weights())
-    while read_stage(model := merge_round(sites[:2], model)) is not Stage.TREES:
-        pass
-    assert "lacks a site" in finish(sites[:2], model).failures_[0]
-    assert finish(sites, model).failures_ == [], "it has returned"
-
-    monkeypatch.setattr(schedule, "LAST_RESTART_ROUND", 0)
-    model = resume_stored_fit()[0].get_weights()
-    while read_stage(model := merge_round(sites[:2], model)) is not Stage.TREES:
-        pass
-    assert "lacks a site" in finish(sites, model).failures_[0]
 
 
 def make_project(folder, table):

@@ -1,4 +1,4 @@
-"""Without `all_rows`, the default model leaves out what is too small at a site, and says so."""
+"""Without masks, the default model leaves out what is too small at a site, and says so."""
 
 import re
 from dataclasses import replace
@@ -23,7 +23,7 @@ from swarmp2p.project.reviews import training_data
 from swarmp2p.project.reviews.training_data import describe_small_training_groups, small_training_groups_section
 from swarmp2p.sandbox import site_minimum
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
-from tests.adapters.test_boosting import merge_round, resume_version_2, train
+from tests.adapters.test_boosting import merge_round, train
 
 
 def simulate_site(rows=200, seed=0):
@@ -38,11 +38,6 @@ def simulate_site(rows=200, seed=0):
 
 def make_learner(x, y, **options):
     return BoostingLearner(x, y, **{"classes": [0, 1], "max_trees": 0, **options})
-
-
-def make_stored_learner(x, y, **options):
-    """Return a site of a stored fit of version 2, which leaves out its small groups without asking."""
-    return resume_version_2(make_learner(x, y, **options))
 
 
 def send(learner, rounds=7):
@@ -70,10 +65,13 @@ def test_nothing_depends_on_a_rare_value_without_consent(column, values, rows_pe
         x, y = simulate_site(400)
         x["smoker"] = (x.index % 4 == 0) * 1.0
         x.loc[: 3 * rows_per_patient - 1, column] = value
-        return send(make_stored_learner(x, y, patients=x.index // rows_per_patient, **options))
+        models = send(make_learner(x, y, patients=x.index // rows_per_patient, **options))
+        for model in models:
+            del model["sums.sites"], model["fit.sites"]  # The fingerprint is a hash of the table with a secret key.
+        return models
 
     np.testing.assert_equal(*map(send_with, values))
-    assert re.search(rf"fewer than 10 patients.*'{column}'.*send_small_groups=True", caplog.messages[0])
+    assert re.search(rf"(?s)A few patients.*'{column}.*send_small_groups=True", caplog.messages[0])
     with pytest.raises(AssertionError):
         np.testing.assert_equal(*(send_with(value, send_small_groups=True) for value in values))
 
@@ -81,41 +79,30 @@ def test_nothing_depends_on_a_rare_value_without_consent(column, values, rows_pe
 def test_a_rare_one_of_several_classes_costs_only_its_patients(caplog):
     x, y = simulate_site()
     y[:4] = 2
-    (learner := make_stored_learner(x, y, classes=[0, 1, 2])).train(1)
+    (learner := make_learner(x, y, classes=[0, 1, 2])).train(1)
     assert learner.weight == 196
     assert "outcome '2'" in caplog.text
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("small", [simulate_site(9, 2), (simulate_site(300, 2)[0], (np.arange(300) < 9) * 1)])
-def test_a_small_site_only_evaluates_and_does_not_change_the_model(small, caplog):
+def test_a_small_site_only_evaluates_and_does_not_change_the_model(small):
     def fit(*more):
-        sites = [make_stored_learner(*site) for site in (*more, simulate_site(seed=0), simulate_site(seed=1))]
-        train(sites)
+        sites = [make_learner(*site, stay_out=True) for site in more]
+        sites += [make_learner(*simulate_site(seed=seed)) for seed in range(2)]
+        train(sites, rule="weighted_mean")
         return sites[0]
 
     evaluating = fit(small)
-    assert "only evaluates" in caplog.text
+    assert evaluating.only_evaluates
     assert ["only evaluated" in failure for failure in evaluating.failures_] == [True]
     pd.testing.assert_frame_equal(evaluating.coefficients_, fit().coefficients_, atol=1e-3)
 
 
 def test_a_model_that_no_site_could_train_says_so():
-    sites = [make_stored_learner(*simulate_site(12, seed)) for seed in range(2)]
+    sites = [make_learner(*simulate_site(12, seed), stay_out=True) for seed in range(2)]
     train(sites)
     assert ["consent" in failure for failure in sites[0].failures_] == [True]
-
-
-@pytest.mark.integration
-def test_a_site_that_only_evaluates_hides_nobody_in_secure_aggregation():
-    def fit(large):
-        sites = [make_stored_learner(*simulate_site(200 if seed < large else 5, seed)) for seed in range(large + 1)]
-        train(sites, rule="weighted_mean;wire=masked")
-        return sites[0]
-
-    assert ["only evaluated" in failure for failure in fit(3).failures_] == [True]
-    with pytest.raises(ConfigError, match="3 sites that train"):
-        fit(2)
 
 
 def test_more_columns_than_patients_need_an_answer():
@@ -131,9 +118,9 @@ def test_the_model_names_the_classes_and_columns_that_a_site_left_out():
     x, y = simulate_site()
     y[:9] = 2
     x.loc[20:22, "ward"] = "c"
-    train(sites := [make_stored_learner(*site, classes=[0, 1, 2]) for site in (simulate_site(seed=1), (x, y))])
+    train(sites := [make_learner(*site, classes=[0, 1, 2]) for site in (simulate_site(seed=1), (x, y))])
     assert ["underestimates the outcome '2'" in failure for failure in sites[0].failures_] == [True]
-    assert [omission.endswith(": 'ward'.") for omission in sites[0].omissions_] == [True]
+    assert [omission.endswith(": 'ward_c'.") for omission in sites[0].omissions_] == [True]
 
 
 def test_no_gradient_has_the_value_of_the_only_tested_case():

@@ -12,7 +12,6 @@ import trio
 
 from interop.compatibility.test_released_tables import unpack
 from interop.released.make_table_project import MASKED_ARCHIVES
-from interop.support.cli_runner import edit
 from swarmp2p import ConfigError, load_model
 from swarmp2p.cli import run
 from swarmp2p.common.earlier_fits import count_earlier_fits
@@ -26,7 +25,6 @@ from swarmp2p.peer.hosting.invitation_ticket_client import TicketClient
 from swarmp2p.peer.hosting.ticket_store import TicketStore
 from swarmp2p.project import program_vote
 from swarmp2p.project.default_script import is_default_script
-from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.fits import next_fit, progress
 from swarmp2p.project.fits.decisions import Decisions, NodeOperator, OpenQuestion
 from swarmp2p.project.fits.next_fit import begin_next_fit_as_founder, begin_next_fit_as_partner, finish_interrupted_move
@@ -76,11 +74,14 @@ def founder(tmp_path):
     return ProjectDir(unpack(MASKED_ARCHIVES / "6ea9773b.tar.xz", tmp_path).resolve() / "founder/heart")
 
 
+@pytest.fixture
+def current_founder(tmp_path):
+    return ProjectDir(unpack(MASKED_ARCHIVES / "116b3d5b.tar.xz", tmp_path / "current").resolve() / "founder/heart")
+
+
 def test_a_project_of_0_5_0_begins_its_next_fit_after_a_crash(founder, monkeypatch):
     home = founder / "me"
     before = TicketStore(home).all()
-    terms = load_manifest(founder / "swarm.toml")
-    assert find_fit_version(TrainingScriptBundle.read(founder / "program"), terms) == 3
     move = shutil.move
 
     def crash_at_record(source, destination):
@@ -99,10 +100,10 @@ def test_a_project_of_0_5_0_begins_its_next_fit_after_a_crash(founder, monkeypat
     assert not (founder / "fits/1/me/key").exists()
     for name, ticket in TicketStore(home).all().items():
         assert (ticket.secret, ticket.holder, ticket.used) == (before[name].secret, before[name].holder, False)
-    assert find_fit_version(TrainingScriptBundle.read(founder / "program"), terms) == 4
 
 
-def test_repeating_the_command_resumes_a_later_fit(founder):
+def test_repeating_the_command_resumes_a_later_fit(current_founder):
+    founder = current_founder
     (founder / "me/fits.json").write_text('{"version": 1, "count": 1}')
     assert "continues" in begin_next_fit_as_founder(founder, founder / "me", ["east", "south"], has_stopped=False)
     assert "fits/2" in begin_next_fit_as_founder(founder, founder / "me", ["east", "south"], has_stopped=True)
@@ -129,29 +130,26 @@ def partner(founder):
 
 
 @pytest.mark.parametrize("stage", [Stage.LINEAR, Stage.FINISHED])
-def test_a_site_that_runs_again_hears_of_the_next_fit(founder, partner, stage, monkeypatch, capsys):
+def test_a_site_that_runs_again_hears_of_the_next_fit(current_founder, stage, monkeypatch, capsys):
+    partner = ProjectDir(current_founder.path.parents[1] / "partner/heart")
     monkeypatch.setattr(run, "run_peer_for_home", lambda *_: None)
     monkeypatch.setattr(progress, "read_saved_stage", lambda *_: stage)
-    for site in (founder, partner):
+    for site in (current_founder, partner):
         assert swarmp2p(site.path, "run", "--no-sandbox") == 0
         output = " ".join("".join(capsys.readouterr()).split())
         assert ("swarmp2p accept --again" in output) == (site is partner or stage is Stage.FINISHED)
         assert ("does not learn from new patients" in output) == (stage is Stage.FINISHED)
 
 
-@pytest.mark.parametrize("is_fixed", [False, True])
-def test_a_changed_table_is_said_to_have_no_effect_on_a_fixed_fit(founder, is_fixed, caplog):
-    if is_fixed:
-        edit(founder / "program/train.py", "# Needs swarmp2p 0.5", "# Needs swarmp2p 0.6")
+def test_a_changed_table_is_said_to_have_no_effect_on_the_fit(founder, caplog):
     program = TrainingScriptBundle.read(founder / "program")
-    terms = load_manifest(founder / "swarm.toml")
     for has_trained in (False, True):
-        warn_if_table_changed(founder, founder / "me", program, terms, has_trained=has_trained)
+        warn_if_table_changed(founder, founder / "me", program, has_trained=has_trained)
     assert "has changed" not in caplog.text
     with find_project_table(founder).open("a") as table:
         table.write("\n")
-    warn_if_table_changed(founder, founder / "me", program, terms, has_trained=True)
-    assert ("does not learn" in caplog.text, "split as it was" in caplog.text) == (is_fixed, not is_fixed)
+    warn_if_table_changed(founder, founder / "me", program, has_trained=True)
+    assert "does not learn" in caplog.text
 
 
 def test_the_default_script_of_0_5_0_is_recognized(founder):

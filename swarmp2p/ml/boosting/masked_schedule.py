@@ -2,7 +2,7 @@
 
 Two totals over different sites reveal their difference. So a fit has a fixed set of sites (`fit.slots`), and a site
 whose sums were in a total (`fit.summed`) must be in every later one. Until the first sum, any change makes the sites count
-again. After it, only a fit of version 3 starts again.
+again.
 """
 
 from enum import IntEnum
@@ -12,7 +12,7 @@ import numpy as np
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.boosting.linear import Tensors
 from swarmp2p.ml.boosting.masked_format import MAX_COUNT
-from swarmp2p.ml.boosting.model import Stage, is_fixed_fit, read_count, read_verdicts
+from swarmp2p.ml.boosting.model import Stage, read_count, read_verdicts
 from swarmp2p.ml.boosting.roll_call import RollCall, Status
 from swarmp2p.ml.boosting.schedule import FITTED, SUMS, Schedule, cleared, scalars
 from swarmp2p.ml.disclosure.group_counts import OUTCOME, Verdict, judge_totals
@@ -52,7 +52,7 @@ def next_state(schedule: Schedule, merged: Tensors, colluders: int, *, may_grow_
     )
     has_other_sites = check > Check.SITES and (roll.is_training != (merged["fit.slots"] > 0.5)).any()
     if check is Check.NONE or Status.CHANGED in roll.statuses or has_other_sites:
-        if is_fixed_fit(merged) and (merged["fit.summed"] > 0.5).any():
+        if (merged["fit.summed"] > 0.5).any():
             raise _lost_site_error()
         return cleared(state, *FITTED, "stage", "log_rows") | scalars({"fit.check": Check.SITES})
     sites = roll.is_training * 1.0
@@ -78,12 +78,11 @@ def next_state(schedule: Schedule, merged: Tensors, colluders: int, *, may_grow_
     if check is Check.OUTCOME:
         return state
     checked = {name: state[name] for name in ("fit.check", "fit.groups", "fit.summed")}
-    if is_fixed_fit(merged):
-        totals = {
-            "fit.measured": merged["sums.measured"] / roll.smallest_share * roll.total_patients,
-            "fit.sites_with_rows": merged["sums.has_rows"] / roll.smallest_share,
-        }
-        checked |= {name: np.rint(total).clip(0, MAX_COUNT).astype(np.int32) for name, total in totals.items()}
+    totals = {
+        "fit.measured": merged["sums.measured"] / roll.smallest_share * roll.total_patients,
+        "fit.sites_with_rows": merged["sums.has_rows"] / roll.smallest_share,
+    }
+    checked |= {name: np.rint(total).clip(0, MAX_COUNT).astype(np.int32) for name, total in totals.items()}
     return schedule.next_state(merged | checked, may_grow_trees=may_grow_trees)
 
 

@@ -1,9 +1,10 @@
 """The tensors of a linear model with boosted trees, and its scores for a set of rows.
 
-Version 1 has no tensor `version`. Version 2 only adds tensors. It scales by winsorized moments, clips the standardized
-numbers, has terms for missing numbers, starts again for a late site, and records whether its fit failed. Version 3 adds
-the tensors of `masked_format`. Version 4 has fixed sites and tables, withholds small groups only at the sites that have
-them, grows trees only with enough validation events, and requires a larger gain of them the fewer events there are.
+Only `VERSION` is trained. Stored models of earlier versions are read, and differ as follows:
+
+    1  has no tensor `version`, no terms for missing numbers and no record of failures, and does not clip its inputs
+    2  lacks the tensors of `masked_format`
+    3  lacks `sums.events`, and its omissions concern whole columns and all sites
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -20,6 +21,7 @@ from swarmp2p.ml.boosting.trees import Bins, TreeFormat, Trees
 from swarmp2p.ml.tabular.scaling import MAX_STANDARD_SCORE, FloatArray, column_means, compute_standardization_divisors
 
 VERSION = 4
+EARLIER_FORMAT_PROBLEM = "This fit has an earlier format of the table model, which can be read but no longer trained."
 TARGET_PREFIX = "target."
 _MIN_COEFFICIENT_NORM = 0.003
 """The length of the standardized coefficients below which a linear model predicts practically the same for all rows."""
@@ -46,12 +48,12 @@ def read_version(model: Mapping[str, Any]) -> int:
 
 
 def has_earlier_format(tensor_names: Collection[str]) -> bool:
-    """Return whether a model with these tensors has version 1 or 2, in which each site leaves out its small groups."""
-    return COEFFICIENTS_TENSOR in tensor_names and "fit.check" not in tensor_names
+    """Return whether a model with these tensors is a table model of an earlier version."""
+    return COEFFICIENTS_TENSOR in tensor_names and "sums.events" not in tensor_names
 
 
 def is_fixed_fit(model: Mapping[str, Any]) -> bool:
-    """Return whether a model's sites and tables are fixed from the first sum on, instead of restarting the fit."""
+    """Return whether a model's sites and tables are fixed from the first sum on, as in every model that is trained."""
     return read_version(model) >= 4
 
 

@@ -1,7 +1,7 @@
 """A finished model's record of the sites, classes and columns that it did not learn from. It has no counts.
 
-The sites write it into the gradients of the last round, which no version of the format uses otherwise. Members on
-earlier releases send zeros there, so they can still train with the others.
+The sites write it into the gradients of the last round, which no version of the format uses otherwise. A stored model
+may have zeros there, and so no record.
 """
 
 from collections.abc import Mapping
@@ -50,7 +50,7 @@ class Fact(IntEnum):
 
 
 class Note(IntEnum):
-    """The entries after the gaps, which release 0.5.0 neither writes nor reads. They are no reason for a warning."""
+    """The entries after the gaps. They are no reason for a warning."""
 
     CONSENTED = 0
     TREES_SKIPPED = 1
@@ -152,7 +152,7 @@ def describe_omissions(model: Tensors, metadata: Mapping[str, str]) -> list[str]
         "The model is from a simulation that assumed consent. Real sites would be asked, and may stay out.": record.facts[
             Fact.CONSENT_ASSUMED
         ],
-        "Rare classes and values may have been left out without a record, by a site that ran release 0.4.0 or missed the "
+        "Rare classes and values may have been left out without a record, by a site that kept none or missed the "
         "last round.": "version" in model and not _is_complete(model),
     }
     return sentences + [sentence for sentence, applies in others.items() if applies]

@@ -26,7 +26,7 @@ class Status(IntEnum):
     NEW = 1
     """It had no slot, so the round does not count."""
     CHANGED = 2
-    """It trains on other rows than before, so the fit starts again."""
+    """It trains on other rows than before, so the sites count again."""
     TRAINS = 3
 
 

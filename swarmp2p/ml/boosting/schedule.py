@@ -18,21 +18,17 @@ from swarmp2p.ml.boosting.model import (
     TARGET_PREFIX,
     Stage,
     grown_trees,
-    is_fixed_fit,
     is_masked_fit,
     read_count,
     read_scaling,
     read_stage,
-    read_version,
 )
 from swarmp2p.ml.boosting.trees import TreeFormat, Trees
 
 MAX_TREE_ROUNDS = 60
 _MAX_ROUNDS_BEFORE_TREES = scaling.MAX_ROUNDS + linear.MAX_STEPS
-LAST_RESTART_ROUND = _MAX_ROUNDS_BEFORE_TREES + MAX_TREE_ROUNDS + 2
-"""The last round in which a late site makes a fit before version 4 start again. A first attempt always ends before it."""
-MAX_ROUNDS = LAST_RESTART_ROUND + _MAX_ROUNDS_BEFORE_TREES + 2
-"""The number of merges within which training ends."""
+MAX_ROUNDS = 2 * (_MAX_ROUNDS_BEFORE_TREES + 2) + MAX_TREE_ROUNDS
+"""The number of merges within which training ends, including rounds that are repeated."""
 _START_SCALE = 32
 """The divisor of the round in `fit.start`, which keeps its changes within the range of secure aggregation."""
 _UNSCALED_DEVIATION = 128
@@ -46,7 +42,7 @@ PROBE = 4 + np.pi / 2000
 """A number that every site sends. Secure aggregation changes it slightly, and 16-bit codecs by more than 0.001."""
 SUMS = ("sums.", f"{missing.PREFIX}sums.")
 FITTED = ("scaler.", TARGET_PREFIX, "linear.", "search.", missing.PREFIX, "trees.", "fit.failures")
-"""The prefixes of the tensors that are lost when training starts again."""
+"""The prefixes of the tensors that are cleared when a fit begins."""
 
 _log = logging.getLogger(__name__)
 
@@ -61,7 +57,7 @@ class Schedule:
     l2: float
 
     def initial_tensors(self, numeric_inputs: int, classes: int, version: int) -> Tensors:
-        """Return the initial model, which says nothing about any site's rows."""
+        """Return the initial model, which says nothing about any site's rows. Earlier versions serve to read stored ones."""
         shape = self.tree_format
         counters = ("stage", "round", "probe", "log_rows", "trees.grown", "trees.kept", "trees.rounds", "trees.stale")
         model = {
@@ -112,32 +108,22 @@ class Schedule:
         rows = max(present_rows, 10 ** merged["log_rows"].clip(0, 12)[0])
         is_complete = present_rows > 0.98 * rows  # An absent site gets the rest of a stage's rounds to return.
         state = cleared(merged, *SUMS) | scalars({"round": rounds + 1, "probe": PROBE, "log_rows": np.log10(rows)})
-        if read_version(merged) == 1:
-            if stage < Stage.LINEAR:
-                return state | scalars({"stage": stage + 1})
-        elif stage is not Stage.FINISHED:
-            known = merged["fit.sites"] > 0.5
-            present = merged["sums.sites"] > slots.MIN_SHARE
-            state["fit.sites"] = (known | present).astype(np.float64)
-            has_returned = is_complete and merged["fit.failures"][1] > 0.5
-            is_late = not is_fixed_fit(merged) and stage > Stage.SCALING and ((present & ~known).any() or has_returned)
-            if stage is Stage.INITIAL or (is_late and rounds <= LAST_RESTART_ROUND):
-                # The late site's values may lie beyond the limits, and the trees correct the earlier linear model.
-                return cleared(state, *FITTED) | _begin(Stage.SCALING, merged)
-            if stage is Stage.SCALING:
-                return state | _continue_scaling(merged, is_complete=is_complete)
-            if is_late and stage is Stage.TREES:
-                state["fit.failures"] = np.array([merged["fit.failures"][0], 1])
+        if stage is not Stage.FINISHED:
+            is_known = (merged["fit.sites"] > 0.5) | (merged["sums.sites"] > slots.MIN_SHARE)
+            state["fit.sites"] = is_known.astype(np.float64)
+        if stage is Stage.INITIAL:
+            return cleared(state, *FITTED) | _begin(Stage.SCALING, merged)
+        if stage is Stage.SCALING:
+            return state | _continue_scaling(merged, is_complete=is_complete)
         if stage is Stage.LINEAR:
             state |= missing.separate_terms(linear.take_step(missing.join_terms(merged), self.l2, rows), merged)
             if not (linear.has_converged(state) and is_complete):
                 if count_stage_rounds(merged) < linear.MAX_STEPS:
                     return state
                 _log.warning("The linear model has not converged on all sites' rows in %d steps.", linear.MAX_STEPS)
-                if read_version(merged) > 1:
-                    state["fit.failures"] = np.array([not linear.has_converged(state), not is_complete], np.float64)
+                state["fit.failures"] = np.array([not linear.has_converged(state), not is_complete], np.float64)
             state = cleared(state, "search.", f"{missing.PREFIX}search.")
-            if may_grow_trees and _has_enough_events(merged, present_rows):
+            if may_grow_trees and _count_validation_events(merged, present_rows) >= MIN_VALIDATION_EVENTS:
                 return state | {"trees.grid": _choose_grid(merged)} | scalars({"stage": Stage.TREES})
         elif stage is Stage.TREES and may_grow_trees:
             return state | self._add_trees(merged, present_rows, is_complete=is_complete)
@@ -152,7 +138,7 @@ class Schedule:
         rounds = read_count(merged, "trees.rounds") + 1
         trees = np.concatenate([trees, self._receive_trees(merged)])
         stage = Stage.TREES
-        is_last_round = read_version(merged) > 1 and read_count(merged, "round") >= MAX_ROUNDS - 1
+        is_last_round = read_count(merged, "round") >= MAX_ROUNDS - 1
         if stale > PATIENCE or rounds >= MAX_TREE_ROUNDS or len(trees) > self.max_trees or is_last_round:
             stage = Stage.FINISHED
             trees = trees[:kept]
@@ -173,7 +159,7 @@ class Schedule:
 
 def count_stage_rounds(model: Tensors) -> int:
     """Return the number of rounds that the sites have spent on scaling or on the linear fit, including this model's."""
-    start = {"start": model["fit.start"] * _START_SCALE} if read_version(model) > 1 else scalars({"start": 1})
+    start = {"start": model["fit.start"] * _START_SCALE}
     return read_count(model, "round") - read_count(start, "start")
 
 
@@ -183,10 +169,6 @@ def _count_validation_events(merged: Tensors, rows: float) -> float:
     return float((patients.sum() - patients.max()).round(3))
 
 
-def _has_enough_events(merged: Tensors, rows: float) -> bool:
-    return not is_fixed_fit(merged) or _count_validation_events(merged, rows) >= MIN_VALIDATION_EVENTS
-
-
 def _compute_required_gain(merged: Tensors, rows: float) -> float:
     """Return the part of the validation loss that further trees must remove to be kept.
 
@@ -194,8 +176,6 @@ def _compute_required_gain(merged: Tensors, rows: float) -> float:
     The summed loss is of the order of one per event. Removing one event's part of it therefore raises the validation
     log-likelihood by about 1, which is the price of a parameter in Akaike's criterion. With 40 events, that is 2.5%.
     """
-    if not is_fixed_fit(merged):
-        return MIN_RELATIVE_GAIN
     return max(MIN_RELATIVE_GAIN, 1 / max(1.0, _count_validation_events(merged, rows)))
 
 

@@ -37,16 +37,6 @@ def mark_site(tag: FloatArray) -> FloatArray:
     return np.bincount((tag * SITE_FILTER_LENGTH).astype(np.intp), minlength=SITE_FILTER_LENGTH).astype(np.float64)
 
 
-def is_known(model: Tensors, tag: FloatArray) -> bool:
-    """Return whether a site has trained the model with this tag."""
-    if len(_find_slots(model["sums.slots"], tag)):
-        return True
-    if "fit.sites" not in model:
-        return False
-    # A member could fill the filter, so that every tag seems known.
-    return is_marked(model, tag) and bool(_read_filter(model).sum() <= SLOTS * TAG_LENGTH)
-
-
 def is_marked(model: Tensors, tag: FloatArray) -> bool:
     """Return whether a tag is in the model's Bloom filter."""
     return bool(_read_filter(model)[mark_site(tag) > 0].all())

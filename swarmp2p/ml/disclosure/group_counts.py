@@ -34,7 +34,7 @@ class Verdict(IntEnum):
     PROTECTED = 1
     EMPTY = 2
     LEFT_OUT = 3
-    """The sites with few such patients withhold their values. In version 3 of the model, all sites do."""
+    """The sites with few such patients withhold their values."""
 
 
 class GroupCounts(NamedTuple):
@@ -91,12 +91,6 @@ def judge_totals(totals: Matrix, is_small_somewhere: NDArray[np.bool_], needed: 
     return verdicts
 
 
-def find_kept_rows(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return the rows whose class is not left out."""
-    is_left_out = verdicts[FIRST_CLASS:, OUTCOME] == Verdict.LEFT_OUT
-    return np.asarray(~table.class_indicators[:, is_left_out].any(axis=1))
-
-
 def find_unused_gaps(verdicts: NDArray[Any], *, sites_impute: bool = False) -> NDArray[np.bool_]:
     """Return for each input whether the model must not learn from its being missing.
 
@@ -106,53 +100,6 @@ def find_unused_gaps(verdicts: NDArray[Any], *, sites_impute: bool = False) -> N
     if sites_impute:
         is_left_out &= verdicts[PRESENT] != Verdict.PROTECTED
     return np.asarray(is_left_out & (verdicts[MISSING] != Verdict.PROTECTED))[:OUTCOME]
-
-
-def find_partial_inputs(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return the numeric inputs that only the sites without small groups in them use.
-
-    Such a column has many gaps anyway, among which the other sites' patients are hidden.
-    """
-    is_partial = (verdicts == Verdict.LEFT_OUT).any(axis=0) & (verdicts[MISSING] == Verdict.PROTECTED)
-    is_partial[len(table.numeric) :] = False
-    return np.asarray(is_partial[:OUTCOME])
-
-
-def find_blank_inputs(table: TrainingTable, verdicts: NDArray[Any], own: GroupCounts) -> NDArray[np.bool_]:
-    """Return the partial inputs that count as missing at this site."""
-    return np.asarray(
-        find_partial_inputs(table, verdicts) & np.delete(own.is_small, MISSING, 0)[:, :OUTCOME].any(axis=0)
-    )
-
-
-def find_unused_inputs(table: TrainingTable, verdicts: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return the inputs that all sites set to zero."""
-    is_unused = (np.delete(verdicts, [PRESENT, MISSING], 0)[:, :OUTCOME] == Verdict.LEFT_OUT).any(axis=0)
-    for positions in table.categorical.values():
-        categories = verdicts[VALUES, positions]
-        needs_cover = (verdicts[:, positions] == Verdict.LEFT_OUT).any()
-        is_unused[positions] = (categories >= Verdict.EMPTY) | (needs_cover and Verdict.PROTECTED not in categories)
-    return np.asarray(is_unused & ~find_partial_inputs(table, verdicts))
-
-
-def leave_out_inputs(table: TrainingTable, verdicts: NDArray[Any], own: GroupCounts) -> Matrix:
-    """Return the inputs without the values that are left out.
-
-    The other categories and the intercept would give a rare category's sums by subtraction. So its patients join the
-    protected category that is most common at their site.
-    """
-    inputs = np.where(find_unused_inputs(table, verdicts), 0 * table.inputs, table.inputs)
-    inputs[:, find_blank_inputs(table, verdicts, own)] = np.nan
-    for positions in table.categorical.values():
-        is_protected = verdicts[VALUES, positions] == Verdict.PROTECTED
-        indicators = inputs[:, positions]
-        may_stay_empty = ~table.inputs[:, positions].any(axis=1) & (
-            verdicts[MISSING, positions.start] != Verdict.LEFT_OUT
-        )
-        if is_protected.any():
-            cover = np.where(is_protected, indicators.sum(axis=0), -1).argmax()
-            indicators[~indicators.any(axis=1) & ~may_stay_empty, cover] = 1
-    return inputs
 
 
 def _count_patients(selected: NDArray[np.bool_], patients: Patients) -> Any:

@@ -154,12 +154,6 @@ def describe_readable_risk(table: TrainingTable, minimum: int) -> str:
     )
 
 
-def describe_censored_risk(table: TrainingTable, patients: int) -> str:
-    """Return the risk that remains if only `patients` pass `check_training_rows`. More inputs than that span their rows."""
-    varying = _count_varying(table)
-    return describe_width(varying, patients, "this site trains on") if 0 < patients < varying else ""
-
-
 def foresee_risk(table: TrainingTable, minimum: int, exposure: Exposure, sites: int) -> str:
     """Return the risk of training on all rows, as far as a site knows it before it has seen any total."""
     if not exposure.is_masked:

@@ -1,6 +1,6 @@
 """A site's training table, and the search for patients whom its readable sums would describe.
 
-The site decides whether to leave those out, except in a stored fit before version 3, which always does.
+The site decides whether to leave those out.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -15,7 +15,8 @@ from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.project.diagnostics.check_result import CheckResult
 from swarmp2p.project.diagnostics.device_check import check_script_devices
 from swarmp2p.project.diagnostics.disk_space import check_disk_space
-from swarmp2p.project.fit_version import find_fit_version
+from swarmp2p.project.fits.earlier_recipe import describe_earlier_recipe
+from swarmp2p.project.fits.progress import describe_next_fit
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.project.reviews.program_kinds import kind_of
 from swarmp2p.project.reviews.training_data import require_answer
@@ -90,6 +91,8 @@ def _check_script_execution(
     except ConfigError as error:
         yield _error_to_check_result("sandbox", error)
         return
+    if model is not None and describe_earlier_recipe(model):
+        model = None  # The script can train only its own initial model.
     warnings, seen = list[str](), list[ScriptDevices]()
     try:
         batch = CheckResult(
@@ -175,10 +178,10 @@ def require_runnable_script(
     Raises:
         ConfigError: If a model cannot be fetched, and after the first check that fails.
     """
-    is_fixed_fit = find_fit_version(program, terms, runner.folder / INITIAL_MODEL_FILE) >= 4
-    is_asked_by_node = is_fixed_fit and not study_sites
+    if model is not None and (problem := describe_earlier_recipe(model)):
+        raise ConfigError(problem, describe_next_fit(runner.folder.path))
     if not trial_options.get("params", {}).get(VALIDATION_PARAMETER):  # A validation site sends no sums.
-        if not is_asked_by_node:
+        if study_sites:
             require_answer(runner.folder, program, terms)
         for notice in kind_of(program).data_notices(runner.folder, program, terms, study_sites):
             report(notice)

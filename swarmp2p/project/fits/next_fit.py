@@ -36,10 +36,9 @@ from swarmp2p.common.project_dir import (
     ProjectDir,
     read_saved_command_state,
     save_command_state,
-    write_file_readable_by_others,
 )
 from swarmp2p.common.study_run import has_studies
-from swarmp2p.common.table_program import RELEASE_0_5_COMMENT, uses_default_model
+from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
@@ -56,6 +55,7 @@ from swarmp2p.peer.hosting.node_settings import NODE_SETTINGS_FILE, NodeSettings
 from swarmp2p.peer.hosting.offered_terms import OFFERED_TERMS_NAME
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 from swarmp2p.project.fits.decisions import Decisions
+from swarmp2p.project.fits.earlier_recipe import describe_earlier_recipe
 from swarmp2p.project.program_versions import TrainingScriptStore
 from swarmp2p.reporting.fit_stage import read_saved_stage
 
@@ -94,7 +94,8 @@ def begin_next_fit_as_founder(folder: ProjectDir, home: Path, partners: Collecti
     contract = load_manifest(folder / MANIFEST_FILE).contract
     question = Decisions(home, contract).read_question()
     has_changed_table = question is not None and not question.choices
-    has_ended = has_stopped or has_changed_table or read_saved_stage(home, contract) is Stage.FINISHED
+    is_stuck = has_changed_table or bool(describe_earlier_recipe(folder / INITIAL_MODEL_FILE))
+    has_ended = has_stopped or is_stuck or read_saved_stage(home, contract) is Stage.FINISHED
     if count_earlier_fits(home) and not has_ended and {*partners} == {*NodeSettings.load(home).partners}:
         return (
             "The current fit has not ended, so it continues. To give it up, the members first run `swarmp2p vote stop`."
@@ -219,7 +220,6 @@ def _move_fit(folder: ProjectDir, home: Home) -> None:
         save_command_state(home.path / ACCEPTED_MEMBERSHIP_OFFER_FILE, {"ticket": accepted["ticket"]})
     else:
         _reopen_tickets(folder, home)
-        _require_current_release(folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE)
     save_command_state(home.path / EARLIER_FITS_FILE, {"count": count})
 
 
@@ -245,9 +245,3 @@ def _reopen_tickets(folder: ProjectDir, home: Home) -> None:
             limits = issued.days, issued.max_weight
             tickets.put(replace(IssuedInvitationTicket(name, *limits), secret=issued.secret, holder=issued.holder))
             with_names(names_file(folder / MANIFEST_FILE), {f"0x{issued.holder}": name})
-
-
-def _require_current_release(script: Path) -> None:
-    """Drop a script's promise to run with release 0.5.0, which cannot fit again. That also ends its unlimited consent."""
-    if RELEASE_0_5_COMMENT in (code := script.read_bytes()):
-        write_file_readable_by_others(script, code.replace(RELEASE_0_5_COMMENT, b"# Needs swarmp2p 0.6"))

@@ -8,22 +8,21 @@ from pathlib import Path
 
 from swarmp2p.common.project_dir import (
     ACCEPTED_MEMBERSHIP_OFFER_FILE,
+    BEST_MODEL_FILE,
     INITIAL_MODEL_FILE,
-    TRAINING_SCRIPT_DIR,
     ProjectDir,
     StatusMessageWithHints,
 )
 from swarmp2p.common.study_run import StudyRunSettings, has_studies
 from swarmp2p.control.terms.manifest import Manifest
-from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.errors import ConfigError, SwarmError
 from swarmp2p.core.types import Address, Phase
 from swarmp2p.ml.boosting.model import Stage
-from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.fits.decisions import Decisions
-from swarmp2p.reporting.fit_stage import read_saved_stage
+from swarmp2p.project.fits.earlier_recipe import describe_earlier_recipe
+from swarmp2p.reporting.fit_stage import read_file_stage, read_saved_stage
 
 DECISION_NOTICE = (
     "The fit waits for your decision on this site's small groups.",
@@ -39,6 +38,20 @@ def describe_next_fit(folder: Path, partners: str = "") -> str:
         f"To fit again, stop the nodes. The founder then runs `swarmp2p open --again{partners and f' {partners}'}`, and "
         "each partner runs `swarmp2p accept --again`."
     )
+
+
+def require_trainable_fit(folder: Path, home: Path, terms: Manifest) -> None:
+    """Raise `ConfigError` if a project's fit is incomplete, and has a recipe that is only read."""
+    if problem := _describe_untrainable_fit(folder, home, terms):
+        raise ConfigError(problem, describe_next_fit(folder))
+
+
+def _describe_untrainable_fit(folder: Path, home: Path, terms: Manifest) -> str:
+    problem = describe_earlier_recipe(folder / INITIAL_MODEL_FILE)
+    if not problem or ProjectDir.detect(folder) is None:
+        return ""
+    stages = read_saved_stage(home, terms.contract), read_file_stage(folder / BEST_MODEL_FILE)
+    return "" if Stage.FINISHED in stages else problem
 
 
 def describe_resumed_fit(folder: Path, home: Path, terms: Manifest) -> str:
@@ -58,6 +71,7 @@ def describe_resumed_fit(folder: Path, home: Path, terms: Manifest) -> str:
 
 def refuse_reopening_of_complete_fit(folder: Path, home: Path, terms: Manifest) -> None:
     """Raise `ConfigError` if further rounds would leave a project's model as it is."""
+    require_trainable_fit(folder, home, terms)
     if ProjectDir.detect(folder) is not None and read_saved_stage(home, terms.contract) is Stage.FINISHED:
         raise ConfigError(
             "The fit is complete, so further rounds would learn nothing, even from new patients.",
@@ -74,9 +88,7 @@ def describe_membership_change(folder: Path, home: Path, terms: Manifest, *, is_
     if is_leaving:
         is_needed = stage is not Stage.FINISHED and (terms.masked or terms.min_updates >= len(terms.founders))
         return f"Warning: The fit cannot finish without this site. {hint}" * is_needed
-    program = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR)
-    is_fixed = stage is Stage.FINISHED or find_fit_version(program, terms, folder / INITIAL_MODEL_FILE) >= 4
-    return f"Warning: A site that joins now only evaluates the model, and does not train it. {hint}" * is_fixed
+    return f"Warning: A site that joins now only evaluates the model, and does not train it. {hint}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +105,8 @@ class FitProgress:
         stage = read_saved_stage(home, terms.contract)
         if stage is Stage.FINISHED or ProjectDir.detect(folder) is None:
             return cls(stage)
+        if problem := _describe_untrainable_fit(folder, home, terms):
+            return cls(stage, (problem, describe_next_fit(folder)))
         question = None
         with suppress(SwarmError, OSError):
             question = Decisions(home, terms.contract).read_question()

@@ -60,6 +60,7 @@ from swarmp2p.peer.hosting.node_settings import (
 )
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore, require_valid_member_name
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
+from swarmp2p.project.fits.earlier_recipe import describe_earlier_recipe
 from swarmp2p.project.founding.first_validator import choose_validators
 from swarmp2p.project.founding.partner_ticket_server import (
     MAX_SWARM_PURPOSE_FILE_BYTES,
@@ -248,7 +249,9 @@ def _prepare_swarm_manifest(
     reject_deceptive_source_files(program.files)
     _validate_purpose_and_contact_files(runner, draft, settings, report)
     # A model is initialized at random, and partners may already have seen this one.
-    reuse_model = settings.first_model_of == program.digest.hex() and model.exists()
+    reuse_model = (
+        settings.first_model_of == program.digest.hex() and model.exists() and not describe_earlier_recipe(model)
+    )
     if not settings.first_model_of and is_foreign_file(model, home.path):
         raise foreign_file_error(model, "Move it away. The training script creates the initial model under this name.")
     require_runnable_script(

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from swarmp2p.common.home import KEY_FILE
 from swarmp2p.common.project_dir import COMPLIANCE_REVIEW_FILE
+from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import render
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, TrainingScriptChangeProposal
@@ -28,7 +29,6 @@ from swarmp2p.core.types import Address
 from swarmp2p.ml.boosting.linear import COEFFICIENTS_TENSOR
 from swarmp2p.ml.merge.method_tensors import uses_auto
 from swarmp2p.ml.merge.tensors import read_schema
-from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.reviews.approval import APPROVAL_CODE_HEX_DIGITS, ReviewDocument, ReviewDocumentHistory
 from swarmp2p.project.reviews.markdown import code_block, code_span, escape_plain_text, format_table, join_paragraphs
 from swarmp2p.project.reviews.model_choice import describe_model_choice
@@ -106,11 +106,6 @@ class MembershipConditions:
     parties_file: Path | None = None
     received: Mapping[str, str] = field(default_factory=dict)
 
-    @property
-    def fit_version(self) -> int:
-        """The version of the default model for tables that the swarm trains, or 0 for another model."""
-        return find_fit_version(self.program, self.terms, self.model)
-
 
 def build_membership_review(
     runner: TrainingScriptRunner, membership: MembershipConditions, network: NetworkSettings
@@ -136,8 +131,8 @@ def build_membership_review(
             uses_auto=uses_auto(read_schema(membership.model)),
         )
         + _describe_model_choice(membership)[1]
-        + describe_boosting_disclosure(membership.fit_version, terms)[1],
-        **small_training_groups_section(runner.folder, program, terms, model=membership.model),
+        + describe_boosting_disclosure(membership.program, terms)[1],
+        **small_training_groups_section(runner.folder, program, terms),
         "Enforced and unenforced guarantees": privacy_guarantees_section(
             terms, sandboxed=runner.sandboxed, max_weight=membership.max_weight
         ),
@@ -218,10 +213,10 @@ def build_script_change_review(
 def model_contains_feature_scaler(model: Path) -> bool:
     """Return whether a model contains the statistics of a table's columns, as a shared scaler stores them.
 
-    From its version 2 on, the default model starts without any, and has its own paragraph in the review.
+    The default model starts without any, and has its own paragraph in the review.
     """
     names = read_schema(model).by_name().keys()
-    return any("scaler." in name for name in names) and not {COEFFICIENTS_TENSOR, "version"} <= names
+    return any("scaler." in name for name in names) and COEFFICIENTS_TENSOR not in names
 
 
 def warn_of_unapproved_ports_and_paths(
@@ -283,7 +278,7 @@ def render_document(
 
 
 def _describe_model_choice(membership: MembershipConditions) -> tuple[dict[str, str], list[str]]:
-    if membership.fit_version:  # The default model for tables selects itself.
+    if uses_default_model(membership.program.files):  # The default model for tables selects itself.
         return {}, []
     return describe_model_choice(membership.terms, membership.terms.initial_members)
 
@@ -296,7 +291,7 @@ def _summary_section(
         terms, network.settings.sharing(terms), has_statistics=model_contains_feature_scaler(membership.model)
     )
     disclosure |= _describe_model_choice(membership)[0]
-    disclosure |= describe_boosting_disclosure(membership.fit_version, terms)[0]
+    disclosure |= describe_boosting_disclosure(membership.program, terms)[0]
     parties = sorted(membership.names.get(address, "unnamed") for address in {*terms.founders, *membership.names})
     scope = f"Membership for {membership.days:g} days, with the data in `data/`. More members can be invited later."
     return summary_section(

@@ -2,8 +2,10 @@
 
 from collections.abc import Iterator
 
+from swarmp2p.common.table_program import uses_default_model
 from swarmp2p.control.terms.manifest import Manifest, min_updates_per_masked_sum
 from swarmp2p.control.terms.manifest_schema import hides_only_sums
+from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBER_AGGREGATION_WEIGHT
 from swarmp2p.peer.options import EvaluationDisclosureSettings
 from swarmp2p.peer.training.update_exposure import find_exposure
@@ -76,41 +78,28 @@ def summarize_training_disclosure(
     }
 
 
-def describe_boosting_disclosure(version: int, terms: Manifest) -> tuple[dict[str, str], list[str]]:
-    """Return a topic for the summary and paragraphs for `data_disclosure_section`, given a result of `find_fit_version`."""
-    if not version:
+def describe_boosting_disclosure(program: TrainingScriptBundle, terms: Manifest) -> tuple[dict[str, str], list[str]]:
+    """Return a topic for the summary and paragraphs for `data_disclosure_section`, if the script has that learner."""
+    if not uses_default_model(program.files):
         return {}, []
-    is_fixed = version >= 4
-    if version <= 2:
-        protection = (
-            "Without this site's consent, the learner first leaves out classes, values and combinations of columns that "
-            "describe few patients, and at the end tells the members which classes and columns were affected."
-        )
-    elif find_exposure(terms.rule, terms.f).is_masked:
-        handling = (
-            "If a total would describe few of this site's patients, the site trains without their values unless you have "
-            "consented. Where that would falsify the model, you decide."
-            if is_fixed
-            else "A class or column whose total would describe few patients is left out at all sites."
-        )
+    if find_exposure(terms.rule, terms.f).is_masked:
         protection = (
             "Members see only the totals of these sums, so training waits whenever a site is missing. They also see this "
-            f"site's number of patients, and the total number in each small group. {handling} "
-            "If the table is too wide for all sites' patients, the totals "
+            "site's number of patients, and the total number in each small group. If a total would describe few of this "
+            "site's patients, the site trains without their values unless you have consented. Where that would falsify "
+            "the model, you decide. If the table is too wide for all sites' patients, the totals "
             "can contain whole rows, so this site must first consent or stay out. The checks of the totals assume that "
             "all sites report truthfully, and do not cover combinations of columns."
         )
     else:
-        choices = "do without those values, consent or stay out" if is_fixed else "consent or stay out"
         protection = (
             "Members can read these sums. If they would describe few patients, or the table is wide, they can contain "
-            f"whole rows, so this site must first {choices}."
+            "whole rows, so this site must first do without those values, consent or stay out."
         )
-    if is_fixed:
-        protection += (
-            " Members of two fits can subtract their totals. `swarmp2p open --again` therefore splits the patients anew, "
-            "which blurs the sums of patients who were added or have left, but gives no bound."
-        )
+    protection += (
+        " Members of two fits can subtract their totals. `swarmp2p open --again` therefore splits the patients anew, "
+        "which blurs the sums of patients who were added or have left, but gives no bound."
+    )
     linear = (
         "The script uses `BoostingLearner`. Its weights consist of the shared model and of the following. In every round: "
         "this site's exact number of training rows and a random tag, which secure aggregation does not hide. For scaling: "

@@ -6,7 +6,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-# This script needs a later swarmp2p than 0.3.0.
 from swarmp2p import ClassificationResults, read_table, run_config, run_learner, split_patients, swarm_scaler
 from swarmp2p.adapters.row_minimum import RowMinimum, RowReport
 

@@ -8,7 +8,6 @@ import pandas as pd
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-# This script needs a later swarmp2p than 0.3.0.
 from swarmp2p import ClassificationResults, SwarmCallback, read_table, run_config, split_patients, swarm_scaler
 
 # YOUR DATA: the table in data/, as defined by data.toml. The label's type selects classification or regression.

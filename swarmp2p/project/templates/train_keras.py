@@ -8,7 +8,7 @@ os.environ.setdefault("KERAS_BACKEND", "torch")
 
 import keras
 
-from swarmp2p import ClassificationResults, partition_indices  # Needs swarmp2p 0.5
+from swarmp2p import ClassificationResults, partition_indices
 from swarmp2p.adapters.keras import SwarmCallback
 
 # YOUR DATA: replace this synthetic data with yours from data/. x has one sample per row, and y the class labels.

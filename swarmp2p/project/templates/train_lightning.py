@@ -5,7 +5,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from swarmp2p import ClassificationResults, SwarmLightningCallback, partition_indices  # Needs swarmp2p 0.5
+from swarmp2p import ClassificationResults, SwarmLightningCallback, partition_indices
 
 # YOUR DATA: replace this synthetic data with yours from data/. x has one sample per row, and y the class labels.
 rng = np.random.default_rng(0)

@@ -17,7 +17,7 @@ from monai.losses import DiceCELoss, DiceLoss
 from monai.metrics import compute_dice
 from monai.networks.nets import UNet
 
-from swarmp2p import ConfigError, SampleScores, SwarmCallback, partition_indices  # Needs swarmp2p 0.5
+from swarmp2p import ConfigError, SampleScores, SwarmCallback, partition_indices
 
 # YOUR DATA: set SYNTHETIC to False. Every site then puts one volume per patient into data/imagesTr/, and its label map
 # under the same file name into data/labelsTr/. Both directories may be symbolic links.

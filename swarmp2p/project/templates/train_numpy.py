@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from swarmp2p import ClassificationResults, partition_indices  # Needs swarmp2p 0.3
+from swarmp2p import ClassificationResults, partition_indices
 from swarmp2p.adapters.numpy import SwarmCallback
 
 # YOUR DATA: replace this synthetic data with yours from data/. x has one sample per row, and y the class labels.

@@ -9,7 +9,7 @@ from sklearn.model_selection import train_test_split
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
-from swarmp2p import ClassificationResults, read_table, run_learner  # Needs swarmp2p 0.3
+from swarmp2p import ClassificationResults, read_table, run_learner
 from swarmp2p.adapters.sklearn import SklearnLearner
 
 # YOUR DATA: call `read_table()` without arguments to read your table in data/, as defined by data.toml.

@@ -4,7 +4,7 @@ import numpy as np
 import torch
 from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainingArguments
 
-from swarmp2p import ClassificationResults, SwarmTrainerCallback, partition_indices  # Needs swarmp2p 0.5
+from swarmp2p import ClassificationResults, SwarmTrainerCallback, partition_indices
 
 # YOUR DATA: replace this synthetic data with yours from data/: texts as token IDs, and their labels.
 input_ids = torch.tensor(np.random.default_rng(0).integers(100, size=(2000, 8)))

@@ -11,7 +11,6 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files, render_source_lines_for_review
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.options import resolve_evaluation_disclosure
-from swarmp2p.project.fit_version import find_fit_version
 from swarmp2p.project.reviews import program_kinds
 from swarmp2p.project.reviews.approval import ReviewDocument
 from swarmp2p.project.reviews.document import approval_section, join_lines, render_document, source_code_appendix
@@ -164,7 +163,7 @@ def _describe_disclosure(
         resolve_evaluation_disclosure(terms, plan.tell, plan.lend),
         replace(terms, size=plan.max_model_size),
     )
-    trees_topic, trees_lines = describe_boosting_disclosure(find_fit_version(program, terms), terms)
+    trees_topic, trees_lines = describe_boosting_disclosure(program, terms)
     choice_topic, choice_lines = describe_model_choice(terms, min(study.terms.by_site_count))
     topics = program_kinds.kind_of(program).summarize_disclosure(terms, sharing, has_statistics=True)
     lines = data_disclosure_section(largest, sharing, has_statistics=True, is_founder=True, in_study=True)
