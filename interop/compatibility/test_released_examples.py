@@ -159,13 +159,6 @@ def test_statistics_template_simulates(project, released_code):
 
 
 @pytest.mark.needs("sandbox")
-def test_statistics_template_asks_for_version_3_if_a_site_has_a_small_group(project, released_code):
-    """docs/reference/compatibility.md lists this exception, which protects the patients of such groups."""
-    project.create("--for", "statistics", "--data", released_code / "examples/heart/heart.csv")
-    assert "`version = 3`" in project.north("simulate", code=1)
-
-
-@pytest.mark.needs("sandbox")
 def test_segmentation_example_trains_with_the_monai_template(project, terminal, tmp_path):
     terminal("python", "-m", "examples.segmentation", scans := tmp_path / "scans")
     project.create("--for", "monai")

@@ -51,11 +51,13 @@ def identify_site(runner: TrainingScriptRunner, manifest: Manifest) -> dict[str,
 
 
 def pin_format_version(folder: Path, report: Callable[[str], None]) -> None:
-    """Write the current `version` into an `analysis.toml` without one, so that older sites ask for an upgrade in time."""
+    """Write the current `version` into the `analysis.toml` of a new proposal."""
     files = AnalysisFiles.read(folder / TRAINING_SCRIPT_DIR)
     if (pinned := files.with_version()) is not files:
         write_file_readable_by_others(folder / TRAINING_SCRIPT_DIR / ANALYSIS_FILE, pinned.analysis_text)
-        report(f"Added `version = {pinned.settings.version}` to {ANALYSIS_FILE}. Sites need swarmp2p 0.3 or later.")
+        report(
+            f"Set `version = {pinned.settings.version}` in {ANALYSIS_FILE}, which is the current format of the sums."
+        )
 
 
 def read_small_groups(

@@ -56,7 +56,7 @@ ANALYSES = {
     "strata": COX + 'formula = "marker"\nmodels.two = "marker + strata(age)"',
     "repeated_patients": 'repeated_patients = "cluster"\n' + COHORT + LINEAR + 'formula = "marker ~ senior"',
 }
-OPTIONS = ["", "min_count = 3\n", "complete_cases = true\n", 'complete_cases = ["age"]\n', "version = 2\n"]
+OPTIONS = ["", "min_count = 3\n", "complete_cases = true\n", 'complete_cases = ["age"]\n']
 PROPOSALS = st.fixed_dictionaries(
     {
         "field": st.sampled_from([*FIELDS]),

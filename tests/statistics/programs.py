@@ -37,7 +37,7 @@ def make_learner(
         table[table.site == index].filter([*COLUMNS, "patient"]), index, min_count, shares, colluders, consents
     )
     return StatisticsLearner(
-        AnalysisFiles.parse(analysis, dictionary),
+        AnalysisFiles.parse(analysis, dictionary).with_version(),
         site,
         sites=table.site.nunique(),
         name=f"Zürich {index}",
@@ -63,6 +63,15 @@ def play(learners, rounds, model=None):
     for _ in range(rounds):
         model = merge(learners, model)
     return model
+
+
+def play_after_gate(learners, rounds):
+    """Play the rounds in which the sites count their small groups, and then `rounds` more."""
+    first = learners[0]
+    model = first.get_weights()
+    while not first._format.gate.is_open(first._format.decode_model(model).progress["gate"].state):
+        model = merge(learners, model)
+    return play(learners, rounds, model)
 
 
 def add_to_sums(learner, section, changes):

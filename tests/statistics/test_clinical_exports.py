@@ -28,12 +28,11 @@ CURVES = '[survival]\ntime = "time"\nevent = "event"\ninterval = 1\nhorizon = 20
 @pytest.mark.parametrize("setting", ["keep", "skip"])
 def test_rows_without_the_label_are_counted_and_stay_in_the_curves(tmp_path, setting):
     table = PATIENTS[["age", "time", "event"]].assign(ill=(PATIENTS.ill * 1).mask(PATIENTS.index < 137))
-    project, _ = create_project(tmp_path, table, "ill", "version = 1\n" + LOGISTIC + CURVES)
+    project, _ = create_project(tmp_path, table, "ill", LOGISTIC + CURVES)
     edit(project / "program/data.toml", '"keep"', f'"{setting}"')
     text = simulate_project(project)
     assert text.startswith("Flow of rows", text.index("rounds.") + 8)
-    assert f"excluded: missing ill{' or age' * (setting == 'skip')} 135 " in text
-    assert ("older releases of swarmp2p skip them" in text) == (setting == "skip")
+    assert "excluded: missing ill 135 " in text
     simulate_project(project, "--exact")
     results = read_statistics(project / "model.safetensors")
     assert (results.regression.excluded_rows, results.survival.kaplan_meier.cases) == (137, 600)

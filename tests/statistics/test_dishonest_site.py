@@ -27,6 +27,7 @@ from tests.statistics.programs import (
     make_learners,
     merge,
     play,
+    play_after_gate,
     read_local_sums,
 )
 
@@ -53,7 +54,7 @@ def make_cox(kind=StratifiedCoxLearner, **options):
 @pytest.mark.parametrize("present", [3, 2], ids=["complete round", "repeated round"])
 def test_a_change_to_any_part_of_the_state_is_refused(present):
     learners = three(COHORT + REGRESSION + NAMED_MODELS + SURVIVAL + NAMED_MODELS)
-    model = play(learners, 2)
+    model = play_after_gate(learners, 2)
     merge(learners, model)
     own, *others = (learner.get_weights() for learner in learners[:present])
     for key in (key for key in model if ".state." in key):
@@ -113,7 +114,7 @@ def test_a_continued_attempt_finishes_and_its_results_need_no_record():
 def test_a_regression_that_false_sums_have_made_steep_gets_no_sums(analysis, gradient, caplog):
     learners = three(analysis)
     add_to_sums(learners[0], "regression", {"derivatives": gradient * np.eye(9)[1]})
-    update = merge(learners[1:2], play(learners, 2))
+    update = merge(learners[1:2], play_after_gate(learners, 2))
     assert learners[1]._format._total(update, "regression.sums.objective", 1)[0, 2] == 1
     assert np.count_nonzero(update["regression.sums.derivatives"][0]) > 4  # Noise covers the other sites' sums.
     assert "withholds its sums" in caplog.text
@@ -140,26 +141,29 @@ def test_a_cox_model_that_false_sums_have_made_steep_gets_no_sums(setting, key):
 )
 def test_a_steered_interaction_gets_noise_for_the_sums_of_its_residuals(analysis, section, changes, key):
     table, section = PATIENTS.assign(patient=PATIENTS.index), f"{section}:adjusted"
-    learners = [*make_learners(table, analysis + NAMED_MODELS, dictionary=WITH_PATIENTS).values()]
+    learners = [*make_learners(table, analysis + NAMED_MODELS, dictionary=WITH_PATIENTS, consents=True).values()]
     add_to_sums(learners[0], section, changes)
-    assert merge(learners[1:2], play(learners, 2))[f"{section}.sums.{key}"][0].any()
+    assert merge(learners[1:2], play_after_gate(learners, 2))[f"{section}.sums.{key}"][0].any()
 
 
 def test_the_rows_of_one_patient_do_not_hide_each_other():
     predictor, patients = np.where(np.arange(600) < 30, 0.0, -40.0), np.arange(-29, 571).clip(0)
     assert not regression_singles_out_rows("poisson", 1.0 * (predictor == 0), predictor, 10)
     assert regression_singles_out_rows("poisson", 1.0 * (predictor == 0), predictor, 10, patients)
+    table = PATIENTS.assign(patient=PATIENTS.index % 27)
+    learner = make_learner(table, 0, CLUSTERED + REGRESSION, dictionary=WITH_PATIENTS)
     with pytest.raises(ConfigError, match="fewer than 10 patients"):
-        make_learner(PATIENTS.assign(patient=PATIENTS.index % 27), 0, CLUSTERED + REGRESSION, dictionary=WITH_PATIENTS)
+        learner._format.analyses["regression"].check_site(learner.site)
+    assert learner.has_small_groups()
 
 
 def test_clustered_sums_that_describe_one_patient_are_withheld(monkeypatch):
-    monkeypatch.setattr(DisclosureGate, "check_site", lambda *_: None)  # It would refuse the outlier first.
+    monkeypatch.setattr(DisclosureGate, "_run", lambda *_: None)  # It would refuse the outlier first.
     table = PATIENTS.assign(patient=PATIENTS.index, time=PATIENTS.time.mask(PATIENTS.index == 1, 1e7))
     learners = [
         *make_learners(table, CLUSTERED + POISSON.replace("poisson", "linear"), dictionary=WITH_PATIENTS).values()
     ]
-    play(learners, 3)
+    play_after_gate(learners, 3)
     state, analysis = learners[1]._round.progress["regression"].state, learners[1]._format.analyses["regression"]
     assert not np.ma.is_masked(read_local_sums(analysis, learners[1].site, state)["score_products"])
     state["fits"][0, :3] = -table.time.mean() / table.time.std(), 0, 0  # This fits all rows but one.
@@ -168,7 +172,7 @@ def test_clustered_sums_that_describe_one_patient_are_withheld(monkeypatch):
 
 def test_a_held_out_site_does_not_validate_a_steep_model():
     learners = three(REGRESSION + "leave_one_site_out = true")
-    play(learners, 3)
+    play_after_gate(learners, 3)
     state = learners[1]._round.progress["regression"].state | {"validate": np.ones(())}
     state["fits"][2, 1] = 100
     assert read_local_sums(learners[1]._format.analyses["regression"], learners[1].site, state)[
@@ -216,7 +220,7 @@ def test_sites_whose_solvers_differ_in_the_last_bits_accept_each_other(monkeypat
 def test_a_miscount_of_the_agreeing_sites_stops_the_round_that_describes_them(agreeing, choices):
     learners = [make_learner(simulate_patients(sites=4), index, COHORT, shares=index < 3) for index in range(4)]
     add_to_sums(learners[0], "cohort", {"agreeing": agreeing, "site_rows": np.array(choices)})
-    model = play(learners, 4)
+    model = play_after_gate(learners, 4)
     with pytest.raises(ForgedStateError, match="share_site_statistics"):
         merge(learners[1:], model)
 
@@ -226,5 +230,5 @@ def test_figures_and_signs_need_two_declining_sites_beyond_the_colluders(collude
     table = simulate_patients(sites=4)
     table.loc[table.site == 0, "age"] *= 12
     learners = [make_learner(table, index, COHORT, shares=not index, colluders=colluders) for index in range(4)]
-    cohort = read_statistics(play(learners, 5)).cohort
+    cohort = read_statistics(play_after_gate(learners, 5)).cohort
     assert bool(cohort.by_site) == bool(cohort.warnings) == is_described

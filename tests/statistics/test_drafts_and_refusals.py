@@ -14,7 +14,7 @@ from swarmp2p.statistics.analyses.drafts import draft_statistics_program
 from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.small_groups import find_small_groups
 from tests.statistics.model_sites import simulate_patients
-from tests.statistics.programs import REGRESSION, SURVIVAL, make_learners, play
+from tests.statistics.programs import REGRESSION, SURVIVAL, make_learners, play, play_after_gate
 from tests.statistics.projects import create_project
 
 RARE = ["rash", "lesion", "fever"]
@@ -131,4 +131,4 @@ def test_an_analysis_cannot_send_a_sum_that_the_gate_has_not_judged(is_declared)
     half = whole_site(200).where(np.arange(200) < 100).sum(np.ones((100, 3)))
     learners[0]._format.analyses["regression"].local_sums = lambda *_: {"counts": half if is_declared else np.ones(3)}
     with pytest.raises(UncheckedArrayError, match="'counts'"):
-        play(learners, 1)
+        play_after_gate(learners, 1)

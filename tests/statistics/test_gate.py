@@ -9,7 +9,6 @@ import statsmodels.formula.api as smf
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from swarmp2p.core.errors import ConfigError
 from swarmp2p.statistics.analyses import read_statistics
 from swarmp2p.statistics.analyses.analysis import run_in_process
 from swarmp2p.statistics.analyses.disclosure_gate import DisclosureGate, Status
@@ -214,11 +213,6 @@ def test_changed_data_are_judged_before_any_of_their_sums_is_sent():
     learners[1].set_weights(model)
     assert all(sums.mask.all() for sums in learners[1]._compute_sums()["regression"].values())
     assert "too few to hide" in read_statistics(play(learners, 5, model)).errors["regression"]
-
-
-def test_an_earlier_format_does_not_avoid_the_gate():
-    with pytest.raises(ConfigError, match=r"'smoker'.*version = 3"):
-        play([*make_learners(with_smokers(1, 50, 50), REGRESSION, consents=True).values()], 1)
 
 
 def with_target(patterns, *targets):

@@ -110,7 +110,7 @@ def draft(store, additions=(), sites=None, name="cohort", statistics="cohort"):
     """Return the proposal and the program of a cohort study, after appending text to some of its files."""
     folder = create_study(store, name, sites=sites, dataset=None, source=None, statistics=statistics)
     (folder / "program" / "data.toml").write_text(DICTIONARY)
-    (folder / "program" / "analysis.toml").write_text("[cohort]\n")
+    (folder / "program" / "analysis.toml").write_text("version = 3\n[cohort]\n")
     edit(folder / "draft.toml", "Say here what the members train together", "Count")
     for file, text in dict(additions).items():
         if isinstance(text, tuple):
@@ -316,7 +316,7 @@ def test_a_version_in_quotation_marks_is_explained():
 @pytest.mark.integration
 def test_only_a_person_decides_about_small_groups_and_hears_of_them_before_the_question(store):
     PATIENTS[COLUMNS].assign(ill=PATIENTS.index < 4).to_csv(store.site.path / "data/patients.csv", index=False)
-    study = receive(store, *draft(store, {"program/analysis.toml": ("[cohort]", "version = 3\n[cohort]")}))
+    study = receive(store, *draft(store))
 
     def read_until_asked():
         lines = []
@@ -332,7 +332,7 @@ def test_only_a_person_decides_about_small_groups_and_hears_of_them_before_the_q
     consenting = study
     study = receive(
         store,
-        *draft(store, {"program/analysis.toml": ("[cohort]", "version = 3\n[cohort]")}, ["south", "west"], "fewer"),
+        *draft(store, {}, ["south", "west"], "fewer"),
     )
     assert "Without your consent" in read_until_asked()
     study = consenting
@@ -340,13 +340,13 @@ def test_only_a_person_decides_about_small_groups_and_hears_of_them_before_the_q
     PATIENTS[COLUMNS].to_csv(path, index=False)  # A small group could appear after the approval.
     assert "only a person" in apply_policy(store.site, study.id, POLICY, False)
     path.write_text(rare)
-    study = receive(store, *draft(store, {"program/analysis.toml": ("[cohort]", "version=3\n[cohort]")}, name="other"))
+    study = receive(store, *draft(store, {"program/analysis.toml": ("version = 3", "version=3")}, name="other"))
     assert "Without your consent" in read_until_asked()
     assert "only a person" in apply_policy(store.site, study.id, POLICY, False)
 
 
-@pytest.mark.parametrize(("text", "version"), [("[cohort]", 3), ("version = 2\n[cohort]", 2)])
-def test_a_proposal_states_its_version(text, version, tmp_path):
+@pytest.mark.parametrize("text", ["[cohort]", "version = 2\n[cohort]", "'version'=1 # Why\n[cohort]"])
+def test_a_proposal_states_the_current_version(text, tmp_path):
     TrainingScriptBundle({"analysis.toml": text.encode(), "data.toml": DICTIONARY.encode()}).write(tmp_path / "program")
     pin_format_version(tmp_path, print)
-    assert (tmp_path / "program/analysis.toml").read_text() == f"version = {version}\n[cohort]"
+    assert (tmp_path / "program/analysis.toml").read_text() == "version = 3\n[cohort]"

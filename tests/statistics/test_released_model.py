@@ -1,4 +1,4 @@
-"""The models that earlier releases stored still give their results, and their sites can work with today's."""
+"""The models that earlier releases stored still give their results, and only the current format is computed."""
 
 import lzma
 import re
@@ -11,14 +11,19 @@ from statsmodels.discrete.discrete_model import Logit
 from statsmodels.duration.hazard_regression import PHReg
 
 from interop.released.make_statistics import ARCHIVES, example_details
+from swarmp2p import ConfigError
 from swarmp2p.common.project_dir import read_saved_command_state
 from swarmp2p.ml.merge.tensors import read_weights
 from swarmp2p.peer.evaluation.signed_results import EvaluationResult
 from swarmp2p.statistics.analyses import read_statistics
+from swarmp2p.statistics.analyses.analysis import SiteData
+from swarmp2p.statistics.analyses.learner import StatisticsLearner
 from swarmp2p.statistics.analyses.model_format import FORMAT_VERSION
+from swarmp2p.statistics.analyses.plan_file import AnalysisFiles
 from swarmp2p.statistics.analyses.simulation import simulate_sites
 from swarmp2p.studies.proposals.statistics_study import POLICY_DECISION_FILE
-from tests.statistics.programs import make_learners
+from tests.statistics.model_sites import estimates
+from tests.statistics.programs import COLUMNS, make_learners, play
 
 
 def unpack(version, tmp_path):
@@ -42,12 +47,27 @@ def test_an_archived_model_gives_the_pooled_results(version, tmp_path):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("version", range(1, FORMAT_VERSION + 1))
-def test_a_plan_keeps_the_archived_tensors_and_counts(version, tmp_path):
+@pytest.mark.parametrize("version", range(1, FORMAT_VERSION))
+def test_an_earlier_format_is_not_computed_and_its_plan_can_be_proposed_again(version, tmp_path):
     folder, model, table = unpack(version, tmp_path)
+    files = AnalysisFiles.read(folder)
+    site = SiteData(table[table.site == 0].filter([*COLUMNS, "patient"]), 0, 10, False)
+    learner = StatisticsLearner(files, site, sites=3, name="")
+    with pytest.raises(ConfigError, match=r"(?s)no longer computed.*swarmp2p study new"):
+        play([learner], 1)
+
+    learners = make_learners(table, files.analysis_text, dictionary=files.dictionary_text, consents=True)
+    now, then = read_statistics(simulate_sites(learners, 50).final), read_statistics(model)
+    assert now.plan.version == FORMAT_VERSION
+    assert estimates(now.regression.coefficients) == pytest.approx(estimates(then.regression.coefficients))
+
+
+@pytest.mark.integration
+def test_a_plan_keeps_the_archived_tensors_and_counts(tmp_path):
+    folder, model, table = unpack(FORMAT_VERSION, tmp_path)
     analysis, dictionary = ((folder / name).read_text() for name in ("analysis.toml", "data.toml"))
     now, then = (
-        simulate_sites(make_learners(table, analysis, dictionary=dictionary, consents=version > 2), 50).final,
+        simulate_sites(make_learners(table, analysis, dictionary=dictionary, consents=True), 50).final,
         read_weights(model),
     )
     assert {key: now[key].shape for key in now} == {key: then[key].shape for key in then}

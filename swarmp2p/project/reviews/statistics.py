@@ -263,7 +263,6 @@ def _describe_checks(files: AnalysisFiles, terms: Manifest) -> Iterator[str]:
 
 
 def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manifest) -> Iterator[str]:
-    from swarmp2p.statistics.analyses.analysis import AnalysisPlan  # It needs pandas, which is optional.
 
     settings = files.settings
     yield from _describe_totals(terms)
@@ -273,8 +272,7 @@ def _describe_disclosures(files: AnalysisFiles, own: SiteSettings, terms: Manife
         yield from _describe_regression_sums(settings.regression)
     if settings.survival is not None:
         yield from _describe_survival_sums(settings.survival)
-    if AnalysisPlan(settings, files.dictionary, len(terms.founders)).version > 1:
-        yield from _describe_counts_and_residuals(files)
+    yield from _describe_counts_and_residuals(files)
     yield from _describe_remaining_risks(files)
 
 

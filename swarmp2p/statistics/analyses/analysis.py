@@ -36,7 +36,7 @@ class AnalysisPlan:
 
     @property
     def version(self) -> int:
-        """The version of the sums' format. A plan that sites on version 1 can read keeps their format."""
+        """The version of the sums' format. For a stored plan that states none, it follows from the keys in use."""
         needs_version_2 = self.settings.needs_version_2 or self.dictionary.patient_id or self.dictionary.keeps_unlabeled
         return max(self.settings.version, 2 if needs_version_2 else 1)
 

@@ -65,7 +65,7 @@ MIN_VALUES_FOR_QUARTILES = 5
 """The fewest values for which no quartile is the first or the last in order."""
 _MOMENTS_STEP, _LAST_STEP = quantiles.ZOOM_ROUNDS, quantiles.ZOOM_ROUNDS + 1
 _DECLINES, _AGREES = 1, 2
-"""A site's entry of `site_rows` in the round before the last. A site on an earlier release leaves 0 there."""
+"""A site's entry of `site_rows` in the round before the last. A stored model may have 0 there."""
 _GROUPS = "groups"
 _VALUE_HASH_BITS = 6
 _ZOOM_FORMAT = FixedPointFormat(3, 0)

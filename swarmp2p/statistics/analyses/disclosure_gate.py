@@ -151,14 +151,8 @@ class DisclosureGate(Analysis[Withheld]):
         return patient_sums.release(analysis.local_sums(site, state), lambda group: pack_rows(group.rows) in judged)
 
     def check_site(self, site: SiteData) -> None:
-        """Raise `ConfigError` if the site refuses a release, but the plan's format cannot withhold one."""
-        if (findings := self.assess(site).findings) and not self.plan.has_gate_rounds:
-            check = findings[0].check
-            raise ConfigError(
-                f"{self.title(check.release)}: this site has too few patients in {self.describe(check)}.",
-                "The proposer must set `version = 3` in analysis.toml, which needs swarmp2p 0.3 or later at every site. "
-                "Sites can then consent to small groups, and a refusal affects only the analysis concerned.",
-            )
+        """Raise `ConfigError` if the site's rows cannot be assessed."""
+        self.assess(site)
 
     def _run(self, check: Check, own: Assessment) -> Finding | None:
         counter = own.counter

@@ -109,8 +109,7 @@ class StatisticsLearner:
         return dict(self._weights)
 
     def has_small_groups(self) -> bool:
-        """Return whether the site has a small group, or raise `ConfigError` if it must refuse the whole plan for one."""
-        self._format.gate.check_site(self.site)
+        """Return whether the site has a small group."""
         return bool(self._format.gate.assess(self.site).findings)
 
     def describe_withheld(self) -> list[str]:
@@ -148,24 +147,24 @@ class StatisticsLearner:
 
     def _compute_sums(self) -> dict[str, NamedArrays]:
         """Return the sums that the gate lets through. No sum leaves the site in any other way."""
+        self._format.require_current_version()
         gate = self._format.gate
         analyses = self._format.analyses
         states = {key: each.state for key, each in self._round.progress.items() if each.state is not None}
-        gate.check_site(self.site)
-        if progress := self._round.progress.get(GATE_SECTION):
-            verdict = progress.state or progress.merged_state
-            assert verdict is not None
-            if gate.is_outdated(self.site, verdict):  # The new fingerprint makes all sites start over.
-                return {
-                    key: {name: withheld_sums(shape) for name, (shape, _) in analyses[key].sum_layout().items()}
-                    for key in states
-                }
-            gate.require_refusals_kept(self.site, verdict)
-            cleared = gate.withheld_in(verdict) if gate.is_open(verdict) else {}
-            if cleared and self._record:
-                gate.record_verdict(verdict, self._record)
-            analyses = {key: analyses[key].without(names) for key, names in cleared.items() if "" not in names}
-            analyses[GATE_SECTION] = gate
+        progress = self._round.progress[GATE_SECTION]
+        verdict = progress.state or progress.merged_state
+        assert verdict is not None
+        if gate.is_outdated(self.site, verdict):  # The new fingerprint makes all sites start over.
+            return {
+                key: {name: withheld_sums(shape) for name, (shape, _) in analyses[key].sum_layout().items()}
+                for key in states
+            }
+        gate.require_refusals_kept(self.site, verdict)
+        cleared = gate.withheld_in(verdict) if gate.is_open(verdict) else {}
+        if cleared and self._record:
+            gate.record_verdict(verdict, self._record)
+        analyses = {key: analyses[key].without(names) for key, names in cleared.items() if "" not in names}
+        analyses[GATE_SECTION] = gate
         return {
             key: gate.release_sums(self.site, key, analyses[key], states[key]) if key in analyses else {}
             for key in states

@@ -134,6 +134,15 @@ class StatisticsModelFormat:
         """The gate of the analyses. Reading stored results of an earlier version does not need it."""
         return DisclosureGate(self.plan, self.analyses)
 
+    def require_current_version(self) -> None:
+        """Raise `ConfigError` if the plan has a format that is only read."""
+        if self.plan.version < FORMAT_VERSION:
+            raise ConfigError(
+                f"These analyses have version {self.plan.version} of the format, which can be read but no longer computed.",
+                "To compute them with the same keys and partners, propose them again with `swarmp2p study new NAME "
+                "--statistics`.",
+            )
+
     def check_site(self, site: SiteData) -> None:
         """Raise `ConfigError` if a site's rows are invalid, or too few for it to take part at all."""
         if len(site.table) < site.min_count:
@@ -142,7 +151,7 @@ class StatisticsModelFormat:
                 "The minimum is the larger of `min_count` in the dataset's own.toml and `min_count` in analysis.toml.",
             )
         for analysis in reversed(self.analyses.values()):
-            with suppress(*[TooFewPatientsError] * self.plan.has_gate_rounds):
+            with suppress(TooFewPatientsError):  # The gate withholds that analysis.
                 analysis.check_site(site)
 
     def blank_model(self) -> dict[str, Any]:

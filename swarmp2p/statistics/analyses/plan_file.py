@@ -3,6 +3,7 @@
 import difflib
 import hashlib
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
@@ -23,6 +24,7 @@ FORMAT_VERSION = 3
 SECTIONS = ("cohort", "regression", "survival")
 """The tables of `analysis.toml` that each request one analysis."""
 _DOCUMENTATION_HINT = "See docs/guides/results/statistics.md for all settings."
+_VERSION_PATTERN = re.compile(r"""(?m)^[ \t]*["']?version["']?[ \t]*=[^\r\n]*""")
 _SYNTAX_HINT = "Fix the syntax error in that line."
 
 
@@ -72,13 +74,13 @@ class AnalysisFiles:
         return cls.from_program({path.name: path.read_bytes() for path in paths if path.is_file()})
 
     def with_version(self) -> Self:
-        """Return the files with the current `version`, unless `analysis.toml` states one.
-
-        Earlier releases take a file without that key for one of theirs, so a new proposal must state it.
-        """
-        if "version" in parse_toml(self.analysis_text, ANALYSIS_FILE, _SYNTAX_HINT):
+        """Return the files with the current `version`. A new analysis states it, because a stored one may have none."""
+        stated = parse_toml(self.analysis_text, ANALYSIS_FILE, _SYNTAX_HINT).get("version")
+        if stated == FORMAT_VERSION:
             return self
-        return self.parse(f"version = {FORMAT_VERSION}\n{self.analysis_text}", self.dictionary_text)
+        line = f"version = {FORMAT_VERSION}"
+        text = f"{line}\n{self.analysis_text}" if stated is None else _VERSION_PATTERN.sub(line, self.analysis_text, 1)
+        return self.parse(text, self.dictionary_text)
 
     def consent_code(self, sites: int, study_sites: Sequence[str]) -> str:
         """Return the hash with which a site consents to sending these analyses' small groups to these sites.
@@ -113,11 +115,6 @@ def _parse_settings(text: str) -> AnalysisSettings:
         settings.complete_cases or settings.exact_counts or (settings.survival and settings.survival.times)
     )
     if needs_version_3 and settings.version < 3:
-        if "version" in content:
-            raise ConfigError(
-                "`complete_cases`, `exact_counts` and `times` need a later version.",
-                f"Set `version = 3` in {ANALYSIS_FILE}.",
-            )
         settings = settings.model_copy(update={"version": 3})
     if all(getattr(settings, name) is None for name in SECTIONS):
         raise ConfigError(

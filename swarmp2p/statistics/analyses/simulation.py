@@ -44,7 +44,6 @@ def create_simulated_sites(
         site = SiteData(rows, index, own.min_count, own.shares_site_statistics, sends_small_groups=True)
         try:
             learners[name] = StatisticsLearner(files, site, sites=len(parts), name=name)
-            learners[name].has_small_groups()
         except ConfigError as error:
             raise ConfigError(f"The simulated site {name!r} refuses. {error.args[0]}", error.hint) from None
     return learners

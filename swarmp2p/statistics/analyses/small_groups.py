@@ -46,9 +46,9 @@ def find_small_groups(files: AnalysisFiles, table: Path, sites: int, study_sites
         rows = read_site_table(table, files.dictionary, own)
     model_format = StatisticsModelFormat(files, sites)
     site = SiteData(rows, 0, max(own.min_count, files.settings.min_count), own.shares_site_statistics)
+    model_format.require_current_version()
     model_format.check_site(site)
     gate = model_format.gate
-    gate.check_site(site)
     consenting_site = replace(site, sends_small_groups=True)
     consenting = gate.assess(consenting_site)
 

@@ -25,7 +25,7 @@ def describe_flow(results: StatisticsResults, rules: Disclosure) -> Iterator[Blo
     if results.plan.version == 1 and dictionary.skips_unlabeled:
         yield Notice(
             f"Rows without {dictionary.label} may be missing from all counts, because older releases of swarmp2p skip "
-            "them. To rule that out, repeat the analyses with `version = 2` in analysis.toml."
+            "them. To rule that out, repeat the analyses."
         )
     yield rules.describe()
     note = "A row counts toward the first reason that applies."

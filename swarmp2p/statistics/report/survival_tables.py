@@ -85,7 +85,7 @@ def describe_cox_model(results: StatisticsResults, key: str, cox: CoxResult, rul
     if cox.ridge or tables.is_clustered:
         yield "Proportional hazards are not tested for a penalized or clustered model."
     elif results.plan.version == 1:
-        yield "To test proportional hazards, repeat the analysis with `version = 2` in analysis.toml."
+        yield "To test proportional hazards, repeat the analysis."
 
 
 def _describe_event(follow_up: FollowUp) -> Iterator[Block]:
