@@ -5,7 +5,6 @@ import { hexlify, verifyMessage } from 'ethers'
 import { formatCid, sha256 } from '../observer/files.js'
 import { Refusal } from './founder.js'
 
-const MANIFEST_VERSION = 4
 const CONTRACT_VERSION = 3
 const RULE = 'weighted_mean/1'
 
@@ -21,7 +20,7 @@ const RULE = 'weighted_mean/1'
 export function encodeManifest (terms) {
   const { chain, model, members, rounds, timing, metric, merge, program } = terms
   const values = {
-    version: MANIFEST_VERSION,
+    version: timing.wait_limit === undefined ? 4 : 5,
     name: terms.name,
     purpose: terms.purpose,
     contracts: chain.contracts,
@@ -47,6 +46,7 @@ export function encodeManifest (terms) {
     collect_timeout: timing.collect_timeout,
     grace: timing.grace,
     offline_grace: timing.offline_grace,
+    wait_limit: timing.wait_limit,
     merge_timeout: timing.merge_timeout,
     abandon_after: timing.abandon_after,
     metric: metric.name,
@@ -55,6 +55,7 @@ export function encodeManifest (terms) {
     min_delta_micro: Math.round(metric.min_delta * 1e6),
     report: metric.report,
     named_only: metric.named_only,
+    best_model: metric.best_model,
     rule: merge.rule,
     apply: merge.apply,
     max_abs: formatFloat(merge.max_abs),

@@ -45,7 +45,7 @@ class EarlierTraining:
     needs_vote: bool = False
     """Whether the members have yet to compare `initial` with `best`."""
     has_strict_votes: bool = False
-    """Whether the training keeps the strict voting rule of release 0.5.0."""
+    """Whether the training keeps the strict voting rule with which it began."""
     revoked: Collection[Address] = ()
     """The keys that the founder refuses now. No later merge is expected of them."""
     first_judged_round: int = 0

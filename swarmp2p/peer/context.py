@@ -142,8 +142,15 @@ class Context:
 
     @property
     def was_founded_strict(self) -> bool:
-        """Whether the experiment began with the strict voting rule of release 0.5.0. A custom control layer need not say."""
-        return self.experiment.earlier.has_strict_votes or getattr(self.contract, "has_strict_votes", False)
+        """Whether the experiment has the strict rule for the best model, whatever its merge rule.
+
+        Terms without the key `best_model` leave that to the contract's salt, of which a custom control layer need not know.
+        """
+        if self.experiment.earlier.has_strict_votes:
+            return True
+        if self.manifest.best_model_rule is not None:
+            return self.manifest.best_model_rule == "strict"
+        return getattr(self.contract, "has_strict_votes", False)
 
     @property
     def may_train(self) -> bool:

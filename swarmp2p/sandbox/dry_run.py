@@ -42,7 +42,7 @@ from swarmp2p.common.terminal import print_lines
 from swarmp2p.control.terms.draft import Draft, Layer, warn_of_unused
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, render
-from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, hides_only_sums, uses_secure_aggregation
+from swarmp2p.control.terms.manifest_schema import hides_only_sums, uses_secure_aggregation
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import Address, Phase
@@ -121,9 +121,6 @@ def load_project_draft_manifest(folder: ProjectDir, founders: Sequence[Address],
             }
         )
     )
-    if not draft.states("timing.offline_grace", "every"):
-        # Training templates have this key since 0.3.0. Without it, the terms must stay those that earlier sites accept.
-        draft = draft.with_defaults({"grace": DEFAULT_TIMEOUTS["grace"]})
     return draft.with_arguments({"rpc": [*rpc]} if rpc else {}).build()
 
 
@@ -180,6 +177,7 @@ def strip_derived_manifest_fields(terms: Manifest) -> Manifest:
     return replace(
         terms,
         **cleared,
+        best_model_rule=None,
         program=None,
         data_file=None,
         program_folder=TRAINING_SCRIPT_DIR,

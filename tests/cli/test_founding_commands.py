@@ -160,7 +160,11 @@ def test_terms_document_hash_becomes_the_purpose(founders: Founders) -> None:
             r"signed a different copy .*terms.md\)\. The copies differ only in their line endings",
         ),
         ("", "Other terms", r"differ in purpose \(signed: 'bafk.*', local: 'bafk.*'\)\. Have all founders sign"),
-        ("\ngrace = 7", TERMS, r"differ in grace \(signed: 86400, local: 7\)\. Have all founders sign"),
+        (
+            "\ngrace = 7",
+            TERMS,
+            r"differ in grace \(signed: 50, local: 7\), wait_limit \(signed: 86400, local: 0\)\.",
+        ),
     ],
 )
 def test_mismatched_agreement_error_names_the_difference(

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 def drop_large_sites(patch):
     """A round waits for `grace`, whether or not the missing members are working."""
-    patch.setattr(timeouts, "derive_timeouts", timeouts.with_earlier_timeouts)
+    patch.setattr(timeouts, "_waits_for_work", lambda *_: False)
 
 
 def replay_updates_after_a_rollback(patch):

@@ -31,7 +31,7 @@ def test_the_timeouts_follow_from_the_pace():
         draft = draft_of(**arguments)
         return draft.every, draft.grace, draft.collect_timeout, draft.abandon_after // DAY
 
-    assert timeouts(every=None) == (None, 86_400, 600, 30)
+    assert timeouts(every=None) == (None, 8, 600, 30)
     assert timeouts(every=timedelta(minutes=5), rounds=None) == (300, 30, 60, 3650)
     assert timeouts(every=0.5, draft={"timing": {"interval": 20}}) == (1, 20, 60, 30)
     assert timeouts(every=30 * DAY, grace=7) == (30 * DAY, 7, 600, 300)

@@ -3,6 +3,7 @@
 import math
 import shutil
 import struct
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from safetensors.numpy import load_file
 from sklearn.datasets import load_digits
 
 from swarmp2p import load_weights, simulate
+from swarmp2p.control.admin.founding import complete_draft_manifest
 from swarmp2p.control.terms.manifest import Metric
 from swarmp2p.core.best_model import ScoreComparison
 from swarmp2p.core.errors import MessageRefused
@@ -108,14 +110,19 @@ async def test_a_gain_that_only_one_of_two_members_sees_wins(tmp_path, unit):
     assert await choose(tmp_path, scores, name="accuracy" if unit is None else "loss") == [3, 3]
 
 
-async def test_a_swarm_of_an_earlier_release_keeps_the_strict_rule(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("rule", "best_round"), [(None, 1), ("strict", 1), ("combined", 3)])
+async def test_the_deployment_chooses_the_rule_only_if_the_terms_do_not(tmp_path, monkeypatch, rule, best_round):
+    def complete(draft, model):
+        return replace(complete_draft_manifest(draft, model), best_model_rule=rule)
+
+    monkeypatch.setattr("swarmp2p.testing.memory_swarm.complete_draft_manifest", complete)
     learners = {"center": Scripted(CENTER), "clinic": Scripted(CLINIC)}
     async with open_quick_swarm(
         START, [*learners], rounds=3, folder=tmp_path, settings=PATIENT, sync_interval=1
     ) as swarm:
-        monkeypatch.setattr(InMemorySwarmContractClient, "has_strict_votes", True, raising=False)
+        monkeypatch.setattr(InMemorySwarmContractClient, "has_strict_votes", rule != "strict", raising=False)
         await run_all(swarm, learners)
-        assert swarm.chain.model.best_round == 1
+        assert swarm.chain.model.best_round == best_round
 
 
 async def test_a_member_with_a_huge_loss_is_left_out_and_told_once(tmp_path, caplog):

@@ -69,14 +69,15 @@ bootstrap = []
 [local]
 linger = 60.0
 """
-"""The terms that `create(members=3)` writes for a model of four floats, without comments and most local settings."""
+"""Terms of version 4 for three members and a model of four floats, without comments and most local settings."""
 
 _SAME_NAME = {
     "chain": ["contracts"],
     "model": ["genesis", "size", "public"],
     "members": ["invite_signatures", "colluders"],
     "rounds": ["sync_interval", "leaders", "min_updates", "max_missed", "max_rounds", "patience"],
-    "timing": ["every", "collect_timeout", "grace", "offline_grace", "merge_timeout", "abandon_after"],
+    "timing": ["every", "collect_timeout", "grace", "offline_grace", "wait_limit", "merge_timeout", "abandon_after"],
+    "metric": ["best_model"],
 }
 
 
@@ -110,7 +111,7 @@ def agreed_settings(file: dict[str, Any]) -> dict[str, Any]:
     }
     return {
         **{key: value for key, value in optional.items() if value is not None},
-        "version": 4,
+        "version": 5 if "wait_limit" in file["timing"] else 4,
         "name": file["name"],
         "purpose": file["purpose"],
         "founders": [address.lower() for address in file["members"]["founders"]],
@@ -211,6 +212,8 @@ def vectors() -> dict[str, Any]:
             _case("a privacy budget with metrics", privacy={"epsilon": 0.5}, metric={"report": "metric"}),
             _case("a metric that members must return by name", metric={"named_only": True}),
             _case("rewards", rewards=rewards),
+            _case("version 5", timing={"grace": 8, "wait_limit": 86400}, metric={"best_model": "combined"}),
+            _case("version 5 with a deadline", timing={"wait_limit": 0}, metric={"best_model": "combined"}),
             _case(
                 "three founders, a document as the purpose, and a script",
                 founders=3,

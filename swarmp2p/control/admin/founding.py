@@ -48,7 +48,7 @@ from swarmp2p.control.terms.invitation import (
 from swarmp2p.control.terms.manifest import Manifest
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle, compute_data_dictionary_bundle_cid
 from swarmp2p.control.terms.summary import log_draft_manifest_warnings
-from swarmp2p.control.terms.timeouts import derive_timeouts, with_earlier_timeouts
+from swarmp2p.control.terms.timeouts import derive_timeouts
 from swarmp2p.core.errors import (
     AgreementMissing,
     ConfigError,
@@ -63,7 +63,7 @@ from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.content.unixfs import cid, hash_bytes, hash_file
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
-from swarmp2p.ml.merge.registry import legacy_rules_for_unversioned_id, require_rule_suits_update_codec, rule_from_draft
+from swarmp2p.ml.merge.registry import require_rule_suits_update_codec, rule_from_draft
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 
 INVITATION_SIGNATURE_POLL_SECONDS = 0.2
@@ -147,6 +147,8 @@ def complete_draft_manifest(manifest: Manifest, model: Path) -> Manifest:
         schema = validated_initial_model_schema(genesis, rule, manifest.max_abs)
         hashed = hash_file(genesis)
     update = rule.update_schema(schema)
+    if manifest.version >= 5:
+        manifest = replace(manifest, best_model_rule="combined" if rule.OF_THE_MEAN else "strict")
     return derive_timeouts(manifest.with_genesis(hashed.digest, hashed.size, schema.digest, update.size, update.digest))
 
 
@@ -253,8 +255,8 @@ async def deploy_swarm(
             "home directory.",
         )
     draft = manifest
-    manifest = await trio.to_thread.run_sync(_rebuild_manifest_founders_signed, draft, model, agreements)
-    draft = replace(draft, rule=manifest.rule)
+    manifest = await trio.to_thread.run_sync(complete_draft_manifest, draft, model)
+    await trio.to_thread.run_sync(_require_same_line_endings, draft.purpose_file, manifest, agreements)
     log_draft_manifest_warnings(manifest)
     manifest = manifest_with_founder_signatures(manifest, [agree(manifest, home.key), *agreements])
     require_all_founders_signed(manifest, manifest.name)
@@ -265,7 +267,9 @@ async def deploy_swarm(
         command = IdempotentCommandInvocation(home.path, f"found {manifest.digest.hex()}", steps=("deploy", "bind"))
         async with idempotent_command(rpc, home.key, command) as journal:
             manifest = await _deploy_treasury_if_needed(rpc, manifest, home.key, journal)
-            swarm = await deploy_swarm_contract(rpc, home.key.secret, manifest.config(), journal)
+            swarm = await deploy_swarm_contract(
+                rpc, home.key.secret, manifest.config(), journal, marks_salt=manifest.best_model_rule is None
+            )
             if manifest.rewards is not None:
                 await TreasuryContractClient(rpc, manifest.rewards.treasury, home.key.secret, journal).bind(
                     swarm.address
@@ -279,32 +283,14 @@ async def deploy_swarm(
     return founded
 
 
-def _rebuild_manifest_founders_signed(draft: Manifest, model: Path, agreements: Sequence[Agreement]) -> Manifest:
-    """Fill in a swarm's draft configuration (the manifest) so that it matches the version that the other founders
-    signed.
-
-    That manifest uses an earlier version of the aggregation rule, its update codec, the timeouts, the default metric or
-    the contracts if they signed before the newer one existed.
-    """
-    newest = complete_draft_manifest(draft, model)
-    document = draft.purpose_file
-    other_purposes = {str(item.terms.get("purpose", newest.purpose)) for item in agreements} - {newest.purpose}
+def _require_same_line_endings(document: str | None, manifest: Manifest, agreements: Sequence[Agreement]) -> None:
+    """Raise `AgreementMissing` if another founder has signed the purpose `document` with other line endings."""
+    other_purposes = {str(item.terms.get("purpose", manifest.purpose)) for item in agreements} - {manifest.purpose}
     if document is not None and any(matches_ignoring_line_endings(Path(document), item) for item in other_purposes):
         raise AgreementMissing(
             f"Another founder signed a different copy of the terms of participation ({document}).",
             LINE_ENDING_MISMATCH_HINT,
         )
-    other_signed_cids = {item.manifest for item in agreements} - {str(newest.cid)}
-    for rule in (newest.rule, *legacy_rules_for_unversioned_id(draft.rule)) if other_signed_cids else ():
-        manifest = newest if rule == newest.rule else complete_draft_manifest(replace(draft, rule=rule), model)
-        earlier = with_earlier_timeouts(manifest)
-        rewards = None if manifest.rewards is None else replace(manifest.rewards, notice=0)
-        version_1 = replace(earlier, contracts=1, rewards=rewards)
-        for candidate in (manifest, earlier, replace(earlier, contracts=2), version_1):
-            for signed in (candidate, replace(candidate, metric=replace(candidate.metric, named_only=None))):
-                if str(signed.cid) in other_signed_cids:
-                    return signed
-    return newest
 
 
 async def _deploy_treasury_if_needed(

@@ -74,7 +74,7 @@ class _StateRefreshPolicy:
 COMBINED_SCORES_MARK = b"scores/2"
 """The start of the random salt of a contract whose members may choose the best model by their combined score.
 
-A key in the manifest could say the same, but would shut out the members on earlier releases.
+It counts only for terms without the key `best_model`.
 """
 
 
@@ -628,9 +628,14 @@ class SwarmContract(ContractClient):
 
 
 async def deploy_swarm_contract(
-    rpc: RpcClient, secret: PrivateKeyOrSigningAccount, config: Config, journal: TransactionJournal | None = None
+    rpc: RpcClient,
+    secret: PrivateKeyOrSigningAccount,
+    config: Config,
+    journal: TransactionJournal | None = None,
+    *,
+    marks_salt: bool = True,
 ) -> DeployedContractAddressAndTx:
-    """Deploy the contract of a new swarm.
+    """Deploy the contract of a new swarm. `marks_salt` is for stored terms, which lack the key `best_model`.
 
     Raises:
         TransactionFailed: If the constructor rejects the configuration.
@@ -642,7 +647,7 @@ async def deploy_swarm_contract(
         load_compiled_contract("Swarm", config.contracts),
         journal,
         swarm_config_to_abi_tuple(config),
-        salt_prefix=COMBINED_SCORES_MARK,
+        salt_prefix=COMBINED_SCORES_MARK if marks_salt else b"",
     )
 
 

@@ -151,7 +151,7 @@ class Draft:
         for section, specs in MANIFEST_SCHEMA.items():
             for name, spec in specs.items():
                 key = SettingKey(section, name)
-                if key.matches(patterns) and (value := spec.value_in(manifest)) is not None:
+                if key.matches(patterns) and not spec.founded and (value := spec.value_in(manifest)) is not None:
                     stored[key] = Setting(spec.form.write(value), Layer.STORED, f"the swarm's `{key}`")
         return self._with(stored)
 

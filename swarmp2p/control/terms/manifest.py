@@ -27,8 +27,9 @@ from swarmp2p.core.types import CHUNK_SIZE, NO_ADDRESS, Address, Digest
 
 ModelKind: TypeAlias = Literal["latest", "best"]
 ModelValidationDisclosureMode: TypeAlias = Literal["metric", "sum", "votes"]
+BestModelRule: TypeAlias = Literal["combined", "strict"]
 WORK_WAIT_LIMIT = SECONDS_PER_DAY
-"""The seconds for which a swarm without a deadline waits for a member that is working."""
+"""The default seconds for which a swarm without a deadline waits for a member that is working."""
 
 
 def default_validation_disclosure_mode(epsilon: float | None) -> ModelValidationDisclosureMode:
@@ -208,11 +209,19 @@ class Manifest:
     """The seconds that replace `grace` if all missing members are offline, or None to wait equally long for them."""
     open_timeouts: Mapping[str, tuple[int | None, int | None]] = field(default_factory=dict, compare=False, repr=False)
     """The timeouts that a draft does not state, each with its plain default and the value that was derived for it."""
+    stated_wait_limit: int | None = None
+    """The key `wait_limit`. Terms before version 5 lack it, so read the property `wait_limit` instead."""
+    best_model_rule: BestModelRule | None = None
+    """How the members' scores choose the best model. It is None in a draft, and in terms before version 5."""
 
     @property
-    def needs_release_0_3(self) -> bool:
-        """Whether the manifest has a setting that release 0.2.0 refuses."""
-        return bool(self.every or self.offline_grace)
+    def version(self) -> int:
+        """The version of the signed terms. Stored terms keep theirs, so that their digest stays the same."""
+        if self.stated_wait_limit is not None:
+            return 5
+        if self.contracts > 1:
+            return 4
+        return 3 if self.update_schema or self.apply != "replace/1" else 2
 
     @property
     def can_shorten_grace(self) -> bool:
@@ -230,10 +239,16 @@ class Manifest:
 
     @property
     def wait_limit(self) -> int:
-        """The seconds for which a round waits for working members, or 0 if `grace` is a deadline for them.
+        """The seconds for which a round waits for working members, or 0 if `grace` is a deadline for them."""
+        if self.every:
+            return 0
+        return self.implied_wait_limit if self.stated_wait_limit is None else self.stated_wait_limit
 
-        Where the contract enforces all of `grace`, an equal `offline_grace` states that only offline members are bound by
-        it. A key of its own would shut out members on earlier releases.
+    @property
+    def implied_wait_limit(self) -> int:
+        """The wait limit that `grace` and `offline_grace` express in stored terms and drafts without `wait_limit`.
+
+        That is a `grace` of at least a day, or where the contract enforces all of `grace`, an equal `offline_grace`.
         """
         if self.every:
             return 0
@@ -315,8 +330,7 @@ class Manifest:
                 "The swarm manifest is still an incomplete draft, so its digest cannot be computed yet.",
                 "Create the swarm first with `swarmp2p found`.",
             )
-        # A swarm that uses no feature of a later format keeps the earlier format, so that its digest stays the same.
-        version = 4 if self.contracts > 1 else 3 if self.update_schema or self.apply != "replace/1" else 2
+        version = self.version
         resolved = self._with_derived_fields()
         agreed: dict[str, Any] = {"version": version, "rewards": None, "target_micro": None}
         for section in MANIFEST_SCHEMA:

@@ -34,13 +34,18 @@ MAX_MANIFEST_LENGTH = 128 << 10
 """The most characters in a manifest from another site. One with 64 founders and full lists has about half as many."""
 
 VERSION_MARKER_KEY = "needs_swarmp2p_0_3"
-"""A key without effect. Earlier releases report the first key that they do not know, and this one names the remedy."""
+"""A key without effect, which stored manifests may have."""
 _USE_DEPLOYED_MANIFEST_HINT = "Use the swarm.toml that `swarmp2p found` wrote."
 
 
 def build_draft(document: Mapping[str, Any], name: str, directory: Path) -> Manifest:
     """Validate the combined settings of a `Draft`, which errors call `name` and whose paths start at `directory`."""
-    manifest = _build_draft_manifest(_parse_manifest_field_values(document, name), name)
+    manifest = _build_draft_manifest(_parse_manifest_field_values(document, name), name, is_new=True)
+    if manifest.every and manifest.stated_wait_limit:
+        raise ConfigError(
+            f"{name}: a swarm with `every` has a deadline, so it cannot have a `wait_limit`.",
+            "Remove one of them from [timing].",
+        )
     manifest = replace(manifest, rpc=resolve_rpc_endpoints(manifest.rpc))
     stated_metric = document.get("metric", {})
     if "direction" not in stated_metric:
@@ -97,7 +102,10 @@ def parse_manifest(text: str, name: str = "swarm.toml") -> Manifest:
         ConfigError: The text is not a valid manifest.
     """
     values = _parse_manifest_field_values(parse_toml(text, name, max_length=MAX_MANIFEST_LENGTH), name)
-    return _build_deployed_swarm_manifest(values, name) if values["contract"] else _build_draft_manifest(values, name)
+    if values["contract"]:
+        return _build_deployed_swarm_manifest(values, name)
+    # A text with `grace` may be a stored proposal, whose sites have agreed on its version of the terms.
+    return _build_draft_manifest(values, name, is_new=callable(values["grace"]))
 
 
 def template_text(founder: bytes, others: Sequence[str] = ()) -> str:
@@ -123,8 +131,8 @@ def template_text(founder: bytes, others: Sequence[str] = ()) -> str:
     """
     draft = parse_manifest(example)
     # The timeouts stay open, because the right values depend on what the founder fills in.
-    text = render(draft).removeprefix(f"{VERSION_MARKER_KEY} = true\n")
-    for key in draft.open_timeouts:
+    text = render(draft)
+    for key in (key for key, spec in MANIFEST_SCHEMA["timing"].items() if spec.field in draft.open_timeouts):
         text = text.replace(f"\n{key} = ", f"\n# {key} = ")
     # Only the founder knows what `evaluate` measures.
     text = text.replace(
@@ -200,7 +208,8 @@ def _describe_setting(section: str, key_name: str) -> str:
 # From values to a manifest
 
 
-def _build_draft_manifest(values: dict[str, Any], name: str) -> Manifest:
+def _build_draft_manifest(values: dict[str, Any], name: str, *, is_new: bool) -> Manifest:
+    """Build a draft. One that `is_new` gets the latest version of the terms, even if it lacks `wait_limit`."""
     if values["contract"]:
         raise ConfigError(
             f"{name} is not a draft: it describes a swarm that has already been created.",
@@ -235,6 +244,8 @@ def _build_draft_manifest(values: dict[str, Any], name: str) -> Manifest:
             "Remove `data`, and put data.toml in the training script's directory.",
         )
     unstated = [key for key in DERIVED_TIMEOUTS if values[key] is None or callable(values[key])]
+    if not is_new and "stated_wait_limit" in unstated:
+        unstated.remove("stated_wait_limit")
     manifest = leave_timeouts_open(_build_manifest(values, name), unstated)
     validate_manifest(manifest, name)
     return manifest
@@ -277,6 +288,8 @@ def _build_deployed_swarm_manifest(values: dict[str, Any], name: str) -> Manifes
             f"`size` = {manifest.size}, which requires the content ID {manifest.genesis_cid}.",
             _USE_DEPLOYED_MANIFEST_HINT,
         )
+    if manifest.best_model_rule is not None and manifest.stated_wait_limit is None:
+        raise ConfigError(f"{name}: [metric] best_model needs [timing] wait_limit.", _USE_DEPLOYED_MANIFEST_HINT)
     validate_manifest(manifest, name)
     return manifest
 
@@ -344,17 +357,11 @@ def render(manifest: Manifest) -> str:
     """
     if manifest.founded:
         manifest = replace(manifest, rpc=tuple(url for url in manifest.rpc if not url_contains_secret(url)))
-    marker = f"{VERSION_MARKER_KEY} = true\n" if manifest.needs_release_0_3 else ""
-    return marker + "\n".join(
-        filter(None, (_render_manifest_section_as_toml(manifest, section) for section in MANIFEST_SCHEMA))
-    )
+    return "\n".join(filter(None, (_render_manifest_section_as_toml(manifest, section) for section in MANIFEST_SCHEMA)))
 
 
 def _render_manifest_section_as_toml(manifest: Manifest, section: str) -> str:
-    """Format one manifest section as TOML.
-
-    A section that earlier releases do not know is commented out if it has only default values.
-    """
+    """Format one manifest section as TOML. It is commented out if all its keys are."""
     if section == "rewards" and manifest.rewards is None:
         examples = "".join(
             f"# {key_name} = {key.example}\n" for key_name, key in MANIFEST_SCHEMA[section].items() if key.example

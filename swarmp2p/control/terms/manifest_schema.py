@@ -389,15 +389,16 @@ Training continues if up to {manifest.may_die} of the {manifest.initial_members}
 
 
 def _make_local_setting_toml_key_spec(
-    form: ManifestValueFormat, name: str, comment: str = "", *, newer: bool = False, example: str = "{}"
+    form: ManifestValueFormat, name: str, comment: str = "", *, optional: bool = False, example: str = "{}"
 ) -> TomlKeySpec:
     """Return the specification of a key in the `[local]` section of `swarm.toml`, a member's own settings.
 
-    Earlier releases do not know a `newer` key, so it is written as a comment while it has its default. If the key does
-    not accept its own default, `example` supplies a valid value for that comment.
+    An `optional` key is written as a comment while it has its default. If the key does not accept its own default,
+    `example` supplies a valid value for that comment.
     """
+    default = getattr(PeerSettings(), name)
     return TomlKeySpec(
-        form, f"settings.{name}", getattr(PeerSettings(), name), comment, omit_default=newer, example=example * newer
+        form, f"settings.{name}", default, comment, omit_default=optional, example=example if optional else ""
     )
 
 
@@ -504,6 +505,9 @@ with a round limit waits up to a day for members that are working."""),
         "grace": TomlKeySpec(_SECONDS_FORMAT, "grace", _derive_grace, signed=True),
         "offline_grace": TomlKeySpec(ManifestValueFormat(_parse_offline_grace), "offline_grace", None, signed=True,
             omit_default=True),
+        "wait_limit": TomlKeySpec(make_integer_value_format(0, _MAX_UINT32), "stated_wait_limit", None,
+            "How long a round waits for members that are working. With 0, `grace` is a deadline for them too.",
+            signed=True, since=5, omit_default=True),
         "merge_timeout": TomlKeySpec(_SECONDS_FORMAT, "merge_timeout", lambda m: DEFAULT_TIMEOUTS["merge_timeout"],
             signed=True),
         "abandon_after": TomlKeySpec(_SECONDS_FORMAT, "abandon_after", _derive_abandon_after,
@@ -529,6 +533,9 @@ The default is "votes" if the swarm has a privacy budget.""",
         "named_only": TomlKeySpec(BOOL_FORMAT, "metric.named_only", None,
             "Whether evaluate() must return the metric by name. It must if the draft has no name and no direction.",
             signed=True, omit_default=True, example="true"),
+        "best_model": TomlKeySpec(make_choice_value_format("combined", "strict"), "best_model_rule", None,
+            'Whether the members\' "combined" score chooses the best model, or the "strict" rule of a robust merge.',
+            signed=True, since=5, founded=True),
     },
     "merge": {
         "rule": TomlKeySpec(MERGE_RULE_ID_FORMAT, "rule", "weighted_mean/1", """\
@@ -603,33 +610,33 @@ speculative: train from an aggregated model before the contract accepts it, and 
         "speculative": _make_local_setting_toml_key_spec(BOOL_FORMAT, "speculative"),
         "max_gas_price": _make_local_setting_toml_key_spec(make_float_value_format(0, 1e9), "max_gas_price",
             "The highest gas price to pay (base fee plus tip), in gwei. The peer waits while the price is higher.",
-            newer=True),
+            optional=True),
         "relay_rate": _make_local_setting_toml_key_spec(_LOCAL_SETTING_NUMBER_FORMAT, "relay_rate",
             "The bandwidth in Mbit/s to relay for each member that others cannot reach directly. 0 disables relaying.",
-            newer=True),
+            optional=True),
         "sign_invitations": _make_local_setting_toml_key_spec(
             make_integer_value_format(0, _MAX_UINT32), "sign_invitations", """\
 A founder's peer automatically co-signs other founders' invitations that grant at most this aggregation weight, which
-lets those founders admit anyone with your signature. With 0, you must sign each invitation manually.""", newer=True),
+lets those founders admit anyone with your signature. With 0, you must sign each invitation manually.""", optional=True),
         "overlap": _make_local_setting_toml_key_spec(BOOL_FORMAT, "overlap",
-            "Whether to keep training while a round is completed. If unset, this is enabled on slow links.", newer=True,
+            "Whether to keep training while a round is completed. If unset, this is enabled on slow links.", optional=True,
             example="false"),
         "round_trip": _make_local_setting_toml_key_spec(make_float_value_format(0, SECONDS_PER_DAY), "round_trip",
             """\
 The round-trip time in seconds to the farthest member or blockchain node. Set it if it exceeds 0.25.
-See docs/guides/operations/scale-and-latency.md.""", newer=True),
+See docs/guides/operations/scale-and-latency.md.""", optional=True),
         "gossip": _make_local_setting_toml_key_spec(BOOL_FORMAT, "gossip",
-            "Whether to send round messages over the GossipSub mesh instead of directly to each member.", newer=True),
+            "Whether to send round messages over the GossipSub mesh instead of directly to each member.", optional=True),
         "limit_updates": _make_local_setting_toml_key_spec(BOOL_FORMAT, "limit_updates", """\
 Whether to scale down an update of this member that is far larger than usual, as after a faulty sensor reading.
-If unset, this is enabled.""", newer=True, example="true"),
+If unset, this is enabled.""", optional=True, example="true"),
         "hole_punching": _make_local_setting_toml_key_spec(BOOL_FORMAT, "hole_punching",
-            "Whether to try a direct connection to a member that was reached through a relay.", newer=True),
+            "Whether to try a direct connection to a member that was reached through a relay.", optional=True),
         "mdns": _make_local_setting_toml_key_spec(BOOL_FORMAT, "mdns",
             "Whether to find members on the local network by multicast DNS, after their addresses have changed.",
-            newer=True),
+            optional=True),
         "merge": _make_local_setting_toml_key_spec(BOOL_FORMAT, "merge",
-            "Whether this member takes part in merging. With false, it only trains.", newer=True),
+            "Whether this member takes part in merging. With false, it only trains.", optional=True),
     },
 }
 # fmt: on

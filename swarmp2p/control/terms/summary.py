@@ -324,7 +324,7 @@ def log_draft_manifest_warnings(manifest: Manifest) -> None:
 def draft_manifest_warnings(manifest: Manifest) -> list[str]:
     """Return warnings about questionable settings in the filled-in manifest of a swarm that is not deployed yet."""
     warnings, interval = [], manifest.interval_seconds
-    # This is only a warning, because scripts for earlier releases found trial swarms with the placeholder.
+    # This is only a warning, because users' scripts found trial swarms with the placeholder.
     if manifest.purpose.startswith(SWARM_PURPOSE_PLACEHOLDER_PREFIX):
         warnings.append(
             "`purpose` in the draft configuration is still the placeholder text. Describe what the swarm is "

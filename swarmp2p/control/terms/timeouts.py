@@ -9,7 +9,7 @@ from swarmp2p.control.terms.manifest import WORK_WAIT_LIMIT, Manifest
 from swarmp2p.core.config import MIN_SWARM_WIDE_TIMEOUTS_IN_RTTS, UNLIMITED_ROUNDS
 from swarmp2p.core.pacing import MERGE_TIMEOUT_SHARE_FOR_TRANSFERS
 
-DERIVED_TIMEOUTS = ("collect_timeout", "grace", "offline_grace", "merge_timeout", "abandon_after")
+DERIVED_TIMEOUTS = ("collect_timeout", "grace", "offline_grace", "stated_wait_limit", "merge_timeout", "abandon_after")
 ASSUMED_LINK_BITS_PER_SECOND = 10e6
 """The bandwidth that every member's network link is assumed to have."""
 ASSUMED_MASK_BYTES_PER_SECOND = 50e6
@@ -38,17 +38,12 @@ def derive_timeouts(draft: Manifest) -> Manifest:
         draft.collect_timeout, needed["collect_timeout"], math.ceil(3 * draft.interval_seconds)
     )
     values["merge_timeout"] = max(draft.merge_timeout, needed["merge_timeout"], needed_merge_timeout(draft))
-    longest_round = values["grace"] + values["collect_timeout"] + values["merge_timeout"]
+    longest_wait = max(values["grace"], values["stated_wait_limit"] or 0)
+    longest_round = longest_wait + values["collect_timeout"] + values["merge_timeout"]
     values["abandon_after"] = max(draft.abandon_after, needed["abandon_after"], 2 * longest_round)
     derived: dict[str, Any] = {name: values[name] and min(values[name], _MAX_TIMEOUT) for name in names}
     open_timeouts = {name: (draft.open_timeouts[name][0], value) for name, value in derived.items()}
     return replace(draft, **derived, open_timeouts=open_timeouts)
-
-
-def with_earlier_timeouts(draft: Manifest) -> Manifest:
-    """Give a draft's open timeouts the values with which founders on 0.4.0 or earlier sign the same file."""
-    earlier: dict[str, Any] = {name: draft.open_timeouts[name][0] for name in _still_open(draft)}
-    return replace(draft, **earlier, open_timeouts={})
 
 
 def needed_merge_timeout(terms: Manifest) -> int:
@@ -62,23 +57,43 @@ def _still_open(draft: Manifest) -> list[str]:
 
 
 def _derive_grace_periods(draft: Manifest, names: Collection[str], shortest: int) -> dict[str, int | None]:
-    earlier = with_earlier_timeouts(draft)
     if draft.masked:
         masks = (draft.update_size or draft.size) * draft.initial_members
         shortest = max(shortest, math.ceil(masks / ASSUMED_MASK_BYTES_PER_SECOND))
-    may_wait = "grace" in names and ("offline_grace" in names or draft.offline_grace)
-    if not may_wait or draft.every or draft.max_rounds == UNLIMITED_ROUNDS:
-        download = 8 * draft.size / ASSUMED_LINK_BITS_PER_SECOND
-        share = 1 if draft.max_rounds == UNLIMITED_ROUNDS else ADVISED_GRACE_TO_TRAINING_TIME_RATIO
-        lag = math.ceil(max(download, share * draft.interval_seconds))
-        return {"grace": max(earlier.grace, shortest, lag), "offline_grace": earlier.offline_grace}
-    if not draft.can_shorten_grace:
-        grace = max(shortest, SLOW_SUBMISSION_SECONDS)
-        grace = grace if "offline_grace" in names else max(grace, draft.offline_grace or 0)
-        return {"grace": grace, "offline_grace": grace}
+    if _waits_for_work(draft, names):
+        return _derive_waits(draft, names, shortest)
+    return _derive_deadline(draft, names, shortest)
+
+
+def _waits_for_work(draft: Manifest, names: Collection[str]) -> bool:
+    if "stated_wait_limit" not in names:
+        return bool(draft.stated_wait_limit)
+    return "grace" in names and not draft.every and draft.max_rounds != UNLIMITED_ROUNDS
+
+
+def _derive_waits(draft: Manifest, names: Collection[str], shortest: int) -> dict[str, int | None]:
+    """Return the values of a swarm without a deadline, whose `grace` only has to cover the members' submissions."""
     # A hosted chain gets its URL only after the first derivation, and is no outside chain.
     has_own_chain = not draft.rpc or (draft.wait_limit and draft.contract_grace < SLOW_SUBMISSION_SECONDS)
-    submission = QUICK_SUBMISSION_SECONDS if has_own_chain else SLOW_SUBMISSION_SECONDS
-    offline_grace = max(shortest, submission)
-    grace = max(WORK_WAIT_LIMIT, 2 * offline_grace, math.ceil(3 * draft.interval_seconds))
-    return {"grace": grace, "offline_grace": offline_grace}
+    is_quick = draft.can_shorten_grace and has_own_chain
+    grace = max(shortest, QUICK_SUBMISSION_SECONDS if is_quick else SLOW_SUBMISSION_SECONDS)
+    if "offline_grace" not in names and draft.offline_grace:
+        grace = draft.offline_grace if draft.can_shorten_grace else max(grace, draft.offline_grace)
+    limit = draft.stated_wait_limit
+    if "stated_wait_limit" in names:
+        limit = max(WORK_WAIT_LIMIT, 2 * grace, math.ceil(3 * draft.interval_seconds))
+    return {"grace": grace, "offline_grace": None, "stated_wait_limit": limit}
+
+
+def _derive_deadline(draft: Manifest, names: Collection[str], shortest: int) -> dict[str, int | None]:
+    """Return the values of a swarm that has a pace, no round limit, or a stated `grace`."""
+    defaults: dict[str, Any] = {name: draft.open_timeouts[name][0] for name in names}
+    plain = replace(draft, **defaults)
+    download = 8 * draft.size / ASSUMED_LINK_BITS_PER_SECOND
+    share = 1 if draft.max_rounds == UNLIMITED_ROUNDS else ADVISED_GRACE_TO_TRAINING_TIME_RATIO
+    lag = math.ceil(max(download, share * draft.interval_seconds))
+    return {
+        "grace": max(plain.grace, shortest, lag),
+        "offline_grace": plain.offline_grace,
+        "stated_wait_limit": 0 if "grace" in names else plain.implied_wait_limit,
+    }

@@ -123,7 +123,7 @@ def plan_handover(
         roster: The founder's roster.
         history: What is known of that swarm, if anything. It may end before `start`.
         start: The model to start from. Its `round` is 0 for a model from before that swarm.
-        has_strict_votes: Whether the experiment began with the strict voting rule of release 0.5.0.
+        has_strict_votes: Whether the experiment began with the strict voting rule.
     """
     origin = roster.origin_of(terms.contract)
     before = roster.earlier_training(terms.contract, terms.genesis)

@@ -68,7 +68,7 @@ class TicketClient:
         await trio.sleep_until(self._policy.ready_at)
         hint = ""
         try:
-            response = await self._post(target, fields)
+            response = await self._post(target, _PROTOCOL_KEYS | fields)
         except httpx.HTTPError as error:
             if isinstance(error.__cause__, NoRouteError):
                 raise _explain_failed_routes(error.__cause__) from None
@@ -89,7 +89,7 @@ class TicketClient:
         request = httpx.Request(
             "POST",
             f"https://inviter{target.decode()}",
-            json=_PROTOCOL_KEYS | fields | {"proof": self._proof},
+            json=fields | {"proof": self._proof},
             extensions={"timeout": httpx.Timeout(timeout).as_dict()},
         )
         try:

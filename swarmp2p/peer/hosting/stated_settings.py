@@ -26,7 +26,13 @@ _TERMS = (
     "merge.*",
     "privacy.*",
 )
-_DERIVED_TIMEOUTS = ("grace", "timing.offline_grace", "timing.collect_timeout", "timing.merge_timeout")
+_DERIVED_TIMEOUTS = (
+    "grace",
+    "timing.offline_grace",
+    "timing.wait_limit",
+    "timing.collect_timeout",
+    "timing.merge_timeout",
+)
 
 
 def record_stated_settings(draft: Draft, contract: Address) -> StatedSettings:
@@ -115,6 +121,8 @@ def _infer_stated_settings(source: Manifest, members: int) -> Draft:
     )
     derived = Draft().with_stored(defaults, *derivable)
     stated = stored.without(*(name for name in derivable if stored.value(name) == derived.value(name)))
+    if source.wait_limit == defaults.wait_limit > 0:  # Stored terms express that wait with other grace periods.
+        stated = stated.without("grace", "timing.offline_grace")
     if not colluders_by_default(members) < source.f < members:
         stated = stated.without("colluders")
     if not colluders_by_default(members) + 1 < source.min_updates <= members:

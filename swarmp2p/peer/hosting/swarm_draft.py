@@ -50,7 +50,7 @@ class SwarmDraft:
     def __init__(self, arguments: Mapping[str, Any], *, has_learner: bool = False) -> None:
         source = DraftWithDefaults.of(arguments.get("draft"))
         draft = Draft.read(source.draft).with_defaults(APP_DEFAULTS).with_defaults(source.defaults, Layer.ADAPTER)
-        if draft.file is None:  # A file without this key must keep creating a swarm that members on 0.2.0 can join.
+        if draft.file is None:  # A file's `grace` means the same as with `swarmp2p found`.
             draft = draft.with_defaults({"timing": {"offline_grace": "auto"}})
         given = dict(arguments)
         if not isinstance(given.get("sync_interval"), Integral):  # A schedule applies only to the founder's training.

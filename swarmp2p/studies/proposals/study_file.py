@@ -22,7 +22,7 @@ from swarmp2p.common.table_program import UNMASKED_TABLE_HINT
 from swarmp2p.common.toml_output import format_toml, toml_value
 from swarmp2p.control.terms.draft import warn_of_unused
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, WORK_WAIT_LIMIT, Manifest
-from swarmp2p.control.terms.manifest_file import VERSION_MARKER_KEY, parse_manifest, render
+from swarmp2p.control.terms.manifest_file import parse_manifest, render
 from swarmp2p.control.terms.manifest_schema import DEFAULT_TIMEOUTS, hides_only_sums
 from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.timeouts import DERIVED_TIMEOUTS, derive_timeouts
@@ -58,7 +58,7 @@ MODEL_SIZE_ALLOWANCE = 4
 """The default limit on a run's model, as a multiple of the first run's. Some aggregation rules triple a model's size."""
 _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": SECONDS_PER_DAY}
 _DURATION_PATTERN = r"^[1-9][0-9]{0,7}[smhd]$"
-_ESSENTIAL_DRAFT_KEYS = {"name", "purpose", "sync_interval", "max_rounds", "interval", "offline_grace", "direction"}
+_ESSENTIAL_DRAFT_KEYS = {"name", "purpose", "sync_interval", "max_rounds", "interval", "direction"}
 
 _STUDY_FILE_TEMPLATE = """\
 # The plan of this study. See docs/reference/studies.md for all keys.
@@ -329,13 +329,14 @@ def short_draft_text(terms: Manifest, name: str) -> str:
         render(replace(strip_derived_manifest_fields(unfounded), rpc=(), bootstrap=(), settings=PeerSettings()))
     )
     document.pop("local", None)
-    document.pop(VERSION_MARKER_KEY, None)
     document.get("chain", {}).pop("contracts", None)
     for key in ("initial", "invite_signatures"):
         document["members"].pop(key, None)
-    if terms.offline_grace and (terms.wait_limit == WORK_WAIT_LIMIT or terms.grace == DEFAULT_TIMEOUTS["grace"]):
-        del document["timing"]["grace"]  # Nobody has chosen these, and a study may need other values.
-        document["timing"]["offline_grace"] = "auto"
+    if terms.wait_limit == WORK_WAIT_LIMIT or (terms.offline_grace and terms.grace == DEFAULT_TIMEOUTS["grace"]):
+        for key in ("grace", "offline_grace", "wait_limit"):  # Nobody has chosen these, and a study may need others.
+            document["timing"].pop(key, None)
+    elif not terms.wait_limit:  # The stated `grace` says that.
+        document["timing"].pop("wait_limit", None)
     if hides_only_sums(terms.rule):  # Both follow from the number of sites.
         document["merge"].pop("rule")
         document["rounds"].pop("min_updates", None)

@@ -1,6 +1,5 @@
 """Validation of a swarm's initial model and draft manifest."""
 
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,15 +7,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from swarmp2p.common.home import KEY_FILE, Home
-from swarmp2p.common.identity import Key, save_key
-from swarmp2p.control.admin.founding import complete_draft_manifest, deploy_swarm
-from swarmp2p.control.chain.contract import SwarmContract
-from swarmp2p.control.chain.rpc import RpcClient
-from swarmp2p.control.terms.founder_agreement import agree
-from swarmp2p.core.config import LATEST_CONTRACT_VERSION
+from swarmp2p.control.admin.founding import complete_draft_manifest
 from swarmp2p.core.errors import SchemaMismatch
-from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.testing.local_swarm import local_draft
 
 
@@ -50,38 +42,3 @@ def test_swarm_name_is_unicode_normalized(tmp_path: Path) -> None:
         for name in ("\xe9", "e\u0301")
     }
     assert len(cids) == 1
-
-
-@pytest.mark.integration
-async def test_deployment_uses_the_rule_version_that_founders_signed(tmp_path: Path, chain_url: str) -> None:
-    """A draft without a version means the newest one, which a founder with an earlier release did not know."""
-    model = tmp_path / "model.safetensors"
-    save_file({"table": np.zeros((2, 2), np.float32), "bias": np.zeros(2, np.float32)}, model)
-    keys = [Key.generate(), Key.generate()]
-    save_key(keys[0], tmp_path / "alice" / KEY_FILE)
-    draft = local_draft(tuple(key.address for key in keys), 2, 3, (chain_url,), rule="fedadam;wire=int8", k_invite=2)
-    signed = complete_draft_manifest(replace(draft, rule="fedadam/1;wire=int8"), model)
-    assert signed.genesis != complete_draft_manifest(draft, model).genesis
-    with Home.open(tmp_path / "alice") as home:
-        founded = await deploy_swarm(draft, home, model, [agree(signed, keys[1])])
-        assert founded.manifest.rule == signed.rule == "fedadam/1;beta1=0.9;beta2=0.99;rate=0.01;tau=0.001;wire=int8"
-        with closing(EmbeddedStore(home.content)) as store:
-            assert store.has(signed.genesis)
-
-
-@pytest.mark.integration
-async def test_deployment_uses_the_contract_version_that_founders_signed(tmp_path: Path, chain_url: str) -> None:
-    model = tmp_path / "model.safetensors"
-    save_file({"bias": np.zeros(2, np.float32)}, model)
-    keys = [Key.generate(), Key.generate()]
-    save_key(keys[0], tmp_path / "alice" / KEY_FILE)
-    draft = local_draft(tuple(key.address for key in keys), 2, 3, (chain_url,), k_invite=2)
-    for version in (2, LATEST_CONTRACT_VERSION):
-        signed = replace(complete_draft_manifest(draft, model), contracts=version)
-        with Home.open(tmp_path / "alice") as home:
-            founded = await deploy_swarm(draft, home, model, [agree(signed, keys[1])])
-        assert founded.manifest.contracts == version
-        async with RpcClient([chain_url]) as rpc:
-            contract = SwarmContract(rpc, founded.manifest.contract, keys[0].secret)
-            await contract.check_creation(founded.manifest.config(), founded.manifest.transaction)
-            assert await contract.version() == version

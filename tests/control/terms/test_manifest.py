@@ -22,7 +22,6 @@ from swarmp2p.control.terms.founder_agreement import agree, manifest_with_founde
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest, Rewards, colluders_by_default, validate_manifest
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest, render, template_text
 from swarmp2p.control.terms.manifest_schema import MANIFEST_SCHEMA
-from swarmp2p.control.terms.timeouts import with_earlier_timeouts
 from swarmp2p.core.config import PeerSettings
 from swarmp2p.core.errors import AgreementMissing, ConfigError
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
@@ -52,6 +51,7 @@ merge_timeout = 400
 abandon_after = 1000
 every = 7
 offline_grace = 2
+wait_limit = 0
 [metric]
 name = "loss"
 direction = "minimize"
@@ -111,7 +111,7 @@ def test_defaults_are_those_of_the_specification() -> None:
     assert (m.f, m.q, m.min_updates, m.fraction, m.k_max, m.k_invite) == (1, 2, 2, 0.5, 16, 1)
     assert (m.collect_timeout, m.grace, m.merge_timeout, m.max_missed, m.max_rounds, m.patience) == (
         600,
-        86_400,
+        50,
         600,
         3,
         100,
@@ -137,6 +137,7 @@ def test_every_key_that_founders_set_reaches_the_members(tmp_path: Path) -> None
         .with_treasury(b"\x08" * 20, b"\x08" * 32, b"\x09" * 32)
         .with_contract(31415, b"\x03" * 20, b"\x04" * 32)
     )
+    founded = replace(founded, best_model_rule="strict")
     founded = manifest_with_founder_signatures(founded, [agree(founded, each) for each in founders])
     path = tmp_path / "swarm.toml"
     path.write_text(render(founded))
@@ -208,7 +209,8 @@ def test_digest_covers_agreed_terms_but_not_local_settings() -> None:
     for change in (
         {"name": "x"}, {"purpose": "x"}, {"founders": (b"\x01" * 20,)}, {"fraction": 0.6}, {"grace": 61}, {"rule": "x"},
         {"max_abs": 1e29}, {"metric": replace(m.metric, target=0.9)}, {"sync_interval": 21}, {"genesis": b"\x05" * 32},
-        {"abandon_after": 10**6}, {"every": 60}, {"offline_grace": 1},
+        {"abandon_after": 10**6}, {"every": 60}, {"offline_grace": 1}, {"stated_wait_limit": 0},
+        {"best_model_rule": "strict"},
         {"rewards": PAYS}, {"metric": replace(m.metric, maximize=False)},
         {"metric": replace(m.metric, min_delta=0.001)}, {"apply": "elastic/1;alpha=0.5"},
         {"public": True}, {"public": False}, {"epsilon": 8.0}, {"metric": replace(m.metric, report="votes")},
@@ -259,7 +261,7 @@ def test_update_size_and_schema_may_differ_from_the_models() -> None:
 
 def test_digest_matches_released_values() -> None:
     # Founded swarms are bound to it: a change of the canonical form needs a new version in it.
-    founded = _founded(with_earlier_timeouts(parse_manifest(MINIMAL)))
+    founded = _founded(parse_manifest(MINIMAL.replace("interval = 30", "interval = 30\ngrace = 60")))
     assert str(founded.cid) == "bafkreif67rzsitf7mhuuwzombs7ahqadnj65votxhscjrpbnpp32dbdcwa"
     second = parse_manifest(render(founded).replace("contracts = 3\n", "contracts = 2\n"))
     assert str(second.cid) == "bafkreieslncyuhdomj5rahriulorsgp4ymufztd22o7mkas23obv2xeodu"
@@ -270,33 +272,9 @@ def test_digest_matches_released_values() -> None:
     assert parse_manifest(render(first)) == first
 
 
-RELEASED = {
-    "": "name purpose purpose_file",
-    "chain": "rpc id contract transaction contracts",
-    "model": "file public genesis size schema update_size update_schema",
-    "members": "founders initial colluders invite_signatures",
-    "rounds": "sync_interval leaders min_updates fraction max_missed max_rounds patience",
-    "timing": "interval every collect_timeout grace merge_timeout abandon_after",
-    "metric": "name direction target min_delta report named_only",
-    "merge": "rule apply max_abs",
-    "privacy": "epsilon",
-    "rewards": "token policy per_round attester_share min_stake unstake_delay notice treasury treasury_transaction "
-    "policy_transaction",
-    "agreement": "signatures",
-    "network": "bootstrap",
-    "local": "leader_timeout fetch_timeout slack stagger announce_interval linger keep_rounds confirmations speculative "
-    "overlap max_gas_price",
-}
-"""The keys of the release bb232a8, which refuses all others."""
-
-
-def test_keys_unknown_to_earlier_releases_are_omitted_unless_set() -> None:
+def test_the_default_report_is_omitted() -> None:
     with_deadline = MINIMAL.replace("interval = 30", "interval = 30\ngrace = 60")
     plain = _founded(parse_manifest(with_deadline))
-    written = tomllib.loads(render(plain))
-    for section, keys in MANIFEST_SCHEMA.items():
-        for key in keys.keys() - {*RELEASED.get(section, "").split()}:
-            assert key not in (written.get(section, {}) if section else written), f"{key}: left_out=True"
     assert "epsilon" not in render(plain)
     assert "report" not in render(plain)
     said = _founded(parse_manifest(f"metric.report = 'metric'\n{with_deadline}"))
@@ -593,7 +571,7 @@ def test_any_text_gives_a_usable_manifest_or_a_short_config_error() -> None:
     originals = []
     for manifest in (draft, _founded(draft).with_treasury(b"\x04" * 20)):
         document = tomllib.loads(render(manifest))
-        values = {key: document.pop(key) for key in ("needs_swarmp2p_0_3", "name", "purpose")}
+        values = {key: document.pop(key) for key in ("name", "purpose")}
         values |= {f"{section}.{key}": value for section, table in document.items() for key, value in table.items()}
         originals.append({key: json.dumps(value) for key, value in values.items()})
     for key, value in itertools.product(keys, HOSTILE_VALUES):

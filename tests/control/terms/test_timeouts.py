@@ -7,7 +7,8 @@ import pytest
 
 from swarmp2p.control.terms.manifest_file import parse_manifest, render, template_text
 from swarmp2p.control.terms.summary import draft_manifest_warnings
-from swarmp2p.control.terms.timeouts import derive_timeouts, with_earlier_timeouts
+from swarmp2p.control.terms.timeouts import derive_timeouts
+from swarmp2p.core.errors import ConfigError
 from swarmp2p.studies.proposals.study_file import short_draft_text
 from tests.peer.virtual_swarm import draft_of
 
@@ -29,6 +30,10 @@ def with_model(draft, size):
         ({"draft": {"timing": {"interval": DAY}}}, 8, 3 * DAY),
         ({"draft": {"timing": {"offline_grace": 20}}}, 20, DAY),
         ({"draft": {"local": {"round_trip": 1}}}, 24, DAY),
+        ({"draft": {"timing": {"wait_limit": 600}}}, 8, 600),
+        ({"draft": {"timing": {"wait_limit": 600}}, "rounds": None}, 8, 600),
+        ({"draft": {"timing": {"wait_limit": 0}}}, 8, 0),
+        ({"grace": 2 * DAY}, 8, 2 * DAY),
         ({"grace": 3}, 3, 0),
         ({"grace": 60}, 8, 0),
         ({"grace": 60, "draft": {"timing": {"interval": 50}}}, 25, 0),
@@ -42,9 +47,22 @@ def test_the_waits_follow_from_the_settings_and_reach_the_other_members(argument
     draft = draft_of(**arguments)
     for terms in (draft, parse_manifest(render(draft)), with_model(draft, 1000)):
         assert (terms.contract_grace, terms.wait_limit) == (for_lost, for_working)
+        assert tomllib.loads(render(terms))["timing"]["wait_limit"] == for_working
 
 
-@pytest.mark.parametrize(("line", "seconds"), [("", 8), ('offline_grace = "auto"', 8), ("grace = 60", None)])
+def test_a_pace_and_a_wait_limit_are_refused_together():
+    with pytest.raises(ConfigError, match="cannot have a `wait_limit`"):
+        draft_of(every=3600, draft={"timing": {"wait_limit": 1}})
+
+
+@pytest.mark.parametrize(("grace", "offline_grace", "rule"), [(DAY, 8, "weighted_mean/1"), (50, 50, MASKED)])
+def test_a_stored_proposal_keeps_its_version_and_its_wait(grace, offline_grace, rule):
+    stored = replace(draft_of(rule=rule), grace=grace, offline_grace=offline_grace, stated_wait_limit=None)
+    terms = with_model(parse_manifest(render(stored)), 1000)
+    assert (terms.version, terms.contract_grace, terms.wait_limit) == (4, offline_grace, DAY)
+
+
+@pytest.mark.parametrize(("line", "seconds"), [('grace = 60\noffline_grace = "auto"', 8), ("grace = 60", None)])
 def test_a_draft_file_with_a_deadline_has_no_offline_grace(tmp_path, line, seconds):
     (tmp_path / "draft.toml").write_text(f"[timing]\n{line}")
     assert draft_of(draft=tmp_path / "draft.toml").offline_grace == seconds
@@ -85,6 +103,7 @@ def test_a_study_inherits_a_chosen_deadline_but_no_default():
     def study_draft(terms):
         return short_draft_text(replace(terms, founders=tuple(bytes([n]) * 20 for n in (1, 2, 3))), "study")
 
-    for terms in (draft_of(), draft_of(rule=MASKED), with_earlier_timeouts(draft_of())):
-        assert tomllib.loads(study_draft(terms))["timing"] == {"interval": 1, "offline_grace": "auto"}
+    stored = [replace(draft_of(), grace=grace, offline_grace=8, stated_wait_limit=None) for grace in (60, DAY)]
+    for terms in (draft_of(), draft_of(rule=MASKED), *stored):
+        assert tomllib.loads(study_draft(terms))["timing"] == {"interval": 1}
     assert "grace = 90" in study_draft(draft_of(grace=90))

@@ -133,7 +133,7 @@ def test_a_cell_can_be_run_again_but_not_with_other_settings(tmp_path, chain_url
         ({"members": 3}, "`members` is 3, but the swarm has 2"),
         ({"maximize": True}, "`maximize` is True"),
         ({"rule": "weighted_mean"}, "`rule` is"),
-        ({"draft": {"timing": {"grace": 8}}}, "`timing.grace` in the draft is 8"),
+        ({"draft": {"timing": {"grace": 9}}}, "`timing.grace` in the draft is 9"),
         ({"validators": True}, "`validators` is True"),
         ({"rpc": f"{chain_url}/other"}, "`rpc` differs"),
         ({"initial_model": tmp_path / "other.safetensors"}, "`initial_model` is baf"),
