@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from interop.compatibility.released_folders_support import ARCHIVES, CLOCK
-from interop.released.make_folders import FIRST_ROUNDS, MORE_ROUNDS, TELL
+from interop.released.make_folders import FIRST_ROUNDS, MORE_ROUNDS
 from interop.support.cli_runner import Site
 from interop.support.fork_server.popen import separate_fork_server
 from interop.support.namespaces import Namespace, require_tools
@@ -21,6 +21,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY
 
 assert ARCHIVES
+SHARE = ("--share-results", "table", "--share-local-model")
 LONG_ARCHIVES = ("714c5f95", "116b3d5b")
 
 
@@ -48,7 +49,7 @@ def test_folders_resume_admit_the_holder_of_a_ticket_and_finish(tmp_path, path):
         for site in (founder, partner):
             site.cd("heart")
 
-        node = founder.start("run", *TELL)
+        node = founder.start("run", *SHARE)
         accepting = west.start("accept", (mail / "ticket.txt").read_text(), "--yes")
         accepting.until("Waiting for existing members to sign your invitation")
         assert json.loads(founder("status", "--json"))["merged_rounds"] == then["merged_rounds"]
@@ -69,7 +70,7 @@ def test_folders_resume_admit_the_holder_of_a_ticket_and_finish(tmp_path, path):
         partner("invite", "--sign", papers / f"{name}.json")
         accepting.ends()
         west.cd("heart")
-        for other in [site.start("run", *TELL) for site in (partner, west)]:
+        for other in [site.start("run", *SHARE) for site in (partner, west)]:
             other.ends()
         node.until("Saved the best model to")
 
