@@ -65,7 +65,7 @@ def initial_model(sample: Table | None = None) -> dict[str, FloatArray]:
 
 
 def scale_readings(model: Mapping[str, FloatArray], readings: NDArray[Any]) -> NDArray[Any]:
-    """Apply the model's scaling. A model of release 0.3.0 has none."""
+    """Apply the model's scaling, if it has one."""
     return np.asarray((readings - model.get("center", 0)) / model.get("scale", 1))
 
 
@@ -90,7 +90,7 @@ class MachineState:
     """A softmax regression on the recent readings in `readings.csv`, or in the file that the variable `READINGS` names.
 
     Until it has a swarm's model, it has the scaling of its own readings, with which it can found a swarm. If the
-    variable `UNSCALED_MODEL` is "yes", it has the tensors of release 0.3.0 instead.
+    variable `UNSCALED_MODEL` is "yes", it has no scaling, like the model of some existing fleets.
 
     With fewer than ten training readings, it sits out, unless the variable `SEND_SMALL_GROUPS` is "yes".
     """

@@ -6,9 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
-from safetensors.numpy import load_file
 
 from interop.released import app
 from interop.released.make_hosted import (
@@ -74,28 +72,6 @@ def test_apps_finish_their_second_experiment_and_keep_the_first(tmp_path: Path, 
     finish_apps(tmp_path, "--experiment", "second")
     for home in homes:
         assert load_weights(home, "best", experiment="default")["rounds"] == pytest.approx(7)
-
-
-@each_archive("continued_apps")
-def test_continued_apps_with_the_method_auto_end_with_the_weights_of_their_release(tmp_path: Path, path: Path) -> None:
-    extract_archive(path, tmp_path)
-    (tmp_path / "continue").touch()
-    with ExitStack() as stack:
-        sites = Consortium(stack, tmp_path, APP_MEMBERS, namespaces=True).sites
-        for each in start_apps(sites, "--auto"):
-            each.ends()
-        audit = audit_app(sites[0])
-    assert audit["finding"] is None
-    assert read_archived_status(tmp_path)["head"] in [round_["merged"] for round_ in audit["rounds"]]
-    for site in sites:
-        home = site.folder / app.HOME
-        latest = load_weights(home, "latest", framework="numpy")
-        for name, expected in load_file(tmp_path / "finished.safetensors").items():
-            np.testing.assert_allclose(latest[name], expected, atol=1e-4, err_msg=name)
-        assert latest["rounds"].item() == pytest.approx(app.ROUNDS)
-        assert load_weights(home, "best", framework="numpy")["rounds"].item() == pytest.approx(7)
-        first_best = load_weights(home, "best", experiment="default.1", framework="numpy")
-        assert first_best["rounds"].item() == pytest.approx(2)
 
 
 def audit_app(site: Site) -> Any:

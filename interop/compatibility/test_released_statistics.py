@@ -11,8 +11,9 @@ from scipy.special import expit
 
 from interop.released.make_statistics_project import ARCHIVES
 from interop.released.make_studies import NEUTRAL_HOME, replace_paths
-from interop.support.cli_runner import Site, run_in_process, wait_until
+from interop.support.cli_runner import Site, edit, run_in_process, wait_until
 from swarmp2p.common.statistics_program import find_final_model
+from swarmp2p.statistics.analyses.plan_file import FORMAT_VERSION, AnalysisFiles
 
 
 @pytest.fixture
@@ -41,6 +42,15 @@ def test_the_project_and_its_study_give_the_same_estimates(folder):
     run_in_process(folder, "predict", "new.csv", "--out", "risks.csv")
     expected = expit(then["regression_coefficients.csv"].coefficient @ [1, 60, 1])
     assert pd.read_csv(folder / "risks.csv").probability_yes[0] == pytest.approx(expected, abs=1e-3)
+
+
+def test_its_analyses_are_proposed_again_in_the_current_format(folder):
+    assert AnalysisFiles.read(folder / "program").settings.version < FORMAT_VERSION
+    run_in_process(folder, "study", "new", "third", "--statistics")
+    (folder / "studies/third/program/analysis.toml").write_text((folder / "program/analysis.toml").read_text())
+    edit(folder / "studies/third/draft.toml", "Say here what the members train together", "Count")
+    run_in_process(folder, "study", "propose", "third", "--no-sandbox")
+    assert AnalysisFiles.read(folder / "studies/third/program").settings.version == FORMAT_VERSION
 
 
 def test_the_dashboard_links_to_the_verified_report_of_a_finished_study(folder):

@@ -96,6 +96,7 @@ def main() -> None:
     parser.add_argument("--invite", nargs="+", default=[])
     parser.add_argument("--ticket")
     parser.add_argument("--experiment")
+    parser.add_argument("--start-from")
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument("--auto", action="store_true", help="train a network on the data of this directory's site")
     options = parser.parse_args()
@@ -104,6 +105,8 @@ def main() -> None:
     if options.experiment:
         common["experiment"] = options.experiment
     if options.invite:
+        if options.start_from:
+            common["start_from"] = options.start_from
         if options.auto:
             common["sync_interval"] = AUTO_SYNC_INTERVAL
         opening = BlockingSwarmPeer.create(

@@ -318,7 +318,11 @@ def agree_command(draft: Path, home: Path, genesis: Path | None, out: Path | Non
     One founder collects the agreement files and deploys the contract with `swarmp2p found DRAFT --agreement FILE ...`.
     That founder does not need to run this command.
     """
-    from swarmp2p.control.admin.founding import complete_draft_manifest, store_initial_model_and_terms_file
+    from swarmp2p.control.admin.founding import (
+        complete_draft_manifest,
+        require_current_recipes,
+        store_initial_model_and_terms_file,
+    )
     from swarmp2p.control.chain.accounts import ByHand, SignerProgram
     from swarmp2p.control.terms.draft import load_draft
     from swarmp2p.control.terms.founder_agreement import (
@@ -344,6 +348,7 @@ def agree_command(draft: Path, home: Path, genesis: Path | None, out: Path | Non
                 "pass --home with a founder's home directory.",
             )
         model = genesis or draft.parent / (manifest.genesis_file or "")
+        require_current_recipes(manifest, model)
         agreed = complete_draft_manifest(manifest, model)
         for line in review(agreed):
             echo(line)

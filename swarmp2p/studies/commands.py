@@ -25,6 +25,7 @@ from swarmp2p.control.terms.program_bundle import TrainingScriptBundle
 from swarmp2p.control.terms.script_source_display import reject_deceptive_source_files
 from swarmp2p.control.terms.summary import join_with_and
 from swarmp2p.core.errors import ConfigError, MessageRefused, QuotaExceeded
+from swarmp2p.ml.merge.registry import require_current_rule
 from swarmp2p.project.diagnostics.program_checks import require_runnable_script
 from swarmp2p.project.reviews import program_kinds
 from swarmp2p.project.reviews.approval import ApprovalPrompter, ReviewDocument, ReviewDocumentHistory
@@ -297,6 +298,7 @@ def propose_study(store: DocumentStore, path: Path, report: Callable[[str], None
     chain_for_study(store, draft, site.id)
     kind_of(program).require_suitable_study(draft, program, planned_terms(draft, len(draft.training_sites(0))))
     terms = StudyTerms.parse(draft).full
+    require_current_rule(terms.rule)
     _link_dataset(site, folder.path, draft.dataset)
     runner = TrainingScriptRunner(folder, folder / PEER_HOME_DIR, sandboxed)
     plan = build_study(store, folder, program, _try_study(store, draft, terms, runner, program, report))

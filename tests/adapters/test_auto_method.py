@@ -21,14 +21,16 @@ import swarmp2p
 from swarmp2p import BlockingSwarmPeer, PrivacyBudget, TorchLearner, load_weights, simulate
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
-from swarmp2p.ml.auto_method.local_training import AutoTraining
+from swarmp2p.ml.merge.buffers import non_trainable_tensor_names
 from swarmp2p.ml.merge.method_tensors import (
     AUTO_TENSORS,
     BUDGET_TENSOR,
     MERGES_TENSOR,
     MOMENTUM_TENSOR,
     SECOND_MOMENTS_TENSOR,
+    without_method_tensors,
 )
+from swarmp2p.ml.merge.tensors import copy_tensors, read_schema
 from swarmp2p.peer.files.saved_models import list_saved_models
 from swarmp2p.testing.memory_swarm import run_memory_swarm
 from tests.long_runs import long_cases
@@ -254,34 +256,31 @@ def test_a_rollback_forgets_the_sites_statistics_but_an_absence_does_not():
     assert not shift_in_training(2).any()
 
 
-@pytest.mark.parametrize(("version", "rounds"), [(1, 4), (2, 12)])
-def test_each_version_continues_from_its_archived_model(version, rounds):
-    make = partial(make_learner, members=2, make=normed)
-    final = train(
-        make, members=2, rounds=rounds, sync_interval=3, initial_model=ARCHIVE / f"{version}.safetensors"
+def continue_from(model, rounds):
+    return train(
+        partial(make_learner, members=2, make=normed), members=2, rounds=rounds, sync_interval=3, initial_model=model
     ).final
-    assert_close(final, load_file(ARCHIVE / f"{version}-continued.safetensors"), rtol=0, atol=1e-3)
 
 
-def test_a_founder_that_writes_its_initial_model_at_every_start_resumes_a_swarm_of_version_1(tmp_path):
-    def run_founder():
-        learner = make_learner(0)
-        swarmp2p.save_initial_model(learner.model, tmp_path / "first.safetensors", method="auto")
-        options = {"members": 1, "rounds": 2, "metric": "loss", "initial_model": tmp_path / "first.safetensors"}
-        with BlockingSwarmPeer.create(home=tmp_path / "home", learner=learner, listen=listen, **options) as peer:
-            return peer.run()
+def test_training_continues_from_the_archived_model():
+    final = continue_from(ARCHIVE / "2.safetensors", 12)
+    assert_close(final, load_file(ARCHIVE / "2-continued.safetensors"), rtol=0, atol=1e-3)
 
-    def omit_budget(training):
-        return {name: values for name, values in update_tensors(training).items() if name != BUDGET_TENSOR}
 
-    listen = f"127.0.0.1:{free_ports(1)[0]}"
-    update_tensors = AutoTraining.update_tensors
-    with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(AutoTraining, "update_tensors", omit_budget)
-        earlier_release.setattr("swarmp2p.adapters.torch_auto_method.AUTO_TENSORS", AUTO_TENSORS - {BUDGET_TENSOR})
-        result = run_founder()
-    assert run_founder() == result
-    assert BUDGET_TENSOR not in read_stored_model(tmp_path / "home")
+def test_a_new_swarm_takes_only_the_weights_of_a_model_of_version_1(tmp_path):
+    stored = ARCHIVE / "1.safetensors"
+    copy_tensors(stored, export := tmp_path / "export.safetensors", without_method_tensors(read_schema(stored)))
+    assert_close(continue_from(stored, 3), continue_from(export, 3), rtol=0, atol=0)
+
+
+def test_a_founder_without_a_learner_founds_the_current_version(tmp_path):
+    options = {"members": 2, "rounds": 2, "metric": "loss", "listen": "127.0.0.1:0"}
+    with BlockingSwarmPeer.create(home=tmp_path, learner=None, initial_model=ARCHIVE / "1.safetensors", **options):
+        schema = read_schema(tmp_path / "first_model.safetensors")
+    assert non_trainable_tensor_names(schema) == {
+        *non_trainable_tensor_names(read_schema(ARCHIVE / "1.safetensors")),
+        BUDGET_TENSOR,
+    }
 
 
 class RenamedAdam(torch.optim.Optimizer):

@@ -15,22 +15,23 @@ from swarmp2p.ml.auto_method.second_moments import MomentSummary, iter_blocks
 from swarmp2p.ml.merge.method_tensors import BUDGET_TENSOR, MERGES_TENSOR, MOMENTUM_TENSOR, require_same_method
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_weights, write_weights
 
+UNLIMITED = (MAX_ROWS, 0, 1)
 
-def save(path, weight, momentum=0.0, budget=None):
-    """Write a model of version 1 of the recipe, or with a `budget` of version 2."""
-    state = {MOMENTUM_TENSOR: np.float32([momentum])} | ({} if budget is None else {BUDGET_TENSOR: np.int64(budget)})
+
+def save(path, weight, momentum=0.0, budget=UNLIMITED):
+    state = {MOMENTUM_TENSOR: np.float32([momentum]), BUDGET_TENSOR: np.int64(budget)}
     write_weights({"w": np.float64([weight]), **state}, path, untrained=[*state])
     return path
 
 
-def run_rounds(folder, train, rounds=30, *, budget=None, interval=20, rows=lambda number: 0):
+def run_rounds(folder, train, rounds=30, *, budget=UNLIMITED, interval=20, rows=lambda number: 0):
     """Return each merged model of one weight, which starts at 1,000, and the momentum with which it is extrapolated."""
     models = [save(folder / "first", 1000, budget=budget)] * 2
     results = []
     start = read_weights(models[0])
     for number in range(rounds):
         weight = train(start["w"][0], number)
-        models.insert(0, save(folder / str(number), weight, start[MOMENTUM_TENSOR][0], start.get(BUDGET_TENSOR)))
+        models.insert(0, save(folder / str(number), weight, start[MOMENTUM_TENSOR][0], start[BUDGET_TENSOR]))
         AdaptiveMomentumRule(interval).extrapolate(models[1:3], models[0], folder / "start", rows=rows(number))
         start = read_weights(folder / "start")
         results.append((weight, start[MOMENTUM_TENSOR][0]))
@@ -79,16 +80,15 @@ def test_a_member_starts_against_its_drift_unless_it_has_overshot(tmp_path, trai
     files = save(tmp_path / "merged", 100), save(tmp_path / "own", trained), save(tmp_path / "start", 101, 0.5)
     correct_drift(*files, tmp_path / "out")
     assert {name: value[0] for name, value in read_weights(tmp_path / "out").items()} == pytest.approx(
-        {"w": 101 + offset, MOMENTUM_TENSOR: 0.5}
+        {"w": 101 + offset, MOMENTUM_TENSOR: 0.5, BUDGET_TENSOR: MAX_ROWS}
     )
 
 
 @pytest.mark.parametrize(("interval", "gain"), [(1, 2), (5, 2), (8, 3.6), (20, 10), (200, 10)])
-def test_a_short_interval_limits_the_gain_in_version_2_unless_the_optimizers_have_no_momentum(tmp_path, interval, gain):
+def test_a_short_interval_limits_the_gain_unless_the_optimizers_have_no_momentum(tmp_path, interval, gain):
     settings = {"interval": interval, "rows": lambda _: 10**6}
     assert run_rounds(tmp_path, step_forward, 7, budget=[0, 0, 0], **settings)[1][-1] == pytest.approx(1 - 1 / gain)
-    for unlimited in (None, [0, 0, 1]):
-        assert run_rounds(tmp_path, step_forward, 7, budget=unlimited, **settings)[1][-1] == pytest.approx(0.9)
+    assert run_rounds(tmp_path, step_forward, 7, budget=[0, 0, 1], **settings)[1][-1] == pytest.approx(0.9)
 
 
 @pytest.mark.parametrize(("rows", "batches"), [(3, 2250), (300, 2250), (400, 3000)])

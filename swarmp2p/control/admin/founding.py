@@ -1,6 +1,7 @@
 """Founding a swarm, inviting members and joining. The command-line interface calls these functions."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from unicodedata import normalize
@@ -53,6 +54,7 @@ from swarmp2p.core.errors import (
     AgreementMissing,
     ConfigError,
     InvitationRefused,
+    MalformedModel,
     NotAMember,
     SchemaMismatch,
     SwarmWaiting,
@@ -63,7 +65,9 @@ from swarmp2p.dataplane.content.interface import ContentStore
 from swarmp2p.dataplane.content.unixfs import cid, hash_bytes, hash_file
 from swarmp2p.ml.merge.apply_rules import parse_model_adoption_rule
 from swarmp2p.ml.merge.genesis import initial_model_file, validated_initial_model_schema
-from swarmp2p.ml.merge.registry import require_rule_suits_update_codec, rule_from_draft
+from swarmp2p.ml.merge.method_tensors import EARLIER_AUTO_PROBLEM, has_earlier_auto
+from swarmp2p.ml.merge.registry import require_current_rule, require_rule_suits_update_codec, rule_from_draft
+from swarmp2p.ml.merge.tensors import read_schema
 from swarmp2p.ml.tabular.data_dictionary import read_data_dictionary
 
 INVITATION_SIGNATURE_POLL_SECONDS = 0.2
@@ -127,7 +131,19 @@ async def found(
     if rpc_urls:
         manifest = replace(manifest, rpc=rpc_urls)
     model = genesis or draft.parent / (manifest.genesis_file or "")
+    await trio.to_thread.run_sync(require_current_recipes, manifest, model)
     return await deploy_swarm(manifest, home, model, agreements, write=write, max_gas_price=max_gas_price)
+
+
+def require_current_recipes(draft: Manifest, model: Path) -> None:
+    """Raise `ConfigError` if a new swarm would have a superseded merge rule, codec or training method."""
+    require_current_rule(draft.rule)
+    with suppress(SchemaMismatch, MalformedModel, OSError):  # `complete_draft_manifest` explains an unusable file.
+        if has_earlier_auto(read_schema(model)):
+            raise ConfigError(
+                EARLIER_AUTO_PROBLEM,
+                'Load it into your model, and write that with `save_initial_model(..., method="auto")`.',
+            )
 
 
 def complete_draft_manifest(manifest: Manifest, model: Path) -> Manifest:

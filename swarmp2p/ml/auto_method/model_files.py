@@ -5,17 +5,29 @@ from pathlib import Path
 from typing import IO
 
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry, canonical_model_file_schema
+from swarmp2p.ml.auto_method.momentum_limits import MomentumBudget
 from swarmp2p.ml.merge.buffers import mark_tensors_non_trainable, non_trainable_tensor_names
-from swarmp2p.ml.merge.method_tensors import AUTO_TENSORS, uses_auto, without_method_tensors
+from swarmp2p.ml.merge.method_tensors import (
+    AUTO_TENSORS,
+    BUDGET_TENSOR,
+    has_earlier_auto,
+    uses_auto,
+    without_method_tensors,
+)
 from swarmp2p.ml.merge.tensors import copy_tensors, read_schema
 
 
 def add_method_tensors(model: Path, like: ModelFileSchema, out: Path, untrained: Collection[str] | None = None) -> Path:
-    """Return `model`, or its copy `out` with zeros for the tensors of `auto` if only the schema `like` has those.
+    """Return `model`, or its copy `out` with zeros for the tensors of `auto` if the schema `like` has that method,
+    and the model lacks it or has an earlier version of it.
 
     `untrained` names the non-trainable tensors, unless `like` lists them.
     """
-    if not uses_auto(like) or uses_auto(schema := read_schema(model)):
+    if not uses_auto(like):
+        return model
+    schema = read_schema(model)
+    is_outdated = has_earlier_auto(schema) and not has_earlier_auto(like)
+    if uses_auto(schema) and not is_outdated:
         return model
     tensors = schema.by_name() | {each.name: each for each in like.tensors if each.name in AUTO_TENSORS}
     target = canonical_model_file_schema(
@@ -30,6 +42,14 @@ def add_method_tensors(model: Path, like: ModelFileSchema, out: Path, untrained:
     untrained = tensors.keys() & (untrained or non_trainable_tensor_names(like))
     copy_tensors(model, out, mark_tensors_non_trainable(target, untrained), write_zeros)
     return out
+
+
+def upgrade_recipe(model: Path) -> None:
+    """Give a new swarm's initial model the current version of `auto`, in place, if it has an earlier one."""
+    if has_earlier_auto(schema := read_schema(model)):
+        entries = [(each.name, each.dtype, each.shape) for each in schema.tensors]
+        like = canonical_model_file_schema([*entries, (BUDGET_TENSOR, "I64", (len(MomentumBudget._fields),))], {})
+        add_method_tensors(model, like, model, {*non_trainable_tensor_names(schema), BUDGET_TENSOR})
 
 
 def match_method(model: Path, like: ModelFileSchema, out: Path, untrained: Collection[str] | None = None) -> Path:

@@ -96,14 +96,11 @@ class AdaptiveMomentumRule(MergedModelAdoptionRule):
         momentum = min(max(claimed, 0.0), MAX_MOMENTUM)
         merge = _measure_merge([merged, ancestors[0], ancestors[-1]], momentum, model.schema)
         momentum = next_momentum(momentum, merge)
-        state = {}
-        if BUDGET_TENSOR in tensors:
-            stored = model.read(TensorElementRange(tensors[BUDGET_TENSOR], 0, len(MomentumBudget._fields))).tolist()
-            budget = MomentumBudget(*stored).with_rows(rows)
-            if momentum > 0:
-                momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model, merge.cosine)
-            state[BUDGET_TENSOR] = np.array(budget, "<i8").tobytes()
-        state[MOMENTUM_TENSOR] = np.array(momentum, "<f4").tobytes()
+        stored = model.read(TensorElementRange(tensors[BUDGET_TENSOR], 0, len(MomentumBudget._fields))).tolist()
+        budget = MomentumBudget(*stored).with_rows(rows)
+        if momentum > 0:
+            momentum, budget = budget.spend(momentum, self._interval, merge.change / merge.model, merge.cosine)
+        state = {BUDGET_TENSOR: np.array(budget, "<i8").tobytes(), MOMENTUM_TENSOR: np.array(momentum, "<f4").tobytes()}
         extrapolate_model(ancestors[0], merged, out, momentum)
         with out.open("r+b") as file:
             for name, values in state.items():

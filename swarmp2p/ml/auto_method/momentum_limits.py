@@ -1,4 +1,4 @@
-"""The limits that version 2 of the recipe puts on the momentum.
+"""The limits that the recipe puts on the momentum.
 
 **Short rounds.** An optimizer's own momentum lasts about ten batches. If it outlasts a round, training keeps pushing in an
 outdated direction, and the two momenta compound until the model oscillates. So the gain is limited by the interval, unless
@@ -53,7 +53,7 @@ class MomentumBudget(NamedTuple):
         """Return as much of `momentum` as the limits allow, and the budget after its use.
 
         Args:
-            momentum: The coefficient that version 1 of the recipe would use. It must be positive.
+            momentum: The coefficient before these limits. It must be positive.
             interval: The batches per round.
             relative_change: The norm of the change that is extrapolated, divided by that of the model.
             cosine: The similarity of the round's training to the previous change, or None if there is none.

@@ -1,7 +1,7 @@
 """The tensors that the training method `auto` adds to a swarm's model (docs/reference/protocol.md).
 
 They are merged like any non-trainable tensor. The number in a name is the version of the recipe that introduced the tensor,
-so the initial model fixes the recipe for as long as the swarm runs.
+so the initial model fixes the recipe for as long as the swarm runs. A stored model without the budget is only read.
 """
 
 from swarmp2p.core.errors import SchemaMismatch
@@ -18,10 +18,18 @@ NETWORK_TENSORS = frozenset({MERGES_TENSOR, SECOND_MOMENTS_TENSOR})
 AUTO_TENSORS = NETWORK_TENSORS | {MOMENTUM_TENSOR, BUDGET_TENSOR}
 CONTROL_VARIATE_SUFFIX = ":c"
 """The suffix that is added to a parameter's name to name its SCAFFOLD control variate among the weights."""
+EARLIER_AUTO_PROBLEM = (
+    'This model has version 1 of the training method "auto", which can overfit. It can be read but no longer trained.'
+)
 
 
 def uses_auto(schema: ModelFileSchema) -> bool:
     return MOMENTUM_TENSOR in schema.by_name()
+
+
+def has_earlier_auto(schema: ModelFileSchema) -> bool:
+    """Return whether a model has version 1 of `auto`, which puts no limit on the momentum."""
+    return uses_auto(schema) and BUDGET_TENSOR not in schema.by_name()
 
 
 def is_method_tensor(name: str) -> bool:

@@ -112,6 +112,24 @@ def rule_from_draft(text: str) -> Rule:
     return _find_rule_class(name, version_number, package).from_parameters(version_number, values)
 
 
+def require_current_rule(text: str) -> None:
+    """Check that the merge rule of a new swarm's draft, and its codec, have their newest versions.
+
+    Raises:
+        ConfigError: The rule is invalid, or it or its codec is superseded.
+    """
+    rule = rule_from_draft(text)
+    codec = rule.wire.name.partition(".")[0]
+    has_superseded_codec = rule.wire.name in UPDATE_CODECS_BY_NAME and rule.wire.name != latest_codec_version(codec)
+    if has_superseded_codec or type(rule) in SUPERSEDED_MERGE_RULE_VERSIONS:
+        _, *parameters = rule.id.split(";")
+        current = [f"codec={codec}" if each.startswith("wire=") else each for each in parameters]
+        raise ConfigError(
+            f"The merge rule {rule.id} has a superseded version, or its codec has. Only existing swarms keep those.",
+            f'Omit the versions, as in rule = "{";".join([rule.NAME, *current])}".',
+        )
+
+
 def require_rule_suits_update_codec(rule: Rule) -> None:
     """Check, before a swarm is created, that its merge rule can learn from the updates that its codec produces.
 

@@ -32,8 +32,8 @@ from swarmp2p.control.validator.program import Genesis
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.dataplane.dialing.relay_access import read_relay_strings
 from swarmp2p.dataplane.network.addresses import check_can_listen, parse_listen_address
-from swarmp2p.ml.auto_method.model_files import match_method
-from swarmp2p.ml.merge.registry import rule_from_draft, rule_from_id
+from swarmp2p.ml.auto_method.model_files import match_method, upgrade_recipe
+from swarmp2p.ml.merge.registry import require_current_rule, rule_from_draft, rule_from_id
 from swarmp2p.ml.merge.tensors import infer_weights_schema, read_schema
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.hosting.experiments import (
@@ -125,6 +125,7 @@ async def create_swarm(setup: MemberSetup, arguments: CreateKeywords) -> AsyncIt
             await _require_same_swarm(home, setup, stored, stated, draft, arguments)
             stated.warn_of_late_facts(stored)
         else:
+            require_current_rule(draft.rule)
             source = stated.draft.initial_model
             if start is not None:
                 source = await _convert_start_model(home, setup, start, draft, stated.method_file)
@@ -308,6 +309,7 @@ async def prepare_initial_model(home: Home, setup: MemberSetup, draft: Manifest,
         await trio.to_thread.run_sync(copy, source)
         if learner is not None:
             await LearnerThread(learner).call(adopt_training_method)
+        await trio.to_thread.run_sync(upgrade_recipe, model)
     require_options_fit_terms(setup.options, terms)
     if warning := sparse_update_aggregation_warning(terms):
         _log.warning("%s", warning)

@@ -6,8 +6,8 @@ from typing import IO
 
 from swarmp2p.common.files import open_atomic_write
 from swarmp2p.core.tensor_schema import ModelFileSchema, TensorHeaderEntry
-from swarmp2p.ml.auto_method.model_files import add_method_tensors
-from swarmp2p.ml.merge.method_tensors import uses_auto, without_method_tensors
+from swarmp2p.ml.auto_method.model_files import add_method_tensors, upgrade_recipe
+from swarmp2p.ml.merge.method_tensors import has_earlier_auto, uses_auto, without_method_tensors
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import copy_tensors, read_schema
 
@@ -24,6 +24,8 @@ def convert_start_model(source: Path, out: Path, old_rule: Rule, new_rule: Rule,
     changes_method = like is not None and uses_auto(like) != uses_auto(schema)
     if changes_method:  # The rule's state has a part for each of the method's tensors.
         kept = without_method_tensors(old_rule.weights_schema(schema))
+    elif has_earlier_auto(schema):
+        kept = old_rule.weights_schema(schema)
     if len(kept.tensors) == len(schema.tensors):
         with source.open("rb") as original, open_atomic_write(out) as file:
             shutil.copyfileobj(original, file)
@@ -31,6 +33,7 @@ def convert_start_model(source: Path, out: Path, old_rule: Rule, new_rule: Rule,
         copy_tensors(source, out, kept)
     if like is not None:
         add_method_tensors(out, like, out)
+    upgrade_recipe(out)
 
 
 def convert_like(source: Path, out: Path, template: Path) -> Path:

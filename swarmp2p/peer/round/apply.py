@@ -18,7 +18,7 @@ from swarmp2p.common.files import link_or_copy
 from swarmp2p.common.home import LOCAL_MODEL_FILE, shared_evaluations_folder
 from swarmp2p.core import peer_action_outcomes
 from swarmp2p.core.actions import Apply, TrainOn
-from swarmp2p.core.errors import QuotaExceeded, SwarmError
+from swarmp2p.core.errors import QuotaExceeded, SchemaMismatch, SwarmError
 from swarmp2p.core.handover import has_own_best
 from swarmp2p.core.local_state import ModelValidationReport
 from swarmp2p.core.tensor_schema import ModelFileSchema
@@ -29,6 +29,7 @@ from swarmp2p.ml.merge.apply_rules import (
     mixes_local_weights_into_merged,
     parse_model_adoption_rule,
 )
+from swarmp2p.ml.merge.method_tensors import EARLIER_AUTO_PROBLEM, has_earlier_auto
 from swarmp2p.ml.merge.step_ahead import add_residual_share, is_usable_residual
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.files.model_comparison import ModelComparison, save_comparison
@@ -150,6 +151,12 @@ class DuringMergeTrainer:
             self.update_weights = None
 
 
+_EARLIER_AUTO_HINT = (
+    "To continue from the latest model with the same keys and tickets, every member passes the same new name, such as "
+    'experiment="second". The founder adds start_from="default:latest", or the name of this experiment instead of "default". '
+    "A swarm without tickets is founded again from the output of `swarmp2p export --latest`."
+)
+
 _log = logging.getLogger(__name__)
 
 WeightMixingStep: TypeAlias = tuple[Callable[[Path, Path, Path], None], Path | None]
@@ -268,6 +275,8 @@ class ModelLoader:
         """Load a stored model into the learner, and return its metric if there is one."""
         ctx = self._ctx
         schema = await ctx.models.weights_schema()
+        if has_earlier_auto(schema) and not self._is_over():
+            raise SchemaMismatch(EARLIER_AUTO_PROBLEM, _EARLIER_AUTO_HINT)
         await take_swarm_method(ctx.site.learner, schema)
         kept = None if self._is_over() else await self._line.state.carried.find_trained_weights(digest)
         extrapolation = await self._extrapolation_steps(digest, kept)

@@ -151,7 +151,7 @@ def finish_interrupted_move(folder: ProjectDir) -> None:
 
 def _require_table_project(folder: ProjectDir, home: Path) -> None:
     files = TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files
-    if not uses_default_model(files):
+    if not (uses_default_model(files) or describe_earlier_recipe(folder / INITIAL_MODEL_FILE)):
         raise ConfigError(
             "--again applies only to the default model for tables.",
             kind_of(files).change_hint or "To train another model further, use `swarmp2p vote reopen`.",
@@ -191,6 +191,8 @@ def _put_fit_aside(folder: ProjectDir, home: Home) -> str:
     script = (folder / TRAINING_SCRIPT_DIR / TRAINING_SCRIPT_FILE).read_bytes()
     has_new_split = b"by_patient=True" in script and b"split_patients(" in script
     message = f"The earlier fit is now in {FITS_DIR}/{count}."
+    if not uses_default_model(TrainingScriptBundle.read(folder / TRAINING_SCRIPT_DIR).files):
+        return f"{message} The new one starts from an untrained model."
     return f"{message} The new one splits the patients anew." if has_new_split else f"{message}\n{_SAME_SPLIT_WARNING}"
 
 

@@ -50,6 +50,8 @@ def _describe_untrainable_fit(folder: Path, home: Path, terms: Manifest) -> str:
     problem = describe_earlier_recipe(folder / INITIAL_MODEL_FILE)
     if not problem or ProjectDir.detect(folder) is None:
         return ""
+    if read_file_stage(folder / INITIAL_MODEL_FILE) is None:  # Only a table's model shows whether it is complete.
+        return "" if (folder / BEST_MODEL_FILE).exists() else problem
     stages = read_saved_stage(home, terms.contract), read_file_stage(folder / BEST_MODEL_FILE)
     return "" if Stage.FINISHED in stages else problem
 
@@ -71,7 +73,8 @@ def describe_resumed_fit(folder: Path, home: Path, terms: Manifest) -> str:
 
 def refuse_reopening_of_complete_fit(folder: Path, home: Path, terms: Manifest) -> None:
     """Raise `ConfigError` if further rounds would leave a project's model as it is."""
-    require_trainable_fit(folder, home, terms)
+    if ProjectDir.detect(folder) is not None and (problem := describe_earlier_recipe(folder / INITIAL_MODEL_FILE)):
+        raise ConfigError(problem, describe_next_fit(folder))
     if ProjectDir.detect(folder) is not None and read_saved_stage(home, terms.contract) is Stage.FINISHED:
         raise ConfigError(
             "The fit is complete, so further rounds would learn nothing, even from new patients.",

@@ -46,6 +46,7 @@ from swarmp2p.dataplane.dialing.relay_list import read_relays, save_relays
 from swarmp2p.dataplane.network.addresses import format_host_port, host_and_port
 from swarmp2p.dataplane.network.host import open_host
 from swarmp2p.dataplane.relay.server import ConnectionAndRpcRelay
+from swarmp2p.ml.merge.registry import require_current_rule
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
 from swarmp2p.peer.connections.reach import Reach
 from swarmp2p.peer.connections.relay_access import enable_rpc_proxy
@@ -232,6 +233,7 @@ def _prepare_swarm_manifest(
         [home.key.address, *map(placeholder_founder_address, range(1, len(settings.partners) + 1))],
         settings.rpc,
     )
+    require_current_rule(draft.rule)
     stated = read_project_draft(folder, len(draft.founders))
     warn_of_replaced_settings(stated)
     stated.warn_of_private_settings()

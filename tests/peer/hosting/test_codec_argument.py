@@ -1,12 +1,16 @@
 """The argument `codec` of `SwarmPeer.create`."""
 
+import re
+
 import numpy as np
 import pytest
 
-from swarmp2p.control.admin.founding import complete_draft_manifest
+from interop.released.make_objects import RELEASED
+from swarmp2p import SwarmPeer
+from swarmp2p.control.admin.founding import complete_draft_manifest, require_current_recipes
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.merge.codec_choice import CODEC_NAMES
-from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.ml.merge.registry import require_current_rule, rule_from_draft
 from swarmp2p.ml.tied_tensors import write_initial_model
 from swarmp2p.peer.hosting.swarm_draft import SwarmDraft
 from tests.peer.virtual_swarm import draft_of
@@ -69,3 +73,25 @@ def test_a_swarm_resumes_only_with_its_codec(tmp_path):
     assert differences({}, {"codec": "plain"}) == []
     assert differences(both, {"codec": "plain"}) == ["`codec` is plain, but the swarm has int8"]
     assert differences({}, {"codec": "int4", "members": 3}) == ["`codec` is int4, but the swarm has plain"]
+
+
+@pytest.mark.parametrize(
+    "rule",
+    ["fedavgm/1", "fedyogi/1;rate=0.5", "krum/1;wire=int8", "fedadam;codec=int8.2", "weighted_mean/1;wire=sparse"],
+)
+async def test_a_new_swarm_refuses_a_superseded_rule_and_names_the_current_one(rule, tmp_path):
+    with pytest.raises(ConfigError, match="superseded") as raised:
+        async with SwarmPeer.create(
+            home=tmp_path, learner=None, members=7, rounds=1, metric="loss", rule=rule, listen="127.0.0.1:0"
+        ):
+            pass
+    current = re.search(r'rule = "(.*)"', raised.value.hint)[1]
+    require_current_rule(current)
+    assert rule_from_draft(current).NAME == rule_from_draft(rule).NAME
+
+
+@pytest.mark.parametrize("codec", CODEC_NAMES)
+def test_founders_agree_on_any_current_codec_but_not_on_the_first_version_of_auto(codec):
+    require_current_recipes(draft_of(codec=codec), RELEASED / "auto_method/2.safetensors")
+    with pytest.raises(ConfigError, match="no longer trained"):
+        require_current_recipes(draft_of(codec=codec), RELEASED / "auto_method/1.safetensors")
