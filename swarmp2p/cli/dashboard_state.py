@@ -48,7 +48,7 @@ member_name_options = options.combine_options(
 )
 dashboard_display_options = options.combine_options(
     member_name_options,
-    options.click.option(
+    click.option(
         "--local-only",
         "alone",
         type=options.ParserBackedClickType("number", _parse_metric_value),

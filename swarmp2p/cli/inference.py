@@ -86,7 +86,7 @@ def _parse_client_quota(text: str) -> tuple[Address, int]:
     metavar="ADDRESS",
     help="Host and port to listen on.  [default: this member's entry in the --members file]",
 )
-@options.click.option(
+@click.option(
     "--timeout",
     "patience",
     type=options.NumberRange(0.1),

@@ -154,7 +154,7 @@ def _parse_chain_name_or_url(text: str) -> str:
     help="Blockchain to use: embedded, anvil, or the RPC URL of a node.",
 )
 @click.option("--torch", is_flag=True, help="Train in PyTorch instead of NumPy.")
-@options.click.option(
+@click.option(
     "--secure-aggregation",
     "masked",
     is_flag=True,

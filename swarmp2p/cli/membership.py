@@ -158,9 +158,7 @@ FOUNDER_ADDRESS_PLACEHOLDERS = ("ADDRESS OF THE SECOND FOUNDER", "ADDRESS OF THE
 @click.command("found")
 @click.argument("draft", type=options.INPUT_FILE_TYPE)
 @options.peer_home_option
-@options.click.option(
-    "--initial-model", "genesis", type=options.INPUT_FILE_TYPE, help="Initial model, as a safetensors file."
-)
+@click.option("--initial-model", "genesis", type=options.INPUT_FILE_TYPE, help="Initial model, as a safetensors file.")
 @options.make_rpc_url_option(help="RPC URL of a blockchain node, overriding the one in DRAFT. May be repeated.")
 @click.option(
     "--out", type=options.OUTPUT_FILE_TYPE, help="Path of the swarm manifest to write.  [default: swarm.toml]"
@@ -298,9 +296,7 @@ def _warn_about_omitted_rpc_urls(urls: tuple[str, ...], target: Path) -> None:
 @click.argument("draft", type=options.INPUT_FILE_TYPE)
 @options.peer_home_option
 @options.account_options
-@options.click.option(
-    "--initial-model", "genesis", type=options.INPUT_FILE_TYPE, help="Initial model, as a safetensors file."
-)
+@click.option("--initial-model", "genesis", type=options.INPUT_FILE_TYPE, help="Initial model, as a safetensors file.")
 @click.option(
     "--out",
     type=options.OUTPUT_FILE_TYPE,
@@ -650,7 +646,7 @@ def _parse_peer_address(text: str) -> str:
     multiple=True,
     help="Multiaddr at which other members can reach this peer, such as /ip4/192.0.2.7/tcp/4001. May be repeated.",
 )
-@options.click.option(
+@click.option(
     "--initial-model",
     "genesis",
     type=options.INPUT_FILE_TYPE,

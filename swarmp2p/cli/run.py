@@ -157,7 +157,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
 @options.possibly_missing_manifest_argument
 @click.argument("learner", metavar="[MODULE:LEARNER]", required=False)
 @options.peer_home_option
-@options.click.option(
+@click.option(
     "--local-only",
     "alone",
     is_flag=True,
@@ -207,7 +207,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     "whether the model improves.  [default: from MANIFEST]",
 )
 @options.result_sharing_options
-@options.click.option(
+@click.option(
     "--local-model",
     type=options.INPUT_FILE_TYPE,
     help="Model trained on your data only, to compare with the swarm's model.  [default: the model trained with "
@@ -237,7 +237,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     help="For nested swarms: public host and port that members of the outer swarm connect to, if different from "
     "--outer-listen.",
 )
-@options.click.option(
+@click.option(
     "--outer-timeout",
     "outer_patience",
     type=options.NumberRange(0.1),
@@ -246,7 +246,7 @@ def _train_local_baseline(runner: "TrainingScriptRunner") -> None:
     "unresponsive for this many seconds, another replaces it.  [default: 30]",
 )
 @options.ipfs_api_option
-@options.click.option(
+@click.option(
     "--max-ipfs-peers",
     type=options.IntegerRange(0),
     help="Maximum number of non-member IPFS nodes that may be connected at once to download aggregated models.",

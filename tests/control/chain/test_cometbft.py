@@ -1,4 +1,4 @@
-"""Transactions on a fake evmd node. interop/control/test_cometbft.py uses real nodes."""
+"""Transactions on a fake node that is based on CometBFT, such as evmd."""
 
 from dataclasses import dataclass
 from pathlib import Path
