@@ -36,7 +36,7 @@ from swarmp2p.control.terms.invitation import Invitation
 from swarmp2p.control.terms.manifest_file import load_manifest, parse_manifest, render, template_text
 from swarmp2p.core.config import LATEST_CONTRACT_VERSION
 from swarmp2p.core.contract_events import Updated
-from swarmp2p.core.errors import BallotRefused
+from swarmp2p.core.errors import AgreementMissing, BallotRefused
 from swarmp2p.dataplane.content.unixfs import cid
 from tests.long_runs import long_cases
 
@@ -107,7 +107,7 @@ def test_members_resume_in_the_middle_of_a_round(disks: Path, members: list[Orga
     for update in first["inputs"]:
         assert update["cid"] == ready.get(update["address"], update["cid"]), "what was ready is not made again"
     check_pay(members, rounds)
-    check_founding_again(disks, members[0])
+    check_founding_again(disks, members)
 
 
 def without_new_fields(now: Any, then: Any) -> Any:
@@ -235,15 +235,24 @@ def found_new(members: list[Organisation], url: str) -> None:
         command("join", *member_args(member), "--invitation", paper)
 
 
-def check_founding_again(disks: Path, first: Organisation) -> None:
-    """Check that the archived draft and agreements can found a new swarm."""
+def check_founding_again(disks: Path, members: list[Organisation]) -> None:
+    """Check that the archived draft founds a new swarm, once the founders have signed today's version of its terms."""
+    first, *others = members
     (url,) = load_manifest(first.manifest).rpc
-    papers = [word for name in MEMBERS[1:] for word in ("--agreement", disks / "mail" / f"{name}.agreement.json")]
-    again = disks / "again.toml"
-    command("found", first.folder / "draft.toml", "--home", first.home, "--rpc", url, *papers, "--out", again)
+    draft, again = first.folder / "draft.toml", disks / "again.toml"
+
+    def found(agreements: list[Path]) -> None:
+        options = [word for path in agreements for word in ("--agreement", path)]
+        command("found", draft, "--home", first.home, "--rpc", url, *options, "--out", again)
+
+    with pytest.raises(AgreementMissing, match="Have all founders sign the same version"):
+        found([disks / "mail" / f"{name}.agreement.json" for name in MEMBERS[1:]])
+    renewed = [member.folder / "renewed.json" for member in others]
+    for member, path in zip(others, renewed, strict=True):
+        command("agree", draft, "--home", member.home, "--out", path, "--yes")
+    found(renewed)
     assert "All 3 founders have signed these terms." in command("terms", first.manifest)
     assert "All 3 founders have signed these terms." in command("terms", again)
-    assert load_manifest(again).cid == load_manifest(first.manifest).cid
 
 
 async def test_archived_invitations_are_still_accepted(disks: Path, monkeypatch: pytest.MonkeyPatch) -> None:
