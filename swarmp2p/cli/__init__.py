@@ -11,6 +11,7 @@ import click
 
 from swarmp2p.cli.console import configure_logging, echo
 from swarmp2p.cli.gc_tuning import reduce_gc_frequency
+from swarmp2p.cli.lazy_imports import install_lazy_modules
 from swarmp2p.common.platform_support import WINDOWS_ERROR, describe_missing_c_extensions
 from swarmp2p.common.tracebacks import strip_library_frames, unwrapped
 from swarmp2p.core.errors import LearnerFailed, SwarmError, hide_secrets
@@ -180,6 +181,7 @@ def main() -> None:
     if sys.platform == "win32":
         _exit_with_error(WINDOWS_ERROR)
     reduce_gc_frequency()
+    install_lazy_modules()
     try:
         with unwrapped():
             code = cli.main(prog_name="swarmp2p", standalone_mode=False)

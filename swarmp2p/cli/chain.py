@@ -11,7 +11,7 @@ import trio
 
 from swarmp2p import timeouts
 from swarmp2p.cli import options
-from swarmp2p.cli.lazy_imports import install_lazy_modules
+from swarmp2p.cli.lazy_imports import LAZY_CHAIN_MODULES, install_lazy_modules
 from swarmp2p.cli.signing import print_result, to_externally_reachable_url
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.interrupts import run_with_safe_interrupts
@@ -90,7 +90,7 @@ def _serve_builtin_blockchain(
     home: Path, watch_stdin: bool, as_json: bool, *, chain_id: int | None, **server_options: Any
 ) -> None:
     require_package_extra_installed("chain", "eth", "eth_bloom", "eth_keys")
-    install_lazy_modules()
+    install_lazy_modules(LAZY_CHAIN_MODULES)
 
     from swarmp2p.control.devchain.embedded.server import DEFAULT_CHAIN_ID, serve_chain
 

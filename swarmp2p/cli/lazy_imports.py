@@ -1,15 +1,25 @@
-"""Lazy loading of modules that py-evm imports for features that a swarm's contracts do not use.
+"""Lazy loading of modules that third-party libraries import for features that commands rarely use.
 
-These modules take 40% of the embedded chain's start and 15% of its memory. Each one is imported only when one of its names is
-called. Only the chain's own process does this, because other code may use eth-account, which subclasses `CamelModel`.
+Without the placeholders, a peer exceeds the 150 MB that small devices allow it, and the embedded chain's start takes 70%
+longer. Each module is imported only when one of its names is called. Only the command line does this, never an application
+that embeds a peer.
 """
 
 import sys
+from collections.abc import Mapping
 from importlib import import_module
 from types import ModuleType
 from typing import Any
 
 LAZY_MODULES = {
+    "httpx._main": ("main",),  # Pulls in rich and pygments.
+    "libp2p.discovery.mdns.mdns": ("MDNSDiscovery", "create_mdns_discovery"),  # Pulls in zeroconf.
+    "libp2p.security.tls.autotls.acme": ("ACMEClient", "compute_b36_peer_id"),  # This and the next pull in requests.
+    "libp2p.security.tls.autotls.broker": ("BrokerClient",),
+}
+"""The modules to load lazily, each with the names that its package imports from it."""
+
+LAZY_CHAIN_MODULES = {
     # The next two compute tables for elliptic curves, which the swarm's contracts do not use.
     "eth.precompiles.bls12_381": (
         "bls12_g1_add",
@@ -24,12 +34,12 @@ LAZY_MODULES = {
     "eth_utils.network": ("Network", "name_from_chain_id", "network_from_chain_id", "short_name_from_chain_id"),
     "eth_utils.pydantic": ("CamelModel",),
 }
-"""The modules to load lazily, each with the names that its package imports from it."""
+"""The same for the embedded chain's own process. Other commands may use eth-account, which subclasses `CamelModel`."""
 
 
-def install_lazy_modules() -> None:
-    """Register placeholders for these modules. This has an effect only before their packages are imported."""
-    for module, names in LAZY_MODULES.items():
+def install_lazy_modules(modules: Mapping[str, tuple[str, ...]] = LAZY_MODULES) -> None:
+    """Register placeholders for `modules`. This has an effect only before their packages are imported."""
+    for module, names in modules.items():
         if module not in sys.modules:
             sys.modules[module] = _make_placeholder_module(module, names)
 

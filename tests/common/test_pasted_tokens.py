@@ -59,7 +59,7 @@ def test_nobody_takes_another_members_ticket_by_accident(other):
 def test_a_token_in_the_wrong_place_is_not_printed(command, token, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", ["swarmp2p", *command.format(token).split()])
-    for process_wide_setup in ("reduce_gc_frequency", "configure_logging"):
+    for process_wide_setup in ("reduce_gc_frequency", "install_lazy_modules", "configure_logging"):
         monkeypatch.setattr(cli, process_wide_setup, lambda *_: None)
     with pytest.raises(SystemExit):
         cli.main()

@@ -11,6 +11,7 @@ from multiprocessing import forkserver
 from pathlib import Path
 
 import swarmp2p
+from swarmp2p.cli.lazy_imports import install_lazy_modules
 
 PRELOADED_PACKAGES = (
     "apps/demo",
@@ -32,6 +33,7 @@ PRELOADED_LIBRARIES = ("httpcore", "pandas", "interop.support.fork_server.popen"
 
 
 def preload(excluded: set[str]) -> None:
+    install_lazy_modules()
     root = Path(swarmp2p.__file__).parent
     for package in PRELOADED_PACKAGES:
         for path in sorted((root / package).rglob("*.py")):
