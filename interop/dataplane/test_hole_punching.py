@@ -44,6 +44,8 @@ with peer:
     if role == "create":
         print("tickets", peer.ticket("south"), peer.ticket("east"), flush=True)
     for merged in peer.models():
+        while merged.round == 2 and peer.status().relayed_members:  # The next round waits for the direct connections.
+            time.sleep(0.05)
         print("round", merged.round, "relayed", len(peer.status().relayed_members), flush=True)
 print("model", peer.head)
 """
