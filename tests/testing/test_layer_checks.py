@@ -83,12 +83,13 @@ def test_a_broken_store_is_refused(store, named):
 
 
 @pytest.mark.integration
-async def test_a_store_that_cannot_be_reopened_is_checked_with_a_warning(tmp_path):
+async def test_a_store_that_cannot_be_reopened_must_say_so(tmp_path):
     numbers = count()
-    with pytest.warns(DeprecationWarning, match="takes no directory"):
+    with pytest.raises(ConfigError, match="takes no directory"):
         check_content_store(lambda: EmbeddedStore(tmp_path / str(next(numbers))))
-    with pytest.warns(DeprecationWarning, match="takes no directory"), pytest.raises(AssertionError, match="threads"):
-        check_content_store(lambda: OneThread(tmp_path / str(next(numbers))))
+    check_content_store(lambda: EmbeddedStore(tmp_path / str(next(numbers))), persistent=False)
+    with pytest.raises(AssertionError, match="threads"):
+        check_content_store(lambda: OneThread(tmp_path / str(next(numbers))), persistent=False)
 
 
 # Networks
