@@ -65,6 +65,7 @@ def test_a_table_project_fits_again_with_its_keys_and_partners(archive, version,
     np.testing.assert_equal(dict(load_weights(folders[1] / "fits/1/me", "latest")), earlier_model)
 
 
+@pytest.mark.long
 def test_apps_with_the_first_version_of_auto_continue_from_their_latest_model(tmp_path):
     extract_archive(RELEASED / "continued_apps/6ea9773b.tar.xz", tmp_path)
     (tmp_path / "continue").touch()

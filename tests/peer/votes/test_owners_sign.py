@@ -34,7 +34,7 @@ async def test_node_broadcasts_its_owners_signature(tmp_path: Path, monkeypatch:
             box = BallotAndInvitationStore(tmp_path / "node" / "papers")
             await trio.to_thread.run_sync(box.add, ballot.signed(owner, swarm.chain.domain))
             (id_,) = peer.proposals()
-            carols = members.peers["carol"].papers
+            carols = members.peers["carol"].proposals
             await members.until(lambda: id_ in carols() and len(carols()[id_].signatures) == 2)
             await members.all_sign(id_, "carol")
             await members.until(lambda: swarm.chain.model.stop_reason is StopReason.VOTE)
