@@ -132,7 +132,7 @@ def wait_for_model(home):
 @pytest.mark.parametrize(
     "prepare",
     [
-        pytest.param(app_of_0_3_0, marks=pytest.mark.long),
+        app_of_0_3_0,
         pytest.param(fleet_of_0_3_0, marks=pytest.mark.long),
         pytest.param(fleet_with_seats, marks=[pytest.mark.long, pytest.mark.needs("validator")]),
     ],
