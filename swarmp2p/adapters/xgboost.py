@@ -186,9 +186,8 @@ class TreeLearner(LoopModel):
         usable = drop_small_classes(data, self._params, site)
         self._sits_out = usable is None
         self._data = data if usable is None else usable
-        minimum = math.ceil(
-            site.required / self._params.get("subsample", 1)
-        )  # A tree sees only this share of the rows.
+        # A tree sees only the share `subsample` of the rows.
+        minimum = math.ceil(site.required / self._params.get("subsample", 1))
         self._protector = TreeProtector(self._data, minimum) if site.required > 1 else None
         self._member_index = place
         self._has_fixed_place = place is not None

@@ -161,11 +161,6 @@ class Bootstrap:
     def _is_connected(self, peer_id: ID) -> bool:
         return bool(self._network.get_connections(peer_id))
 
-    def forget(self, address: Address) -> None:
-        """Stop dialing a member. An attempt that is in progress still finishes."""
-        if (target := self._targets.pop(address, None)) is not None:
-            target.wake.set()
-
     async def _keep_connected(self, target: "_DialState") -> None:
         backoff = Backoff(MIN_REDIAL_DELAY, MAX_REDIAL_DELAY)
         idle_backoff = Backoff(MIN_IDLE_REDIAL_DELAY, MAX_IDLE_REDIAL_DELAY)
