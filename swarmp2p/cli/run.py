@@ -594,16 +594,17 @@ async def _follow_training_rounds(
 
 
 async def report_best_models(output: PlainTextRunOutput, models: AsyncIterator["BestModel"]) -> None:
-    """Report each new best model that is written to disk. A failure to fetch or write one is retried, and training
-    continues.
-    """
+    """Report each new best model that is written to disk. A failure to write one is retried, and training continues."""
     while True:
         try:
             async for best in models:
                 numbers = {} if best.training_round == best.round else {"training_round": best.training_round}
                 output.emit("best", round=best.round, model=str(best.cid), path=str(best.path), **numbers)
             return
-        except (ContentUnavailable, QuotaExceeded, OSError) as error:
+        except ContentUnavailable as error:  # The swarm has stopped, and the command can end without the model.
+            _log.warning("Could not write the best model: %s", error)
+            return
+        except (QuotaExceeded, OSError) as error:
             _log.warning("Could not write the best model: %s (retrying)", error)
             await trio.sleep(BEST_MODEL_EXPORT_RETRY_DELAY)
 

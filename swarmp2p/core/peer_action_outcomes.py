@@ -78,6 +78,13 @@ def record_global_model_write_failed(store: LocalState, digest: Digest) -> None:
     store.applied = None
 
 
+def record_model_lost(store: LocalState, digest: Digest) -> None:
+    """Record that a stored model has turned out to be damaged, so that it is fetched again if the round needs it."""
+    store.held.discard(digest)
+    if store.applied == digest:
+        store.applied = None
+
+
 def record_garbage_collected(store: LocalState, kept: frozenset[Digest]) -> None:
     """Record that all files except `kept` may have been deleted."""
     store.held &= kept

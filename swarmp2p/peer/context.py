@@ -43,6 +43,7 @@ from swarmp2p.peer.state.model_files import ModelCatalog
 from swarmp2p.peer.state.record_progress import RecordProgress
 from swarmp2p.peer.state.round_plan import RoundPlan
 from swarmp2p.peer.state.site import Site
+from swarmp2p.peer.state.stored_models import StoredModels
 
 if TYPE_CHECKING:  # These modules import libp2p, which simulations do not need.
     from swarmp2p.peer.connections.ipfs import FetchFromIpfs
@@ -117,6 +118,7 @@ class Context:
         self.models = ModelCatalog(
             self.config, self.rule, self.contract, self.content, lambda: self.view, lambda: self.store.round
         )
+        self.stored_models = StoredModels(self, self.rule, self.content, self.fetcher)
         self.live.codec = lambda: self.models.delta_codec
         self.plan = RoundPlan(self)
         self.downloads = Downloads(self, self.plan, self.fetcher, self.models, self.rule, self.tls)

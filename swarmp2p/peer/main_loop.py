@@ -315,6 +315,7 @@ class PeerMainLoop:
             update_network_allowlist(ctx)
             ctx.activity.wake()
             ctx.notify_change()
+        ctx.stored_models.notice_losses()
         self._scores.refresh()
         self._protocols.refresh()
         return min(self._presence.refresh(), self._stragglers.refresh(), timeouts.scale_for_load(OBSERVATION_INTERVAL))

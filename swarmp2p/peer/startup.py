@@ -44,15 +44,13 @@ from swarmp2p.core.config import Config, PeerSettings
 from swarmp2p.core.errors import (
     ChainUnreachable,
     ConfigError,
-    ContentCorrupt,
-    ContentUnavailable,
     HomeLocked,
     NotAMember,
     WrongChain,
 )
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.progress import VOTE_TO_STOP_TRAINING_TIMEOUT, WaitRecord
-from swarmp2p.core.types import Address, Digest, Phase
+from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.embedded_store import EmbeddedStore
 from swarmp2p.dataplane.content.exchange import CONTENT_PROTOCOL, ContentServer, Fetcher, LiveRegistry
 from swarmp2p.dataplane.content.interface import (
@@ -63,7 +61,6 @@ from swarmp2p.dataplane.content.interface import (
     remove_file_from_store,
     store_with_fallback_methods,
 )
-from swarmp2p.dataplane.content.unixfs import HASH_SIZE
 from swarmp2p.dataplane.network.activity import Activity
 from swarmp2p.dataplane.network.addresses import choose_stable_listen_port
 from swarmp2p.dataplane.network.host import Libp2pHost, find_host_using_same_key, open_host
@@ -571,12 +568,12 @@ async def restore_local_state(context: Context) -> None:
             update = None
         elif position is None and update is None:  # Release 0.4.0 recorded no position, and this is another swarm.
             CompressionResidualStore(context.site.home.path).discard()
-        if update is not None and _is_file_intact(content, update.digest):
+        if update is not None and content.verify(update.digest):
             store.update = update
             store.held.add(update.digest)
         store.report = journal.report()
         for digest in (context.view.head, context.view.best, context.config.genesis):
-            if content.has(digest):
+            if content.verify(digest):
                 store.held.add(digest)
         journal.set_retained_files(store.held)
         journal.set_retained_files((), context.manifest.digest)
@@ -646,18 +643,3 @@ async def sync_learner_privacy_ledger(context: Context) -> None:
             error,
         )
     await trio.to_thread.run_sync(belongs_to, f"0x{manifest.contract.hex()}", f"0x{me.hex()}", submitted_updates)
-
-
-def _is_file_intact(content: ContentStore, digest: Digest) -> bool:
-    """Return whether a file is completely stored and undamaged. This call blocks.
-
-    A model update is served to other members before it is flushed to disk, so a power failure can leave it incomplete.
-    """
-    if not content.has(digest):
-        return False
-    try:
-        for index in range(len(content.leaf_list(digest) or b"") // HASH_SIZE):
-            content.read_chunk(digest, index)
-    except (ContentCorrupt, ContentUnavailable):
-        return False
-    return True

@@ -872,7 +872,7 @@ class SwarmPeer:
         return destination
 
     async def export(self, path: str | Path, which: str | None = None) -> Path:
-        """Write a merged model to a safetensors file, fetching it first if necessary.
+        """Write a merged model to a safetensors file. If this member lacks the model, wait for it.
 
         The file has the model's CID, unless the swarm's merge rule stores its own state, such as server momentum, as
         tensors in models. Those tensors are left out. The CID also differs if the model has tied tensors, which the
@@ -889,7 +889,7 @@ class SwarmPeer:
 
         Raises:
             ConfigError: If `which` is invalid, or `path` is not writable or holds a key or a manifest.
-            ContentUnavailable: If the model is not stored locally and cannot be fetched.
+            ContentUnavailable: If the swarm has stopped, and no member provides a model that this one lacks.
         """
         if self._bridge is not None and self._bridge.is_closed:
             return await asyncio.to_thread(self.export_held, path, which)
@@ -897,9 +897,8 @@ class SwarmPeer:
 
     @runs_in_peer_thread
     async def _fetch_and_export(self, path: str | Path, which: str | None) -> Path:
-        model = self._models.select(which)
         destination = validate_model_output_path(path)
-        await self._models.fetch(model)
+        model = await self._models.wait_for_selected(which)
         await trio.to_thread.run_sync(self._models.export, destination, model)
         return destination
 
@@ -936,7 +935,7 @@ class SwarmPeer:
 
         Raises:
             ConfigError: If an argument is invalid.
-            ContentUnavailable: During iteration, if the best model cannot be fetched.
+            ContentUnavailable: During iteration, if the swarm has stopped and no member provides the model.
         """
         require_array_framework(framework)
         read = partial(self._models.read, framework)
@@ -956,7 +955,7 @@ class SwarmPeer:
 
         Raises:
             ConfigError: If `path` is not writable, or it holds a key or a manifest.
-            ContentUnavailable: During iteration, if the best model cannot be fetched.
+            ContentUnavailable: During iteration, if the swarm has stopped and no member provides the model.
         """
         return self._watch(path, "best")
 

@@ -214,7 +214,7 @@ class MemberNodeServices:
     def attach(self, peer: SwarmPeer, nursery: trio.Nursery) -> None:
         """Connect the training script to the peer and start the node's services. Call this as soon as the peer is open."""
         ctx, learner = peer.context, self._learner
-        ctx.models.first_model_file = self._folder / INITIAL_MODEL_FILE
+        ctx.stored_models.first_model_file = self._folder / INITIAL_MODEL_FILE
         if learner is not None:
             learner.get_progress = lambda: read_swarm_progress(ctx)
             learner.export = lambda which, path: peer.export_held(path, which)

@@ -1,6 +1,7 @@
 """The default content store, which keeps plain files in one directory and enforces a size quota."""
 
 import contextlib
+import errno
 import logging
 import os
 import re
@@ -340,7 +341,6 @@ class StoredFileIndex:
                 fsync_file(path)
                 fsync_file(metadata_path_for(path))
                 fsync_directory(self._objects_dir)
-                _unflushed_marker_for(path).unlink(missing_ok=True)
         except FileNotFoundError as error:
             raise ContentUnavailable(
                 f"The file {digest.hex()} was removed from the local store before it could be flushed to disk.",
@@ -440,7 +440,6 @@ class StoredFileIndex:
         self._drop_unflushed_part(file.file_span.name)
         self._deletions.move_aside(file.path)
         self._deletions.move_aside(metadata_path_for(file.path))
-        self._deletions.move_aside(_unflushed_marker_for(file.path))
         self._add_usage(-file.record.size, False)
 
     def _pop_orphaned_parts(self) -> list[OnDiskPartialFile]:
@@ -505,6 +504,7 @@ class EmbeddedStore(StoredFileIndex):
         """A lock that ensures each file or part is created only once. Acquire it before a part's lock and the index
         lock.
         """
+        self._is_closed = False
         self._load()
 
     # Startup
@@ -529,7 +529,7 @@ class EmbeddedStore(StoredFileIndex):
                 else:
                     self._recover_unflushed(unflushed, path)
             elif path.suffix != ".leaves" or not path.with_suffix("").exists():
-                path.unlink(missing_ok=True)  # This also removes markers, and the record of a damaged file.
+                path.unlink(missing_ok=True)  # This also removes the record of a damaged file.
 
     def _recover_unflushed(self, part: OnDiskPartialFile, path: Path) -> None:
         """Recover a file that was completed but never flushed, by completing its partial file again if no chunk was
@@ -557,12 +557,6 @@ class EmbeddedStore(StoredFileIndex):
         self._add_file(file)
         if path.stat().st_size != record.size:
             self._demote(file)
-        elif _unflushed_marker_for(path).exists():  # Its users read it by `path`, which verifies nothing.
-            if hash_file(path).digest == digest:
-                fsync_file(path)  # `_load` removes the marker next.
-            else:
-                _log.warning("The file %s was not written completely. It will be downloaded again.", path)
-                self._demote(file)
 
     # Complete files
 
@@ -630,8 +624,9 @@ class EmbeddedStore(StoredFileIndex):
         """Add a file to the store by renaming it. If it is already stored, remove `original` instead.
 
         Without `flush`, this never waits for the disk, which other writers may keep busy. Damage from a power failure
-        is then detected at the next start.
+        is then detected before the file's next use.
         """
+        self.verify(hashed.digest)  # A damaged copy must not make the new one redundant.
         with self._creation_lock:
             if self.has(hashed.digest):
                 if original is not None:
@@ -642,9 +637,6 @@ class EmbeddedStore(StoredFileIndex):
             record = StoredFileMetadata(hashed.size, (HashedChunkRange(hashed.digest, 0, hashed.leaf_list),))
             record_path = metadata_path_for(final_path)
             try:
-                if not flush:
-                    with translate_disk_full_errors(self._folder):
-                        _unflushed_marker_for(final_path).touch(0o600)
                 write_atomically(record_path, record.encode(), flush=flush)
                 move_file(path, final_path, self.scratch())
                 if flush:
@@ -652,7 +644,6 @@ class EmbeddedStore(StoredFileIndex):
             except BaseException:
                 self._add_usage(-hashed.size, False)
                 record_path.unlink(missing_ok=True)
-                _unflushed_marker_for(final_path).unlink(missing_ok=True)
                 raise
             self._add_file(CompleteFile(final_path, record, hashed=True))
         self._supersede_partial(record, final_path)
@@ -662,9 +653,49 @@ class EmbeddedStore(StoredFileIndex):
         """Return the size in bytes of a complete file, or raise `ContentUnavailable` if it is not stored."""
         return self._get_file(digest).record.size
 
+    def verify(self, digest: Digest) -> bool:
+        """Return whether a complete file is stored and intact. The damaged chunks of a file count as missing afterward.
+
+        A file is hashed on its first use in a process, after a change, and when its last check is ten minutes old.
+        """
+        try:
+            file = self._get_file(digest)
+            if file.is_intact():
+                return True
+        except ContentUnavailable:
+            return False
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.EIO):
+                raise
+            self._discard_damaged(digest, is_readable=False)
+            return False
+        self._discard_damaged(digest, is_readable=True)
+        return False
+
+    def _discard_damaged(self, digest: Digest, *, is_readable: bool) -> None:
+        if self._is_closed:  # Another process may own the directory by now.
+            return
+        with self._creation_lock, contextlib.suppress(ContentUnavailable):
+            file = self._get_file(digest)
+            _log.warning(
+                "The file %s is damaged, and will be fetched again. If this recurs, check the disk.", file.path
+            )
+            if is_readable:
+                self._demote(file)
+            else:
+                self._drop_files([digest])
+        self._deletions.delete_pending()
+
     def path(self, digest: Digest) -> Path:
-        """Return the path of a complete file, for reading only, or raise `ContentUnavailable` if it is not stored."""
-        return self._get_file(digest).path
+        """Return the path of a complete file, for reading only, after checking it with `verify`.
+
+        Raises:
+            ContentUnavailable: The complete file is not stored, or is damaged.
+        """
+        path = self._get_file(digest).path
+        if not self.verify(digest):
+            raise ContentUnavailable(f"The file {path} is damaged.", "A running peer fetches it again.")
+        return path
 
     def read(self, digest: Digest, offset: int = 0, length: int | None = None) -> bytes:
         """Read a byte range of a complete file, verifying every chunk that the range touches.
@@ -843,10 +874,10 @@ class EmbeddedStore(StoredFileIndex):
         """
         return self._get_file(digest).record.spans
 
-
-def _unflushed_marker_for(path: Path) -> Path:
-    """Return the empty file that exists while a stored file may not be on disk, so that the next start verifies it."""
-    return path.with_name(path.name + ".unflushed")
+    def close(self) -> None:
+        """Close the open file handles of all partially written files."""
+        self._is_closed = True
+        super().close()
 
 
 def _inode_key(path: Path) -> tuple[int, int]:

@@ -6,12 +6,14 @@ missing ones.
 """
 
 from collections.abc import Callable, Collection
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 
+from swarmp2p.core.errors import ContentCorrupt, ContentUnavailable
 from swarmp2p.core.types import Address, Digest
-from swarmp2p.dataplane.content.unixfs import Hashed
+from swarmp2p.dataplane.content.unixfs import Hashed, chunk_count
 
 
 class Target(Protocol):
@@ -343,6 +345,14 @@ class ServesSeveral(Protocol):
 
 
 @runtime_checkable
+class Verifies(Protocol):
+    """An optional store capability: checking a whole file without reading it chunk by chunk."""
+
+    def verify(self, digest: Digest) -> bool:
+        """Return whether a complete file is stored and intact. Its damaged chunks count as missing afterward."""
+
+
+@runtime_checkable
 class PutsUnflushed(Protocol):
     """An optional store capability: adding files without waiting for the disk."""
 
@@ -500,8 +510,8 @@ class PartialFileWithOptionalMethods(Part, PartServesSeveral, PartFinishesUnflus
     """
 
 
-class StoreWithOptionalMethods(ContentStore, ServesUnchecked, ServesSeveral, PutsUnflushed, Protocol):
-    """A `ContentStore` that has the optional capabilities for unverified reads, batched reads and unflushed writes."""
+class StoreWithOptionalMethods(ContentStore, ServesUnchecked, ServesSeveral, Verifies, PutsUnflushed, Protocol):
+    """A `ContentStore` with the optional capabilities for unverified and batched reads, checks and unflushed writes."""
 
     def assemble(self, name: str, size: int) -> PartialFileWithOptionalMethods: ...
 
@@ -529,6 +539,21 @@ def _partial_file_with_fallbacks(part: Part) -> PartialFileWithOptionalMethods:
     return cast(PartialFileWithOptionalMethods, _MissingMethodFallbackProxy(part, fallbacks) if fallbacks else part)
 
 
+def _verify_by_chunks(store: ContentStore, verified: set[Digest], digest: Digest) -> bool:
+    """Read every chunk of a file, unless it is among those that were `verified` before."""
+    if not store.has(digest):
+        return False
+    if digest not in verified:
+        try:
+            for index in range(chunk_count(store.size(digest))):
+                store.read_chunk(digest, index)
+        except (ContentCorrupt, ContentUnavailable):
+            return False
+        verified.intersection_update(store.digests())
+        verified.add(digest)
+    return True
+
+
 def store_with_fallback_methods(store: ContentStore) -> StoreWithOptionalMethods:
     """Wrap a store so that it has the optional read and write methods, using basic ones where it lacks them."""
     if isinstance(store, _MissingMethodFallbackProxy):
@@ -540,6 +565,8 @@ def store_with_fallback_methods(store: ContentStore) -> StoreWithOptionalMethods
     }
     if not isinstance(store, ServesSeveral):
         fallbacks["serve_chunks"] = lambda name, run: serve_chunk(name, run.start)
+    if not isinstance(store, Verifies):
+        fallbacks["verify"] = partial(_verify_by_chunks, store, set())
     if not isinstance(store, PutsUnflushed):
         fallbacks["put_unflushed"] = lambda path, hashed=None: store.put(path, move=True)
         fallbacks["flush"] = lambda digest: None  # `put` has already flushed the file.

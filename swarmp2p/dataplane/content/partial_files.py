@@ -5,6 +5,7 @@ import hashlib
 import os
 import struct
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +26,7 @@ from swarmp2p.dataplane.content.unixfs import (
     HASH_SIZE,
     chunk_count,
     chunk_range_size_in_bytes,
+    hash_file,
     leaf_at,
     leaf_hashes,
     require_fit,
@@ -597,6 +599,10 @@ def rewrite_file_in_chunk_order(data: Path, size: int) -> None:
     rotated.unlink()
 
 
+MAX_VERIFICATION_AGE = 600.0
+"""Seconds after which a complete file is hashed again before it is used, because a disk can decay at any time."""
+
+
 class CompleteFile:
     """A complete file in the content store, on disk. The first chunk range in its metadata covers the whole file.
 
@@ -608,12 +614,36 @@ class CompleteFile:
         self.record = record
         self.file_span = record.spans[0]
         self._hashed = bytearray([hashed]) * self.file_span.count
+        self._verified = (time.monotonic(), self._stamp()) if hashed else None
+        """When the whole file was last hashed, and its size and modification time then."""
 
     def with_record(self, record: StoredFileMetadata) -> "CompleteFile":
         """Return an object for the same file with the metadata `record`. Both objects share the set of verified chunks."""
         other = CompleteFile(self.path, record, hashed=False)
         other._hashed = self._hashed
+        other._verified = self._verified
         return other
+
+    def _stamp(self) -> tuple[int, int]:
+        status = self.path.stat()
+        return status.st_size, status.st_mtime_ns
+
+    def is_intact(self) -> bool:
+        """Return whether the file matches its digest, and hash it unless that was done recently and it is unchanged.
+
+        Raises:
+            OSError: The file cannot be read.
+        """
+        now, stamp = time.monotonic(), self._stamp()
+        if self._verified is not None:
+            verified_at, verified_stamp = self._verified
+            if stamp == verified_stamp and now - verified_at < MAX_VERIFICATION_AGE:
+                return True
+        if hash_file(self.path).digest != self.file_span.name:
+            return False
+        self._verified = now, stamp
+        self._hashed[:] = bytes([True]) * len(self._hashed)
+        return True
 
     @property
     def spans(self) -> list[HashedChunkRange]:

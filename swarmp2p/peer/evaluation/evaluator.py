@@ -13,11 +13,10 @@ from pathlib import Path
 
 import trio
 
-from swarmp2p import timeouts
 from swarmp2p.common.files import write_atomically
 from swarmp2p.common.home import LOCAL_MODEL_FILE, MODEL_TO_CROSS_EVALUATE_DIGEST_FILE
 from swarmp2p.common.tracebacks import unwrapped
-from swarmp2p.core.errors import ContentUnavailable, SwarmError
+from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.gain_sums import min_secure_sum_participants
 from swarmp2p.core.pacing import is_waiting_for_straggler
 from swarmp2p.core.round_rules import best_model, round_of_best_model
@@ -67,8 +66,6 @@ from swarmp2p.peer.state.model_files import (
 
 _log = logging.getLogger(__name__)
 
-MODEL_FETCH_RETRY_DELAYS = (1.0, 2.0, 4.0, 0.0)
-"""Seconds to wait after each attempt to fetch a model. The final 0 marks the last attempt."""
 MAX_ROUNDS_ALONE = 1000
 """The limit on the steps of a local model whose learner never finishes, in a swarm without an end."""
 FINAL_REPORTS_TIMEOUT_AS_FRACTION_OF_LINGER = 0.25
@@ -256,8 +253,8 @@ class _FinalEvaluation:
         """Train from the initial model as the only member, and then restore the learner's weights."""
         ctx, schema = self._ctx, await self._ctx.models.weights_schema()
         forget_model = ctx.site.learner.capabilities.forget_model
-        if forget_model is None and not await ctx.models.has_model(ctx.config.genesis):
-            await self._fetch(ctx.config.genesis, ctx.config.size)
+        if forget_model is None:
+            await ctx.stored_models.wait_for(ctx.config.genesis)
 
         plan = ctx.site.learner.plan_training() if ctx.site.learner.plan_training else None
         if plan is not None and plan.exposure is not None:
@@ -345,7 +342,7 @@ class _FinalEvaluation:
         await self._wait_for_final_reports()
         digest = best_model(ctx.view, ctx.config.contracts)
         self._best = EvaluatedModel(model=ctx.cid(digest), round=self._best_round())
-        await self._fetch(digest, ctx.config.size)
+        await ctx.stored_models.wait_for(digest)
         self._best_cases = await self._evaluate(self._best, ctx.content.path(digest), digest)
         has_metrics = self._best.round in self._table.results
         if has_metrics and self._best_cases is None and self._disclosure_level == "sums":
@@ -407,16 +404,6 @@ class _FinalEvaluation:
             )
         return cases
 
-    async def _fetch(self, digest: Digest, size: int, *prefer: Address) -> None:
-        for delay in MODEL_FETCH_RETRY_DELAYS:
-            try:
-                return await self._ctx.fetcher.fetch_file(digest, size, prefer=prefer)
-            except ContentUnavailable:
-                if not delay:
-                    raise
-            await trio.sleep(timeouts.scale_for_latency(delay))
-        return None
-
     # Other members' models
 
     def _start_shared_evaluations(self, nursery: trio.Nursery, local_done: trio.Event) -> bool:
@@ -468,7 +455,7 @@ class _FinalEvaluation:
             is_new = digest not in ctx.files.pinned_digests and not ctx.content.has(digest)
             ctx.files.pinned_digests |= {digest}
             try:
-                await self._fetch(digest, size, owner)
+                await ctx.stored_models.wait_for(digest, size=size, prefer=[owner])
                 await local_done.wait()
                 await trio.to_thread.run_sync(
                     require_weights_match_schema, await ctx.models.weights_schema(), ctx.content.path(digest)

@@ -310,7 +310,7 @@ async def _start_founder(member: HostedMember, nursery: trio.Nursery, setup: Mem
     from swarmp2p.peer.hosting.recovery import Recovery  # Small devices do without it.
 
     ctx = member.context
-    ctx.models.first_model_file = member.description.path / INITIAL_MODEL_FILE
+    ctx.stored_models.first_model_file = member.description.path / INITIAL_MODEL_FILE
     member.membership = Membership(ctx)
     can_restart = setup.stage_move is not None
     records = await member.membership.start_as_founder(nursery, setup.report, setup.rounds, can_restart=can_restart)

@@ -84,12 +84,12 @@ class MoreRounds:
             await trio.to_thread.run_sync(self._records.reopen, ctx.manifest.contract, ctx.contract_view, limit.rounds)
             if keeps_head:
                 self._report(f"The swarm continues from its latest model{_describe_round(ctx.summarize().latest)}.")
-        elif self._can_restart and await ctx.models.has_model(view.head):
+        elif self._can_restart and await ctx.stored_models.has(view.head):
             await self._found_next_part(await self._read_history(), "latest", limit.rounds)
 
     async def _return_to_best(self, order: VoteOrder) -> None:
         ctx = self._ctx
-        if not (self._can_restart and await ctx.models.has_model(ctx.view.best)):
+        if not (self._can_restart and await ctx.stored_models.has(ctx.view.best)):
             return
         history = await self._read_history()
         summary = history.summarize(ctx.site.roster.current)

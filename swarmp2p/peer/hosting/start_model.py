@@ -250,8 +250,7 @@ async def _fetch_and_save(ctx: Context, history: History, kind: ModelKind) -> bo
             files.save(kind, digest, ctx.content.path(digest))
 
     try:
-        if not await ctx.models.has_model(digest):
-            await ctx.fetcher.fetch_file(digest, ctx.config.size)
+        await ctx.stored_models.fetch(digest)
         await trio.to_thread.run_sync(save)
     except (ContentUnavailable, PeerUnreachable):
         return False

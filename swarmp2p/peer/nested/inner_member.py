@@ -498,8 +498,12 @@ class NestedSwarmCoordinator:
         Raises:
             ContentUnavailable: If no inner member has the model.
         """
-        prefer = [] if self.is_speaker else [self.seat.speaker]
-        await self.ctx.fetcher.fetch_file(model, self.outer.size, prefer=prefer)
+        await self.ctx.stored_models.fetch(model, size=self.outer.size, prefer=self.model_sources)
+
+    @property
+    def model_sources(self) -> list[Address]:
+        """The members to ask first for a model of the outer swarm."""
+        return [] if self.is_speaker else [self.seat.speaker]
 
     async def _load(self, model: Digest, *, validate: bool) -> dict[str, float]:
         ctx, learner_thread, path = self.ctx, self.ctx.site.learner, self.ctx.content.path(model)

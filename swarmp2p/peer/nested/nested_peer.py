@@ -18,7 +18,7 @@ from swarmp2p.control.terms.manifest_file import load_manifest
 from swarmp2p.core.actions import Action
 from swarmp2p.core.errors import ConfigError, InvitationRefused, SwarmError
 from swarmp2p.core.model_judgment import is_best_judged
-from swarmp2p.core.types import Phase
+from swarmp2p.core.types import Address, Phase
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.peer.blocking import BlockingSwarmPeer
 from swarmp2p.peer.chain.chain_watcher import retry_until_chain_reachable
@@ -259,8 +259,8 @@ class _OuterModels(MergedModels):
     def next_change_event(self) -> trio.Event:
         return self._member.next_change_event()
 
-    async def fetch(self, model: ModelVersion) -> None:
-        await self._member.fetch(model.digest)
+    def preferred_sources(self) -> list[Address]:
+        return self._member.model_sources
 
 
 def _load_outer_invitation(outer: Manifest, path: Path) -> Invitation:

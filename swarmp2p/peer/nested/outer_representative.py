@@ -276,8 +276,8 @@ class OuterSwarmRepresentative:
         self._report_step("bring")
         inner_member.pin_models(model, best)
         with contextlib.suppress(ContentUnavailable):
-            if not inner_store.has(best):
-                await outer.fetcher.fetch_file(best, outer.config.size)
+            if not await self._inner_ctx.stored_models.has(best):
+                await outer.stored_models.fetch(best)
         for digest in {model, best}:
             if not inner_store.has(digest) and outer.content.has(digest):
                 await trio.to_thread.run_sync(inner_store.put, outer.content.path(digest))

@@ -5,7 +5,6 @@ import logging
 import trio
 
 from swarmp2p.core import peer_action_outcomes
-from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.types import Phase
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.learner import Learner
@@ -25,10 +24,10 @@ async def fetch_final_model(ctx: Context, models: MergedModels) -> ModelVersion 
         return None
     if model.digest == models.current("latest").digest:
         return None
-    try:
-        with trio.fail_after(ctx.config.merge_timeout):
-            await models.fetch(model)
-    except (SwarmError, trio.TooSlowError):
+    is_stored = False
+    with trio.move_on_after(ctx.config.merge_timeout):
+        is_stored = await models.try_to_fetch(model)
+    if not is_stored:
         _log.warning("No member has provided the best model, so the learner keeps the latest one.")
         return None
     await trio.to_thread.run_sync(models.warn_if_default_is_worse)

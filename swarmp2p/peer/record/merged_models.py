@@ -14,7 +14,7 @@ from multiformats import CID
 from swarmp2p.common.forks import require_same_process
 from swarmp2p.core.errors import ContentUnavailable, SwarmError
 from swarmp2p.core.round_rules import best_model, round_of_best_model
-from swarmp2p.core.types import Digest
+from swarmp2p.core.types import Address, Digest
 from swarmp2p.dataplane.content.unixfs import cid
 from swarmp2p.ml.merge.tensors import ArrayFramework
 from swarmp2p.peer.context import Context
@@ -37,6 +37,8 @@ ItemT = TypeVar("ItemT")
 
 SAVE_RETRY_DELAY = 30.0
 """Seconds before a model that could not be fetched or saved is tried again."""
+CHECK_INTERVAL = 3600.0
+"""The longest time in seconds between two checks of the saved models, which other programs read."""
 
 
 class ModelVersion(NamedTuple):
@@ -109,10 +111,36 @@ class MergedModels:
     def cid(self, model: ModelVersion) -> CID:
         return cid(model.digest, self._manifest.size)
 
-    async def fetch(self, model: ModelVersion) -> None:
-        """Fetch a model from the other members unless it is stored."""
-        if not await trio.to_thread.run_sync(self._ctx.content.has, model.digest):
-            await self._ctx.fetcher.fetch_file(model.digest, self._manifest.size)
+    def preferred_sources(self) -> list[Address]:
+        """Return the members to ask first for a model."""
+        return []
+
+    async def is_stored(self, model: ModelVersion) -> bool:
+        return await self._ctx.stored_models.has(model.digest)
+
+    async def try_to_fetch(self, model: ModelVersion) -> bool:
+        """Call `StoredModels.try_to_fetch`."""
+        stored = self._ctx.stored_models
+        return await stored.try_to_fetch(model.digest, size=self._manifest.size, prefer=self.preferred_sources())
+
+    async def wait_for(self, kind: ModelKind, model: ModelVersion, is_over: Callable[[], bool] = lambda: True) -> bool:
+        """Call `StoredModels.wait_for`. Return False if the model of this kind or the swarm changes in the meantime."""
+        ctx = self._ctx
+        return await ctx.stored_models.wait_for(
+            model.digest,
+            lambda: self._ctx is ctx and self.current(kind) == model,
+            is_over=is_over,
+            size=self._manifest.size,
+            prefer=self.preferred_sources(),
+        )
+
+    async def wait_for_selected(self, which: str | None) -> ModelVersion:
+        """Return the result of `select` once that model is stored."""
+        while True:
+            kind = parse_model_kind(which, self._manifest.default_model)
+            model = self.current(kind)
+            if await self.wait_for(kind, model):
+                return model
 
     def explain_worse_model(self) -> str:
         """Say that the default model is clearly worse for this member than the other one, or return ""."""
@@ -159,6 +187,7 @@ class MergedModels:
         self._is_saving = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_fetching_best)
+            nursery.start_soon(self._keep_checking)
             while True:
                 changed = self.next_change_event()
                 await self.save()
@@ -169,26 +198,35 @@ class MergedModels:
         """Fetch a best model from before this member's time, which no round needs."""
         while True:
             changed = self.next_change_event()
-            if not await self.save_best():
-                await trio.sleep(SAVE_RETRY_DELAY)
+            if (best := self._find_unsaved_best()) is not None:
+                try:
+                    await self.wait_for("best", best)
+                except SwarmError as error:
+                    _log.info("Could not fetch the best model: %s", error)
+                    await trio.sleep(SAVE_RETRY_DELAY)
+                    continue
+                await self.save()
             await changed.wait()
 
-    async def save_best(self) -> bool:
-        """Fetch and save the best model once the latest one has arrived. Return False if no member has provided it."""
+    async def _keep_checking(self) -> None:
+        """Have a saved model replaced if it has decayed, even though this peer has no use for it."""
+        while True:
+            await trio.sleep(CHECK_INTERVAL)
+            for kind, model in [*self._saved.items()]:
+                if self.is_trained(model) and not await self._ctx.stored_models.has(model.digest):
+                    self._saved.pop(kind, None)
+                    self._ctx.notify_change()
+
+    def _find_unsaved_best(self) -> ModelVersion | None:
+        """Return the best model if it has yet to be saved. The latest one, which the round needs, comes first."""
         best = self.current("best")
-        if (
-            self._is_saving
-            and self.is_trained(best)
-            and best != self._saved.get("best")
-            and self.has_arrived(self.current("latest"))
-        ):
-            try:
-                await self.fetch(best)
-            except SwarmError as error:
-                _log.info("Could not fetch the best model: %s", error)
-                return False
+        is_due = self._is_saving and self.is_trained(best) and self.has_arrived(self.current("latest"))
+        return best if is_due and best != self._saved.get("best") else None
+
+    async def save_best(self) -> None:
+        """Save the best model, if it is stored or a member provides it."""
+        if (best := self._find_unsaved_best()) is not None and await self.try_to_fetch(best):
             await self.save()
-        return True
 
     async def save(self) -> None:
         """Bring the models in the home up to date with those that are stored. A failure never stops the peer."""
@@ -221,7 +259,7 @@ class MergedModels:
         for kind, model in models.items():
             if not self.is_trained(model):  # The members may have rolled back to the initial model.
                 self._files.remove(kind)
-            elif content.has(model.digest):
+            elif content.verify(model.digest):
                 self._files.save(kind, model.digest, content.path(model.digest))
             else:
                 continue
@@ -252,22 +290,20 @@ class ModelIterator(AsyncIterator[ItemT]):
             changed = models.next_change_event()
             model = models.current(self._kind)
             # After a rollback to the initial model, that one replaces the model which the members have withdrawn.
-            if (
-                (models.is_trained(model) or self._last_yielded)
-                and model.digest != self._last_yielded
-                and models.has_arrived(model)
-            ):
+            is_new = bool(models.is_trained(model) or self._last_yielded) and model.digest != self._last_yielded
+            if is_new and models.has_arrived(model):
+                if not await models.wait_for(self._kind, model, models.is_over):
+                    continue
                 try:
-                    await models.fetch(model)
                     await models.save()
                     item = await trio.to_thread.run_sync(self._load, model)
                 except (ContentUnavailable, OSError, RuntimeError):
-                    if model == models.current(self._kind):
+                    if model == models.current(self._kind) and await models.is_stored(model):
                         raise
-                    continue  # A newer model has replaced it in the meantime.
+                    continue  # It has been replaced by a newer model, or was found damaged, in the meantime.
                 self._last_yielded = model.digest
                 return item
-            if models.is_over():
+            if models.is_over() and not is_new:
                 raise StopAsyncIteration
             await changed.wait()
 

@@ -5,7 +5,6 @@ This module also lets the learner keep training while a round merges (docs/refer
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
@@ -196,7 +195,7 @@ class ModelLoader:
         self._merge_count = 0
         """The number of merged models that were loaded after training."""
         self._line = line
-        self._requested_best: Digest | None = None
+        self._unavailable_best: Digest | None = None
         self._may_have_comparison = True
         self._has_previewed_evaluation = False
 
@@ -213,7 +212,7 @@ class ModelLoader:
         if store.loaded != action.digest:
             if action.round > 0:
                 await self._settle_best()
-            await self._fetch_best(action.digest)
+            await self._await_best(action.digest)
             ctx.report_step("apply", action.round)
             # A model can be loaded before the contract accepts it, or be outdated by the time that it is loaded.
             merges = ctx.view.merged_rounds
@@ -261,15 +260,16 @@ class ModelLoader:
             return None
         return view.best if has_own_best(view) or ctx.experiment.earlier.best is not None else None
 
-    async def _fetch_best(self, model: Digest) -> None:
-        """Try once to download a best model that was merged while this member was away."""
+    async def _await_best(self, model: Digest) -> None:
+        """Give a missing best model one chance to arrive before `model` is compared with it."""
         ctx = self._ctx
         best = self._best_to_compare(model)
-        if best is None or best == self._requested_best or best in ctx.store.held:
+        if best is None or best == self._unavailable_best:
             return
-        with suppress(SwarmError), trio.move_on_after(ctx.config.merge_timeout):
-            await ctx.fetcher.fetch_file(best, ctx.config.size)
-        self._requested_best = best
+        is_stored = False
+        with trio.move_on_after(ctx.config.merge_timeout):
+            is_stored = await ctx.stored_models.try_to_fetch(best)
+        self._unavailable_best = None if is_stored else best
 
     async def _load(self, digest: Digest, *, validate: bool) -> float | None:
         """Load a stored model into the learner, and return its metric if there is one."""
@@ -358,6 +358,10 @@ class ModelLoader:
         )
         if ancestors[0] == digest:
             return []
+        with trio.move_on_after(ctx.config.merge_timeout):
+            for ancestor in ancestors:
+                if not await ctx.stored_models.try_to_complete(ancestor):
+                    break
         paths = await ctx.run_in_thread(lambda: [*map(ctx.content.path, takewhile(ctx.content.has, ancestors))])
         steps: list[WeightMixingStep] = []
         if paths:

@@ -120,7 +120,7 @@ class ModelAssembler:
         """Fetch a whole model, reusing the parts that this peer has already assembled."""
         ctx, digest = self._ctx, action.digest
         layout = self._layouts.get(digest)
-        if not ctx.content.has(digest) and not (action.round == 0 and await ctx.models.has_model(digest)):
+        if not await ctx.stored_models.has(digest):
             layout = layout or await self._find_layout_of_streamed_head(digest)
             await (
                 self._fetch_whole(digest, action.round)
@@ -156,9 +156,7 @@ class ModelAssembler:
     async def _fetch_whole(self, digest: Digest, round_: int) -> None:
         ctx, delta_base = self._ctx, await self._delta_base_of_round(round_)
         try:
-            await ctx.fetcher.fetch_file(
-                digest, ctx.config.size, prefer=self._preferred_sources(digest), delta_base=delta_base
-            )
+            await ctx.stored_models.fetch(digest, prefer=self._preferred_sources(digest), delta_base=delta_base)
         except ContentUnavailable as error:
             raise self._unavailable_error(digest) from error
 

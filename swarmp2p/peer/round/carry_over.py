@@ -4,6 +4,8 @@ import logging
 from functools import partial
 from pathlib import Path
 
+import trio
+
 from swarmp2p.common.files import link_or_copy
 from swarmp2p.core.errors import QuotaExceeded
 from swarmp2p.core.types import Digest
@@ -112,6 +114,8 @@ class CarryOver:
             or not (earlier := ctx.experiment.models_before_genesis)
         ):
             return
+        with trio.move_on_after(ctx.config.merge_timeout):
+            await ctx.stored_models.try_to_complete(earlier[0])
         schema = await ctx.models.weights_schema()
         share = rule.number("momentum") / rule.number("rate")
 

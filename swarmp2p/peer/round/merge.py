@@ -357,8 +357,7 @@ class ModelSliceMerger:
         ctx = self._ctx
         heads = await ctx.models.earlier_heads(round_)
         for digest in dict.fromkeys(heads):
-            if not ctx.content.has(digest):
-                await ctx.fetcher.fetch_file(digest, ctx.config.size)
+            await ctx.stored_models.fetch(digest)
         return heads
 
 

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 from typing import IO
 
@@ -18,7 +18,6 @@ from swarmp2p.core.model_slices import chunk_range_of_slice
 from swarmp2p.core.tensor_schema import ModelFileSchema, require_chunk_aligned_elements
 from swarmp2p.core.types import NO_DIGEST, Bitmap, Digest
 from swarmp2p.dataplane.content.interface import ContentStore, PartialFileWithOptionalMethods, StoreWithOptionalMethods
-from swarmp2p.ml.merge.genesis import initial_model_file
 from swarmp2p.ml.merge.quantization import ModelDeltaCodec
 from swarmp2p.ml.merge.rule import Rule
 from swarmp2p.ml.merge.tensors import (
@@ -31,6 +30,7 @@ from swarmp2p.ml.merge.tensors import (
     write_weights,
 )
 from swarmp2p.peer.learner import Learner, LearnerThread
+from swarmp2p.peer.state.stored_models import StoredModels
 from swarmp2p.peer.training.learner_capabilities import LearnerCapabilities
 
 
@@ -54,22 +54,6 @@ class ModelCatalog:
         self._results: dict[tuple[Digest, int, int], RoundResult] = {}
         self.delta_codec: ModelDeltaCodec | None = None
         """The codec that encodes merged models as quantized deltas from the head, if any. It is set with the schema."""
-        self.first_model_file: Path | None = None
-        """A copy of the founder's first model outside the content store, from which the genesis can be restored."""
-
-    async def has_model(self, model: Digest) -> bool:
-        """Return whether this peer's file store has `model`, after restoring the swarm's initial model from
-        `first_model_file` if necessary.
-        """
-
-        def check() -> bool:
-            file = self.first_model_file
-            if model == self._config.genesis and file is not None and not self._content.has(model):
-                with suppress(SwarmError, OSError), initial_model_file(self._rule, file) as genesis:
-                    self._content.put(genesis)  # A file that was altered gets another digest, and is collected later.
-            return self._content.has(model)
-
-        return await trio.to_thread.run_sync(check)
 
     async def schema(self, stored_model: Digest | None = None) -> ModelFileSchema:
         """Return the tensor names, shapes and dtypes of the swarm's model.
@@ -157,7 +141,7 @@ class ModelCatalog:
             } | {key: result}
         return result
 
-    async def describe_missing_model(self, round_: int) -> str:
+    async def describe_missing_model(self, round_: int, stored: StoredModels) -> str:
         """Describe a model file that this peer lacks but needs to resume training from a round (0 for the initial
         model), or return "" if it lacks none.
 
@@ -165,7 +149,7 @@ class ModelCatalog:
         """
         target = (await self._contract.result(round_)).merged if round_ else self._config.genesis
         for model in (target, *await self.ancestors(round_, self._rule.heads - 1)):
-            if not await self.has_model(model):
+            if not await stored.has(model):
                 return (
                     f"the model of round {round_}"
                     if model == target

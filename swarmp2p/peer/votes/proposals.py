@@ -463,7 +463,8 @@ class ProposalService:
         """Return whether this peer stores the models needed to roll training back to `round_`, as a vote proposes.
         Models that are missing now will not become available later.
         """
-        if not entry.left_to_others and (missing := await self._ctx.models.describe_missing_model(round_)):
+        stored = self._ctx.stored_models
+        if not entry.left_to_others and (missing := await self._ctx.models.describe_missing_model(round_, stored)):
             entry.left_to_others = True
             _log.warning(
                 "Proposal %s to roll back to round %d was approved, but this peer does not have %s. A member "

@@ -36,7 +36,7 @@ class ProposalSigner:
         vote = create_vote_proposal(
             ctx.view, kind, rounded_vote_deadline(now, seconds), target_address, arg, ctx.config.contracts
         )
-        if kind is VoteKind.ROLLBACK and (missing := await ctx.models.describe_missing_model(arg)):
+        if kind is VoteKind.ROLLBACK and (missing := await ctx.models.describe_missing_model(arg, ctx.stored_models)):
             raise BallotRefused(
                 f"Cannot propose the rollback: this peer does not have {missing}, and other members may not have it either.",
                 "Ask a member that still stores the model to propose the rollback, or choose a later round. The "

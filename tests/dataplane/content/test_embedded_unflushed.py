@@ -201,6 +201,6 @@ def test_an_unflushed_file_is_verified_before_its_path_is_used_again(tmp_path: P
         store.path(FILE.digest).write_bytes(bytes(len(DATA)))
     store.close()
     store = EmbeddedStore(tmp_path / "store")
+    assert store.verify(FILE.digest) != is_damaged
     assert store.has(FILE.digest) != is_damaged
-    assert not list((tmp_path / "store").rglob("*.unflushed")), "it is verified only once"
     store.close()

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import trio
 
@@ -12,6 +13,7 @@ from swarmp2p.dataplane.content.interface import store_with_fallback_methods
 from swarmp2p.dataplane.content.unixfs import HASH_SIZE, hash_bytes, slice_digest
 from swarmp2p.peer.round.assemble import ModelAssembler, _MergedModelLayout
 from swarmp2p.peer.state.model_files import MergedChunkSourceTracker
+from swarmp2p.peer.state.stored_models import StoredModels
 from swarmp2p.testing.memory_content import MemoryStore
 from tests.core.builders import a_store
 from tests.dataplane.content.wire import ORIGIN, Memory, pattern
@@ -44,6 +46,8 @@ async def test_missing_slice_is_fetched_from_a_peer_that_has_only_the_whole_mode
         cid=lambda digest: digest.hex(),
         delta_base=lambda *_: None,
     )
+    context.config.genesis = bytes(32)
+    context.stored_models = StoredModels(context, Mock(), context.content, context.fetcher)
     half = 2 * HASH_SIZE
     lists = (head.leaf_list[:half], head.leaf_list[half:])
     slices = tuple((2 * i, leaves, slice_digest(leaves)) for i, leaves in enumerate(lists))
