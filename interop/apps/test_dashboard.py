@@ -17,14 +17,19 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import httpx
 import pytest
 
 from interop.support.browser import Browser, needs_chromium, open_browser
+from swarmp2p import BlockingSwarmPeer
 from swarmp2p.dataplane.content.unixfs import cid_text
 from swarmp2p.reporting.round_wait import RoundWait
 from swarmp2p.reporting.server import serve_dashboard
 from swarmp2p.reporting.state import DashboardState
 from tests.long_runs import long_cases
+from tests.peer.evaluation.made_up import cases
+from tests.peer.hosting.test_create_and_join import member
+from tests.reporting.test_site_results import board_with
 from tests.reporting.told_swarm import ToldSwarm, merging
 
 pytestmark = needs_chromium
@@ -76,7 +81,8 @@ def save_screenshot(browser: Browser, name: str) -> None:
 def rows(browser: Browser, selector: str) -> list[str]:
     """Return the visible text of each matching table row."""
     found: list[str] = browser.run(
-        "return [...document.querySelectorAll(arguments[0])].map((row) => row.innerText.replace(/\\s+/g, ' ').trim())",
+        "return [...document.querySelectorAll(arguments[0])]"
+        ".map((row) => (row.innerText ?? row.textContent).replace(/\\s+/g, ' ').trim())",
         selector,
     )
     return found
@@ -183,7 +189,7 @@ def test_improvement_is_relative_to_round_one_unless_a_local_baseline_exists(bro
         with serve_dashboard(seen) as url:
             browser.open(url)
             browser.until(lambda: "er by" in browser.text("#figures"))
-            said.append(browser.text("#figures dd.quiet"))
+            said.append(browser.text("#figures dd.quiet:last-child"))
     assert said[0] == said[1]
     assert re.fullmatch(r"▲ better by [\d.]+ points since round 1", said[0])
     assert said[2].endswith("than your local model, on your data")
@@ -209,9 +215,8 @@ def test_learning_curves_are_keyboard_accessible(browser: Browser, told: ToldSwa
         assert browser.text("#curves .readout").startswith("Round 2")
         browser.press("Tab", "Enter")
         assert browser.run("return document.querySelector('#learning details').open")
-        assert len(rows(browser, "#curves-table tbody tr")) == len(told.board().past.lineage()) - 1, (
-            "the newest has no report"
-        )
+        table = browser.until(lambda: rows(browser, "#curves-table tbody tr"))
+        assert len(table) == len(told.board().past.lineage()) - 1, "the newest has no report"
 
 
 def test_older_models_are_on_the_next_page(browser: Browser) -> None:
@@ -301,6 +306,175 @@ def test_page_reconnects_after_a_proxy_returns_502(browser: Browser, told: ToldS
     assert "connection lost, retrying" in browser.text("#live")
     with serve_dashboard(told.board(), port=port):
         browser.until(lambda: browser.text("#live") == "live")
+    browser.complaints()
+
+
+def advance(board: DashboardState, swarm: ToldSwarm) -> None:
+    """Show the events of a swarm that has gone further."""
+    later = swarm.board()
+    with board.writing():
+        board.past, board.view = later.past, later.view
+
+
+def has_stopped_timers(browser: Browser) -> bool:
+    """Return whether the times on the page stay the same when its clock jumps by a week, and its timers have fired."""
+    script = """
+        const read = () => ["round", "members", "figures"].map((id) => document.getElementById(id).innerText).join();
+        const before = read(), now = Date.now;
+        Date.now = () => now() + 7 * 86400e3;
+        return new Promise((done) => setTimeout(() => { Date.now = now; done(read() === before); }, 1001));
+    """
+    return bool(browser.run(script))
+
+
+@pytest.mark.parametrize("width", [390, *long_cases([1280])])
+def test_first_screen_has_the_best_model_absent_members_and_a_stopped_peer(browser: Browser, width: int) -> None:
+    told = ToldSwarm(3, 12)
+    board = replace(told.board(), names={told.address(0): "north"}, own=told.own(1))
+    with serve_dashboard(board) as url:
+        browser.look(width, 780)
+        browser.open(url)
+        browser.until(lambda: browser.text("#live") == "live" and "2 of 3" in browser.text("#figures"))
+        assert browser.text("#absent") == "Absent: north (not connected)."
+        assert browser.text("#best") == f"Best model (round 12): {cid_text(told.model(12), told.manifest.size)}"
+        assert browser.is_on_screen("#absent")
+        assert browser.is_on_screen("#best")
+        save_screenshot(browser, f"absent-{width}")
+        with board.writing():
+            board.own = told.own(1) | {"running": False, "time": board.view.opened_at}
+        browser.until(lambda: browser.text("#live") == "without your peer")
+        assert re.match(r"Your peer is not running\..*swarmp2p run", browser.text("#peer"), re.S)
+        assert browser.is_on_screen("#peer")
+        save_screenshot(browser, f"peer-stopped-{width}")
+
+
+def test_page_stops_with_its_server(browser: Browser, told: ToldSwarm) -> None:
+    with serve_dashboard(merging(told.board(), 2)) as url:
+        browser.look(1280)
+        browser.open(url)
+        browser.until(lambda: browser.text("#phase") == "Merging" and "to go, about" in browser.text("#figures"))
+        browser.until(lambda: browser.run("return document.querySelector('#curves svg')"))
+        browser.until(lambda: not has_stopped_timers(browser))
+    browser.devtools("Network.enable")
+    browser.devtools("Network.setBlockedURLs", urls=[f"{url}*"])  # The server's threads outlive it in this process.
+    browser.until(lambda: "This page is as of" in browser.text("#silent"))
+    browser.run("scrollTo(0, 1000)")
+    assert browser.is_on_screen("#silent")
+    assert (browser.text("#phase"), browser.text("#live")) == ("Unknown", "connection lost, retrying")
+    assert "about" not in browser.text("#figures")
+    browser.until(lambda: has_stopped_timers(browser))
+    browser.devtools("Network.setBlockedURLs", urls=[])
+    browser.complaints()
+
+
+def test_dashboard_follows_its_home_and_shows_what_has_stopped(browser: Browser, tmp_path: Path) -> None:
+    home = tmp_path / "north"
+    settings = {"members": 1, "rounds": None, "every": 3600, "metric": "loss"}
+
+    def read_metrics() -> str:
+        return httpx.get(f"{url}metrics", trust_env=False, timeout=600).text
+
+    def shows_running(peer: BlockingSwarmPeer) -> bool:
+        is_current = str(peer.status().head) in browser.text("#best") and "(round 1)" in browser.text("#best")
+        return is_current and (browser.text("#live"), browser.text("#phase")) == ("live", "Pausing")
+
+    with ExitStack() as stack:
+        with BlockingSwarmPeer.create(**member(home) | settings) as peer:
+            dashboard = stack.enter_context(command("dashboard", "--home", home, "--listen", "127.0.0.1:0", "--json"))
+            assert dashboard.stdout is not None
+            url = json.loads(dashboard.stdout.readline())["url"]
+            browser.look(1280)
+            browser.open(url)
+            browser.until(lambda: shows_running(peer))
+            assert "The members pause between rounds" in browser.text("#round")
+            save_screenshot(browser, "pausing")
+
+        browser.until(lambda: "This page is as of" in browser.text("#trouble"))  # The peer has hosted the chain.
+        browser.until(lambda: "Your peer is not running" in browser.text("#peer"))
+        assert browser.text("#phase") == "Unknown"
+        assert "\nswarmp2p_peer_running 0" in read_metrics()
+        save_screenshot(browser, "founder-stopped")
+
+        with BlockingSwarmPeer.create(**member(home, size=5) | settings, experiment="wider") as peer:
+            browser.until(lambda: shows_running(peer) and "wider" in browser.text("#experiment").lower())
+            browser.until(lambda: str(peer.status().head)[-6:] in browser.text("#models-rows"))
+            assert len(rows(browser, "#models-rows tr")) == 2
+            browser.until(lambda: "The first reports arrive" in browser.text("#curves"))
+            expected = ('experiment="wider"', "\nswarmp2p_peer_healthy 1", "\nswarmp2p_training_round 2")
+            browser.until(lambda: all(text in read_metrics() for text in expected))
+
+            dashboard.send_signal(signal.SIGSTOP)  # Its connections stay open, as those of a stalled tunnel do.
+            try:
+                browser.until(lambda: "The dashboard does not answer" in browser.text("#silent"))
+                assert (browser.text("#phase"), browser.text("#live")) == ("Unknown", "connection lost, retrying")
+                save_screenshot(browser, "stalled")
+            finally:
+                dashboard.send_signal(signal.SIGCONT)
+            browser.until(lambda: shows_running(peer) and not browser.text("#silent"))
+
+            dashboard.kill()
+            dashboard.wait()
+            browser.until(lambda: "This page is as of" in browser.text("#silent"))
+            browser.until(lambda: has_stopped_timers(browser))
+    browser.complaints()
+
+
+def test_keyboard_and_table_reach_every_round_while_rounds_advance(browser: Browser) -> None:
+    board = ToldSwarm(2, 400).board()
+
+    def wait_for_cursor(round_: int) -> None:
+        browser.until(lambda: browser.text("#curves .readout").startswith(f"Round {round_}\n"))
+
+    with serve_dashboard(board) as url:
+        browser.look(1280)
+        browser.open(url)
+        browser.until(lambda: browser.run("return document.querySelector('#curves svg')"))
+        browser.run("document.querySelector('#curves svg').focus()")
+        browser.press("Home")
+        for round_ in range(2, 8):
+            browser.press("ArrowRight")
+            wait_for_cursor(round_)
+        advance(board, ToldSwarm(2, 401))
+        browser.until(lambda: browser.run("return document.querySelector('#curves svg').ariaValueMax") == "400")
+        wait_for_cursor(7)
+        browser.press("ArrowLeft")
+        wait_for_cursor(6)
+
+        browser.press("Tab", "Enter")
+        for newest in (400, 350):
+            expected = [*range(newest, newest - 50, -1)]
+            browser.until(lambda: [*map(int, rows(browser, "#curves-table tbody th"))] == expected)  # noqa: B023
+            browser.run("document.querySelector('#curves-pages [data-key=older]').click()")
+    browser.complaints()
+
+
+def test_a_tap_and_a_scrolled_table_survive_the_next_round_on_a_phone(browser: Browser) -> None:
+    swarm = ToldSwarm(4, 12, idles=6)
+    board = board_with(*[cases(50, 60)] * 4, swarm=swarm)
+    board.names = {**board.names, swarm.address(0): "The University Hospital of the Northern Provinces and Islands"}
+    table = "document.querySelector('#sites .scroll')"
+    with serve_dashboard(board) as url:
+        browser.look(390, 780)
+        browser.open(url)
+        browser.until(lambda: browser.run(f"return {table} && document.querySelector('#curves svg')"))
+        assert len(rows(browser, "#curves text.round")) >= 3
+        assert browser.run("return document.querySelector('#curves .s0').getAttribute('d')").count("M") == 2, "a gap"
+        assert (
+            browser.run("return document.querySelector('#sites td:nth-child(2)').getBoundingClientRect().right") < 390
+        )
+        browser.tap("#curves svg")
+        tapped = browser.until(lambda: browser.is_on_screen("#curves .readout") and browser.text("#curves .readout"))
+        assert re.match(r"Round [56]\nSwarm\s+0\.\d+", tapped)
+        save_screenshot(browser, "tapped")
+        scrolled = browser.run(f"{table}.scrollLeft = 60; {table}.id = 'earlier'; return {table}.scrollLeft")
+        assert scrolled == 60
+
+        advance(board, ToldSwarm(4, 13, idles=6))
+        browser.until(lambda: browser.run(f"return {table}.id") != "earlier")
+        browser.until(lambda: browser.run("return document.querySelector('#curves svg').ariaValueMax") == "12")
+        assert browser.is_on_screen("#curves .readout")
+        assert browser.text("#curves .readout") == tapped
+        assert browser.run(f"return {table}.scrollLeft") == scrolled
     browser.complaints()
 
 

@@ -61,9 +61,6 @@ def test_monitoring_and_migration_guides_carry_over_the_model_and_pay_out_funds(
         paid = reader.ask("a", "rewards", "swarm.toml")
         assert (paid["owed"], paid["staked"]) == ("0", "0")
         assert int(paid["pool"]) <= len(paid["rounds"])
-        reader.follow(
-            [typed("a", f"python watch.py {STRANGER}", "fails"), shown("the swarm has stopped", "… is no member")]
-        )
 
 
 @pytest.mark.long

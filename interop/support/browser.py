@@ -59,6 +59,25 @@ class Browser:
             for kind in ("keyDown", "keyUp"):
                 self.devtools("Input.dispatchKeyEvent", type=kind, key=key, code=key, **_CODES.get(key, {}))
 
+    def tap(self, selector: str, across: float = 0.5) -> None:
+        """Touch the first matching element with a finger, at a fraction of its width."""
+        box = self.run(
+            "const node = document.querySelector(arguments[0]); node.scrollIntoView({ block: 'center' });"
+            "return node.getBoundingClientRect().toJSON()",
+            selector,
+        )
+        point = {"x": box["x"] + across * box["width"], "y": box["y"] + box["height"] / 2}
+        self.devtools("Input.dispatchTouchEvent", type="touchStart", touchPoints=[point])
+        self.devtools("Input.dispatchTouchEvent", type="touchEnd", touchPoints=[])
+
+    def is_on_screen(self, selector: str) -> bool:
+        """Return whether the first matching element is shown, and lies wholly within the viewport."""
+        script = (
+            "const box = document.querySelector(arguments[0]).getBoundingClientRect();"
+            "return box.height > 0 && box.top >= 0 && box.bottom <= innerHeight && box.right <= innerWidth"
+        )
+        return bool(self.run(script, selector))
+
     def look(self, width: int, height: int = 900, *, dark: bool = False, still: bool = True) -> None:
         """Set the viewport size, the color scheme and the reduced-motion preference."""
         self.devtools(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 import trio
+from click.core import ParameterSource
 
 from swarmp2p.cli import options
 from swarmp2p.cli.console import echo
@@ -19,7 +20,6 @@ from swarmp2p.cli.study_results import find_site_page
 from swarmp2p.common.interrupts import run_with_safe_interrupts
 from swarmp2p.common.project_dir import read_dashboard_status_messages
 from swarmp2p.core.errors import ChainUnreachable
-from swarmp2p.peer.hosting.chain_hint import add_home_hint
 
 if TYPE_CHECKING:
     from swarmp2p.reporting.state import ChainOutageHandler, DashboardState
@@ -61,23 +61,16 @@ def dashboard_command(
     The read-only dashboard shows learning curves, members, rounds and models. Its data comes from the blockchain, so
     anyone with the manifest can run it without a key, even after the swarm has stopped. While the blockchain does not
     answer, the dashboard shows the local record in your home directory. If a peer is running there, its connections and
-    transfers are shown too. In the folder of a site that has run `swarmp2p serve`, the dashboard opens with the
-    consortium's sites and studies.
+    transfers are shown too. The dashboard follows the home into a new experiment. In the folder of a site that has run
+    `swarmp2p serve`, it opens with the consortium's sites and studies.
 
     By default, only this machine can open the dashboard. If you set --listen to another address, anyone who can reach
     that address can view it. Prometheus metrics are served at /metrics.
     """
-    from swarmp2p.common.member_names import names_file
     from swarmp2p.common.tracebacks import unwrapped
+    from swarmp2p.reporting.home_follower import HomeFollower
     from swarmp2p.reporting.server import serve_dashboard
-    from swarmp2p.reporting.state import (
-        LOCAL_PEER_POLL_INTERVAL,
-        ChainOutageHandler,
-        DashboardState,
-        open_chain_state_reader,
-        poll_local_peer_files,
-        state_before_swarm_deployment,
-    )
+    from swarmp2p.reporting.state import DashboardState, poll_local_peer_files, state_before_swarm_deployment
 
     peer_home = check_optional_home_directory(home)
     is_before_founding = not manifest.exists() and bool(read_dashboard_status_messages(peer_home))
@@ -89,26 +82,20 @@ def dashboard_command(
     else:
         state = create_empty_dashboard_state(options.require_manifest(manifest), **display_args)
 
-    outage = ChainOutageHandler(
+    follower = HomeFollower(
         state,
         peer_home,
-        explain=partial(add_home_hint, home=peer_home, manifest=manifest),
+        manifest,
+        partial(create_empty_dashboard_state, **display_args),
+        names=display_args["names"],
+        asks_home=_is_named_by_home(manifest, peer_home),
         expects_other_chain=site_page is not None,  # A consortium outlives the chain of its first swarm.
     )
 
-    async def follow_chain() -> None:
-        while not manifest.exists():
-            await trio.sleep(LOCAL_PEER_POLL_INTERVAL)
-        if is_before_founding:
-            founded = create_empty_dashboard_state(manifest, **display_args)
-            with state.writing():
-                state.manifest, state.names, state.alone = founded.manifest, founded.names, founded.alone
-        async with open_chain_state_reader(state) as source:
-            await source.follow(outage)
-
     async def serve() -> None:
+        await trio.to_thread.run_sync(follower.read_peer)
         if not is_before_founding and site_page is None:
-            await _check_chain(state, outage)
+            await _check_chain(state, follower.outage)
         with serve_dashboard(
             state,
             *(listen or DEFAULT_DASHBOARD_ADDRESS),
@@ -120,17 +107,27 @@ def dashboard_command(
             print_result(as_json, {"kind": "dashboard", "url": url}, f"Dashboard for {state.manifest.name!r}: {url}")
             sys.stdout.flush()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(
-                    poll_local_peer_files, state, peer_home, display_args["names"] or names_file(manifest), manifest
-                )
                 if site_page is None or site_page.site.has_first_swarm:
-                    nursery.start_soon(follow_chain)
+                    nursery.start_soon(follower.run)
+                else:
+                    nursery.start_soon(poll_local_peer_files, state, peer_home)
                 if with_parent:
                     await _wait_for_parent_exit()
                     nursery.cancel_scope.cancel()
 
     with unwrapped():
         run_with_safe_interrupts(serve)
+
+
+def _is_named_by_home(manifest: Path, home: Path) -> bool:
+    """Return whether the command line selects the swarm only through --home."""
+    from swarmp2p.peer.hosting.home_description import find_manifest
+
+    source = click.get_current_context().get_parameter_source
+    is_selected_by_home = (
+        source("manifest") is ParameterSource.DEFAULT and source("home") is not ParameterSource.DEFAULT
+    )
+    return is_selected_by_home and find_manifest(home) == manifest.absolute()
 
 
 async def _check_chain(state: "DashboardState", outage: "ChainOutageHandler") -> None:

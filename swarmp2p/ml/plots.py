@@ -201,9 +201,15 @@ def _emphasize_first_line() -> Iterator[dict[str, Any]]:
 
 
 def _draw_curve(axes: Axes, rounds: Sequence[int], curve: MetricCurve, *, label: str, **style: Any) -> None:
-    known = [(number, value) for number, value in zip(rounds, curve, strict=True) if value is not None]
-    if known:
-        axes.plot(*zip(*known, strict=True), label=_escape_mathtext(label), **style)
+    """Draw a curve with a gap for each missing value. A value between two gaps becomes a dot."""
+    is_known = [False, *(value is not None for value in curve), False]
+    if not any(is_known):
+        return
+    isolated = [index for index in range(len(curve)) if is_known[index : index + 3] == [False, True, False]]
+    if isolated:
+        style |= {"marker": ".", "markevery": isolated}
+    values = [float("nan") if value is None else value for value in curve]
+    axes.plot(rounds, values, label=_escape_mathtext(label), **style)
 
 
 def _draw_percentile_band(axes: Axes, rounds: Sequence[int], curves: Sequence[MetricCurve]) -> None:

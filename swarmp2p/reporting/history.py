@@ -136,21 +136,39 @@ class SwarmHistory:
         """
         return (self.rounds[number] for number in self.parents)
 
-    def round_durations(self) -> list[tuple[int, int, int]]:
+    def round_durations(self, pause: float = 0) -> list[tuple[int, int, int]]:
         """Return the round number, the seconds spent collecting updates and the seconds spent merging them, for each
-        merged round with known times.
+        merged round with known times. The first `pause` seconds after a merge do not count as collecting.
         """
-        return [
-            (record.number, record.sealed_at - record.opened_at, record.merged_at - record.sealed_at)
-            for record in self.merged_rounds()
-            if record.opened_at and record.sealed_at and record.merged_at
-        ]
+        durations = []
+        pause_ends_at = 0
+        for record in self.merged_rounds():
+            if record.opened_at and record.sealed_at and record.merged_at:
+                collecting = max(0, record.sealed_at - max(record.opened_at, pause_ends_at))
+                durations.append((record.number, collecting, record.merged_at - record.sealed_at))
+            pause_ends_at = record.merged_at + round(pause)
+        return durations
+
+    def missing_reporters(self, round_: int) -> list[Address]:
+        """Return the members whose updates a round's model contains, and that have not reported on it."""
+        record = self.rounds.get(round_)
+        expected = self.people if record is None else record.submitted
+        reports = self.reports.get(round_, {})
+        return [owner for owner in expected if owner not in reports]
+
+    def awaits_reports(self, round_: int) -> bool:
+        """Return whether the current round may still bring reports on a round's model."""
+        current = self.rounds.get(self.round)
+        is_collecting = current is not None and not (current.sealed_at or current.is_over)
+        return is_collecting and round_ == self.head_round and bool(self.missing_reporters(round_))
 
     def mean_metric(self, round_: int) -> float | None:
-        """Return the weighted mean of the members' metrics for a round's model, or None if none was reported.
+        """Return the weighted mean of the members' metrics for a round's model, as the contract weights them.
 
-        The metrics are weighted as the contract weights them.
+        It is None if none was reported, and while reports still arrive, because the first may be far from the mean.
         """
+        if self.awaits_reports(round_):
+            return None
         reports = self.reports.get(round_, {}).values()
         weighted = [(report.metric, report.weight) for report in reports if report.metric is not None]
         total = sum(weight for _, weight in weighted)

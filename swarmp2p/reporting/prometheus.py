@@ -11,9 +11,11 @@ from prometheus_client import Metric, generate_latest
 
 from swarmp2p.core.types import Phase
 from swarmp2p.reporting.state import DashboardState
-from swarmp2p.reporting.view_model import build_swarm_overview
+from swarmp2p.reporting.view_model import build_swarm_overview, find_last_read_time
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+_MOMENTARY_METRICS = ("phase", "submissions", "reports", "waits_for", "member_absent")
+"""The metrics that are left out while the chain does not answer, because their last values would pass as current."""
 LabeledMetricSample = tuple[Mapping[str, str], float]
 
 
@@ -31,7 +33,7 @@ class _DashboardCollector:
             family = Metric(f"swarmp2p_{name}".removesuffix("_total"), help_text, kind)
             for labels, value in samples:
                 family.add_sample(f"swarmp2p_{name}", dict(labels), value)
-            if samples:
+            if samples and not (self.state.trouble and name in _MOMENTARY_METRICS):
                 yield family
 
 
@@ -43,6 +45,9 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
         "1 if the blockchain node is responding, otherwise 0.",
         [({}, float(view is not None and state.record is None and not state.trouble))],
     )
+    if state.manifest.founded:
+        labels = {"experiment": state.experiment, "contract": f"0x{state.manifest.contract.hex()}"}
+        yield "experiment_info", "gauge", "The swarm that these metrics describe.", [(labels, 1)]
     if state.balance is not None:
         yield (
             "account_balance_wei",
@@ -58,6 +63,12 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
         "gauge",
         "1 if the local peer is running, otherwise 0.",
         [({}, float(local_status.get("running", False)))],
+    )
+    yield (
+        "peer_healthy",
+        "gauge",
+        "1 if the local peer is running, and nothing keeps it from taking part, otherwise 0.",
+        [({}, float(local_status.get("running", False) and not local_status.get("problems")))],
     )
     for name, help_text in (("received", "received from other members"), ("sent", "sent to other members")):
         if name in local_status:
@@ -84,6 +95,18 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
     if view is None:
         return
     yield "chain_block", "gauge", "Number of the latest block read from the blockchain.", [({}, view.block_number)]
+    yield (
+        "chain_read_seconds",
+        "gauge",
+        "Unix time at which the swarm's state was last known to be current.",
+        [({}, find_last_read_time(state, view))],
+    )
+    yield (
+        "training_round",
+        "gauge",
+        "The current round, as the dashboard, the log and the commands count it.",
+        [({}, state.summarize().current_round)],
+    )
     yield "round", "gauge", "The contract's number for the current round.", [({}, view.round)]
     yield "phase", "gauge", "1 for the current phase of the round, 0 for the other phases.", [
         ({"phase": phase.name.lower()}, float(view.phase is phase)) for phase in Phase
@@ -110,7 +133,7 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
     )
     yield "round_opened_seconds", "gauge", "Unix time at which the current round started.", [({}, view.opened_at)]
     yield from _member_metric_families(state)
-    durations = history.round_durations()
+    durations = history.round_durations(state.manifest.every or 0)
     yield "timed_rounds_total", "counter", "Number of completed rounds whose duration is known.", [({}, len(durations))]
     yield "collecting_seconds_total", "counter", "Total seconds that completed rounds spent collecting updates.", [
         ({}, sum(collecting for _, collecting, _ in durations))
@@ -121,7 +144,13 @@ def _metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, lis
 
 
 def _member_metric_families(state: DashboardState) -> Iterator[tuple[str, str, str, list[LabeledMetricSample]]]:
-    members = build_swarm_overview(state)["members"]
+    overview = build_swarm_overview(state)
+    members = overview["members"]
+    yield "member_absent", "gauge", "1 for a member that should train and is absent, otherwise 0.", [
+        ({"member": member["id"], "name": member["name"] or ""}, float(bool(member["absence"])))
+        for member in members
+        if member["doing"] != "gone"
+    ]  # fmt: skip
     yield "members", "gauge", "Number of members by status.", [
         ({"status": status}, count) for status, count in Counter(member["status"] for member in members).items()
     ]  # fmt: skip
@@ -129,15 +158,12 @@ def _member_metric_families(state: DashboardState) -> Iterator[tuple[str, str, s
         ({}, sum(member["doing"] == "waited" for member in members))
     ]  # fmt: skip
     metric = {"metric": state.manifest.metric.name}
-    swarm_metrics = [
-        value for round_ in sorted(state.past.reports) if (value := state.past.mean_metric(round_)) is not None
-    ]
-    if swarm_metrics:
+    if overview["score"] is not None:
         yield (
             "metric",
             "gauge",
             "Weighted mean of the members' evaluation metric for the latest evaluated global model.",
-            [(metric, swarm_metrics[-1])],
+            [(metric, overview["score"]["value"])],
         )
     yield "member_metric", "gauge", "Each member's evaluation metric for the latest global model that it reported on.", [
         (metric | {"member": member["id"], "name": member["name"] or ""}, member["metric"]["value"])

@@ -16,7 +16,8 @@ from swarmp2p.core.errors import SwarmError
 from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.progress import WaitRecord
 from swarmp2p.core.round_rules import count_awaited_members
-from swarmp2p.core.types import Address
+from swarmp2p.core.types import Address, Phase
+from swarmp2p.core.wait_reasons import WaitReason
 from swarmp2p.peer.files.masking_partners import read_masking_partners
 from swarmp2p.peer.status.wait_report import WaitReport, report_wait
 
@@ -32,6 +33,14 @@ class RoundWait:
     """The names on the unused tickets in the local home, while members must still join."""
     required_sites: tuple[str, ...] = ()
     """The names of the sites whose updates are missing from a masked round that cannot end without them."""
+    stage: tuple[int, Phase] | None = None
+    """The contract's round and phase for which the wait was read."""
+
+    def if_current(self, view: View, now: float) -> "RoundWait":
+        """Return this wait, or an empty one if its phase or its pause has ended by the Unix time `now`."""
+        report = self.report
+        is_pause_over = report is not None and report.reason == WaitReason.PAUSE.value and now >= (report.until or 0)
+        return self if self.stage == (view.round, view.phase) and not is_pause_over else RoundWait()
 
     @classmethod
     def read(
@@ -60,7 +69,7 @@ class RoundWait:
             revoked = _read_revoked_names(home, config) if missing else []
             report = report_wait(wait, view, config, name_of=name_of, tickets=tickets, revoked=revoked)
         required = sorted(owners_needed_for_masking(view, store, config))
-        return cls(report, missing, tickets, tuple(map(name_of, required)))
+        return cls(report, missing, tickets, tuple(map(name_of, required)), (view.round, view.phase))
 
 
 def _read_report(status: Mapping[str, Any], view: View) -> WaitReport | None:

@@ -39,6 +39,7 @@ from swarmp2p.reporting.view_model import (
     build_events_page,
     build_metric_curves,
     build_models_page,
+    build_scores_page,
     build_swarm_overview,
 )
 
@@ -48,8 +49,8 @@ MAX_REQUEST_HEAD_BYTES = 64 * 1024
 MAX_REQUESTS_PER_SECOND, MAX_REQUEST_BURST = 100.0, 1000
 """The rate limit for one address: the requests per second, and the number that may arrive at once."""
 MAX_ROWS_PER_PAGE = 100
-HEARTBEAT_INTERVAL = 15.0
-"""Seconds without a change after which the event stream sends a keep-alive, so that a browser notices a lost server."""
+HEARTBEAT_INTERVAL = 2.0
+"""Seconds without a change after which the event stream repeats the version, so that a page notices a stalled server."""
 MIN_BROWSER_PUSH_INTERVAL = 0.25
 """The shortest time in seconds between two messages to a browser, however often the state changes."""
 SWARM_PAGE_ROUTE = "/swarm"
@@ -290,7 +291,8 @@ class _DashboardRequestHandler(BaseHTTPRequestHandler):
         while not state.closed:
             version = state.version
             if version != sent_version or time.monotonic() - sent_at >= HEARTBEAT_INTERVAL:
-                self.wfile.write(b": nothing new\n\n" if version == sent_version else f"data: {version}\n\n".encode())
+                kind = "event: heartbeat\n" if version == sent_version else ""  # Scripts never see a comment.
+                self.wfile.write(f"{kind}data: {version}\n\n".encode())
                 self.wfile.flush()
                 sent_version, sent_at = version, time.monotonic()
             time.sleep(MIN_BROWSER_PUSH_INTERVAL)
@@ -310,6 +312,7 @@ def _parse_pagination(query: str) -> tuple[int | None, int]:
 _RENDERERS_BY_ROUTE: dict[str, Callable[[DashboardState, int | None, int], Any]] = {
     "/summary.json": lambda board, *_: build_swarm_overview(board),
     "/curves.json": lambda board, *_: build_metric_curves(board),
+    "/scores.json": build_scores_page,
     "/sites.json": lambda board, *_: [
         *map(asdict, build_site_tables(results_by_site(board), board.manifest.metric.name))
     ],

@@ -321,7 +321,7 @@ class _SiteResultsBuilder(ResultFormatter):
 
     def _details_json(self, tested: EvaluatedModel, results: Mapping[Address, EvaluationResult]) -> JsonObject:
         """Return the calibration, threshold, subgroup and per-case rows. They are empty except for the best model."""
-        sites, absent = list[SiteResults](), list[str]()
+        sites, absent = list[SiteResults](), self._name_sites_without(results)
         if tested.trained_by is not None or tested.round != self._best_round:
             return summarize_details(sites)
         for owner, result in results.items():
@@ -341,6 +341,12 @@ class _SiteResultsBuilder(ResultFormatter):
             summed = summarize_details([total], public=True)["calibration"]
         summary = summarize_details(sites, public=self._public, absent=absent)
         return summary | {"calibration": summary["calibration"] + summed}
+
+    def _name_sites_without(self, results: Mapping[Address, EvaluationResult]) -> list[str]:
+        """Name the members that train, and have shared no result for a model."""
+        members = () if self._state.view is None else self._state.view.members
+        trainers = [member.owner for member in members if member.status.enrolled and not member.is_observer]
+        return sorted(self._state.display_name(owner) for owner in trainers if owner not in results)
 
     def _site_row(self, owner: Address, result: EvaluationResult, best: EvaluationResult | None) -> JsonObject:
         row: JsonObject = {
@@ -380,10 +386,9 @@ class _SiteResultsBuilder(ResultFormatter):
                     name: sum(entry.cases[class_index] for entry in site_scores)
                     for class_index, name in enumerate(site_scores[0].classes)
                 }
-                total, left_out = (
-                    sum(classes.values()),
-                    [self._state.display_name(owner) for owner in results if owner not in sites],
-                )
+                total = sum(classes.values())
+                left_out = [self._state.display_name(owner) for owner in results if owner not in sites]
+                left_out += self._name_sites_without(results)
                 row = self._group_row(
                     f"together, without {', '.join(left_out)}" if left_out else "together",
                     [self._tables[owner] for owner in sites],

@@ -2,6 +2,7 @@
 
 import logging
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -10,6 +11,7 @@ from typing import Any
 
 import trio
 
+from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT
 from swarmp2p.common.identity import Key
 from swarmp2p.common.member_names import read_names
 from swarmp2p.common.program_kinds import kind_in
@@ -42,7 +44,7 @@ from swarmp2p.peer.evaluation.signed_results import EvaluationStatementStore, St
 from swarmp2p.peer.files.role_file import KnownRoles
 from swarmp2p.peer.files.roster_file import read_earlier_training, read_roster_names
 from swarmp2p.peer.hosting.invitees import read_invitees
-from swarmp2p.peer.status.status_file import read_status
+from swarmp2p.peer.status.status_file import NodeState, read_node_state, read_status
 from swarmp2p.reporting.fit_stage import read_saved_stage
 from swarmp2p.reporting.history import SwarmHistory
 from swarmp2p.reporting.local_metrics import read_local_metrics
@@ -100,6 +102,12 @@ class DashboardState:
     """The sites that were asked to train, as far as the local peer's home has them."""
     earlier: EarlierTraining = field(default_factory=EarlierTraining)
     """What the contract has inherited, as far as the local peer's home knows."""
+    experiment: str = DEFAULT_EXPERIMENT
+    """The name under which the local peer's home knows the swarm."""
+    node_state: NodeState = "stopped"
+    """The state of the local node, which explains why `own` is not running."""
+    read_at: float = 0.0
+    """The Unix time at which the chain last answered."""
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -107,6 +115,11 @@ class DashboardState:
         with self.lock:
             yield
             self.version += 1
+
+    def replace_with(self, other: "DashboardState") -> None:
+        """Forget this swarm, and show that of `other`. No task may be updating the state."""
+        with self.writing():
+            vars(self).update(vars(other), lock=self.lock, version=self.version, closed=self.closed)
 
     def set_history(self, history: SwarmStateAndHistory, record: Record | None = None) -> None:
         """Show a history that an audit has read from the chain, or from the local record `record`."""
@@ -290,6 +303,7 @@ class ChainStateReader:
         is_current = state.record is None and not state.trouble
         view = await self._contract.wait_for_change(state.view if is_current else None, STATE_REFRESH_INTERVAL)
         await event_reader.read_up_to(view.block_number)
+        state.read_at = time.time()
         domain = state.domain or await self._contract.domain()
         is_restarted = event_reader.beginnings != self._restarts_seen or state.record is not None
         new_records = event_reader.records[0 if is_restarted else self._records_applied :]
@@ -389,8 +403,17 @@ async def poll_local_peer_files(
     stores: dict[Address, EvaluationStatementStore] = {}
 
     def read_local_files() -> dict[str, Any]:
+        own = read_status(home, state.manifest.contract)
+        updates: dict[str, Any] = {"own": own, "node_state": read_node_state(home, own)}
+        try:
+            add_other_files(updates)
+        except (SwarmError, OSError) as error:  # They move while the home changes its experiment.
+            _log.info("Could not read the files in %s: %s (retrying)", home, error)
+        return updates
+
+    def add_other_files(updates: dict[str, Any]) -> None:
         manifest, notices = state.manifest, read_dashboard_status_messages(home)
-        updates: dict[str, Any] = {"own": read_status(home, manifest.contract), "notices": notices.get("notices", [])}
+        updates["notices"] = notices.get("notices", [])
         if manifest.founded:
             updates["chain_health"] = read_chain_health(home)
             updates["roles"] = KnownRoles.read(home, manifest.contract)
@@ -417,7 +440,6 @@ async def poll_local_peer_files(
                 updates["alone"] = (
                     read_saved_command_state(home / BASELINE_METRICS_FILE).get("metrics", {}).get(manifest.metric.name)
                 )
-        return updates
 
     while True:
         updates = await trio.to_thread.run_sync(read_local_files)

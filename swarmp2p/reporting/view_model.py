@@ -8,16 +8,20 @@ Those are the contract's rounds. The page shows the training's, which are beside
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
+from swarmp2p.common.experiment_names import DEFAULT_EXPERIMENT
 from swarmp2p.common.identity import keccak256
 from swarmp2p.control.chain.json_rpc import from_hex, to_hex
 from swarmp2p.control.terms.summary import single_founder_trust_warning
 from swarmp2p.core.chain_view import Member, View
 from swarmp2p.core.contributions import Contribution
+from swarmp2p.core.local_state import LocalState
 from swarmp2p.core.model_slices import aggregator_count_per_slice, shuffle_members, slice_aggregator_at_rank
-from swarmp2p.core.round_rules import count_awaited_members
+from swarmp2p.core.pacing import training_start_time
+from swarmp2p.core.round_rules import count_awaited_members, count_consecutive_missed_rounds
 from swarmp2p.core.training_summary import ModelSummary, TrainingSummary, describe_uncounted_merges
 from swarmp2p.core.types import Address, Bitmap, Phase, Status, StopReason, bitmap_of
 from swarmp2p.dataplane.content.unixfs import cid_text
@@ -35,6 +39,8 @@ MAX_VISIBLE_MEMBERS = 12
 """The largest number of members that the page shows all at once."""
 MEDIAN_DURATION_WINDOW_ROUNDS = 50
 """The number of recent rounds over which the median duration of a round is taken."""
+_ROLES_WITHOUT_UPDATES = ("finished", "evaluates", "no_data", "few_rows")
+"""The roles in which a member misses rounds although it is present."""
 _RETURNS = ("rolled_back", "reopened")
 """The kinds of events that make an earlier model the latest one."""
 
@@ -80,6 +86,8 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
     swarm = {
         "name": manifest.name,
         "purpose": manifest.purpose,
+        "experiment": None if state.experiment == DEFAULT_EXPERIMENT else state.experiment,
+        "every": manifest.every or 0,
         "contract": to_hex(manifest.contract),
         "chain": manifest.chain_id,
         "metric": {
@@ -94,7 +102,11 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         "doubt": single_founder_trust_warning(manifest),
     }  # fmt: skip
     result: JsonObject = {"now": time.time(), "swarm": swarm, "trouble": state.trouble, "own": _local_peer_json(state)}
-    result |= {"notices": [*state.notices, *_record_notices(state)], "founded": manifest.founded}
+    result |= {
+        "notices": [*state.notices, *_record_notices(state)],
+        "founded": manifest.founded,
+        "version": state.version,
+    }
     if view is None:
         return result | {"round": None}
     summary = state.summarize()
@@ -102,6 +114,8 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         result["notices"].append([uncounted])
     return result | {
         "round": _current_round_json(state, view) | {"training_round": summary.current_round},
+        "read_at": find_last_read_time(state, view),
+        "score": _latest_score_json(state, summary),
         "merged_rounds": view.merged_rounds,
         "max_rounds": view.max_rounds,
         "total_rounds": summary.rounds,
@@ -116,9 +130,41 @@ def build_swarm_overview(state: DashboardState) -> JsonObject:
         "shortfalls": state.describe_shortfalls()[:MAX_VISIBLE_MEMBERS],
         "ended": None if view.phase is not Phase.STOPPED else _swarm_stop_details_json(state, view),
         "seconds": _median_round_phase_durations(state),
+        "seconds_per_round": _estimate_seconds_per_round(state),
         "members": _members_json(state, summary),
         "money": _stakes_and_rewards_json(state),
     }
+
+
+def find_last_read_time(state: DashboardState, view: View) -> float:
+    """Return the Unix time at which `view` was last known to be current."""
+    return max(state.read_at, min(view.block_timestamp, time.time()))
+
+
+def _latest_score_json(state: DashboardState, summary: TrainingSummary) -> JsonObject | None:
+    """Return the swarm's latest metric, with the members whose reports it lacks.
+
+    Reports on the final model arrive after the stop, with no deadline. It counts once half of the weight has reported.
+    """
+    history = state.past
+
+    def reported_weight(round_: int) -> int:
+        return sum(report.weight for report in history.reports.get(round_, {}).values())
+
+    round_: int | None = history.head_round
+    if summary.view.phase is Phase.STOPPED and (parent := history.parents.get(history.head_round)) is not None:
+        round_ = parent if 2 * reported_weight(history.head_round) < reported_weight(parent) else round_
+    while round_ is not None and history.mean_metric(round_) is None:
+        round_ = history.parents.get(round_)
+    if round_ is None:
+        return None
+    reports = history.reports[round_]
+    without = [
+        state.display_name(member.owner)
+        for member in summary.view.members
+        if member.status.enrolled and not member.is_observer and member.owner not in reports
+    ]
+    return {"value": history.mean_metric(round_), "training_round": summary.round_of_model(round_), "without": without}
 
 
 def _record_notices(state: DashboardState) -> list[list[str]]:
@@ -151,12 +197,14 @@ def _ready_members(state: DashboardState, view: View) -> Bitmap:
 def _current_round_json(state: DashboardState, view: View) -> JsonObject:
     ready = _ready_members(state, view)
     waited = view.wait_for & ~ready if view.phase is Phase.COLLECTING else 0
-    wait = state.wait.report
+    round_wait = state.wait.if_current(view, time.time())
+    wait = round_wait.report
     record = state.past.rounds.get(view.round)
     return {
         "number": view.round,
         "phase": view.phase.name.lower(),
         "opened_at": view.opened_at,
+        "trains_from": training_start_time(view, LocalState(b"", weight=1, pace=state.manifest.every or 0)),
         "sealed_at": view.sealed_at,
         "seal_at": view.seal_at,
         "submitted": view.count + (ready & ~view.submitted).bit_count(),
@@ -165,8 +213,8 @@ def _current_round_json(state: DashboardState, view: View) -> JsonObject:
         "waits_for": [to_hex(member.owner) for member in view.members if waited >> member.index & 1],
         "not_joined": count_awaited_members(view, state.manifest.config()),
         "wait": None if wait is None else wait.to_json(),
-        "missing_members": wait.text if wait is not None and state.wait.missing_members else "",
-        "unused_tickets": state.wait.tickets,
+        "missing_members": wait.text if wait is not None and round_wait.missing_members else "",
+        "unused_tickets": round_wait.tickets,
         "founders_to_join": [
             state.display_name(founder) for founder in state.manifest.founders if founder not in state.past.people
         ],
@@ -215,11 +263,20 @@ def _owner_of_node_key(view: View, key: str) -> Address:
 
 def _median_round_phase_durations(state: DashboardState) -> JsonObject:
     """Return the median seconds that recent rounds spent collecting model updates and merging them."""
-    durations = state.past.round_durations()[-MEDIAN_DURATION_WINDOW_ROUNDS:]
+    durations = state.past.round_durations(state.manifest.every or 0)[-MEDIAN_DURATION_WINDOW_ROUNDS:]
     return {
         "collecting": median(collecting for _, collecting, _ in durations) if durations else None,
         "merging": median(merging for _, _, merging in durations) if durations else None,
     }
+
+
+def _estimate_seconds_per_round(state: DashboardState) -> float | None:
+    """Return the usual time from one merge to the next, which includes the pause and the setup of masks."""
+    merged_at = [record.merged_at for record in state.past.merged_rounds() if record.merged_at]
+    if intervals := [later - earlier for earlier, later in pairwise(merged_at[-MEDIAN_DURATION_WINDOW_ROUNDS:])]:
+        return median(intervals)
+    durations = state.past.round_durations()
+    return (state.manifest.every or 0) + sum(durations[0][1:]) if durations else None
 
 
 def _members_json(state: DashboardState, summary: TrainingSummary) -> list[JsonObject]:
@@ -259,6 +316,7 @@ def _member_json(
             doing = "merging" if view.phase is Phase.MERGING else "submitted"
         elif view.phase is Phase.COLLECTING and view.wait_for >> member.index & 1:
             doing = "waited"
+    link = None if doing == "gone" else _connection_status(state, record.key)
     return {
         "id": to_hex(owner),
         "key": to_hex(record.key),
@@ -280,8 +338,31 @@ def _member_json(
             "training_round": summary.round_of_model(record.latest_metric[0]),
             "value": record.latest_metric[1],
         },
-        "link": None if doing == "gone" else _connection_status(state, record.key),
+        "link": link,
+        "is_observer": member is not None and member.is_observer,
+        "absence": "" if member is None else _explain_absence(state, summary, member, link, contribution),
     }
+
+
+def _explain_absence(
+    state: DashboardState, summary: TrainingSummary, member: Member, link: str | None, contribution: Contribution
+) -> str:
+    """Say why a member that should train is absent, or return "" if it is not."""
+    view = summary.view
+    if view.phase is Phase.STOPPED or not member.status.enrolled or member.is_observer:
+        return ""
+    if not member.is_authorized(view.block_timestamp):
+        return "membership expired"
+    if link == "missing":
+        return "not connected"
+    if link == "self" and not (state.own or {}).get("running"):
+        return "not running"
+    has_missed_rounds = member.status is Status.IDLE or count_consecutive_missed_rounds(view, member) > 0
+    has_given_reason = contribution.role in _ROLES_WITHOUT_UPDATES
+    if not has_missed_rounds or has_given_reason or member.last_round >= max(view.head_round, view.round - 1):
+        return ""
+    last_round = summary.round_in_progress(member.last_round) if member.last_round else None
+    return "no update yet" if last_round is None else f"no update since round {last_round}"
 
 
 def _member_status(view: View, member: Member | None, departure: str) -> str:
@@ -314,6 +395,11 @@ def _local_peer_json(state: DashboardState) -> JsonObject | None:
     # Earlier releases do not report these fields.
     optional_fields = {"metrics": local_status.get("metrics", {}), "privacy": local_status.get("privacy")}
     optional_fields |= {"relayed": local_status.get("relayed", 0), "unreached": local_status.get("unreached", [])}
+    optional_fields |= {
+        "problems": local_status.get("problems", []),
+        "time": local_status.get("time"),
+        "node_state": state.node_state,
+    }
     return {name: local_status[name] for name in keys} | {"doing": doing, "balance": balance} | optional_fields
 
 
@@ -391,32 +477,10 @@ def build_metric_curves(state: DashboardState, max_points: int = MAX_CURVE_POINT
     did not report. If the members only vote, `own` has the local peer's curve. Each has at most `max_points` points.
     """
     history = state.past
-    lineage = history.lineage()
-    metric_by_round = {
-        round_: value for round_ in sorted(lineage | {0}) if (value := history.mean_metric(round_)) is not None
-    }
-    rounds = list(metric_by_round)
-    sampled_rounds = [rounds[index] for index in downsample_indices(list(metric_by_round.values()), max_points)]
-    members = [owner for owner in history.people if any(owner in history.reports[round_] for round_ in sampled_rounds)]
-    durations = history.round_durations()
+    durations = history.round_durations(state.manifest.every or 0)
     durations = durations[:: max(1, -(-len(durations) // max_points))]
     return {
-        "rounds": sampled_rounds,
-        "training_rounds": _number_models(state, sampled_rounds),
-        "swarm": [_round_to_display_precision(metric_by_round[round_]) for round_ in sampled_rounds],
-        "members": [
-            {
-                "id": to_hex(owner),
-                "name": state.member_name(owner),
-                "values": [
-                    _round_to_display_precision(report.metric)
-                    if (report := history.reports[round_].get(owner)) and report.metric is not None
-                    else None
-                    for round_ in sampled_rounds
-                ],
-            }
-            for owner in members
-        ],
+        **_scores_json(state, _sample(_list_swarm_scores(state), max_points)),
         "own": _local_curve(state, max_points),
         "times": {
             "rounds": [round_ for round_, _, _ in durations],
@@ -425,6 +489,68 @@ def build_metric_curves(state: DashboardState, max_points: int = MAX_CURVE_POINT
             "merging": [merging for _, _, merging in durations],
         },
     }  # fmt: skip
+
+
+class _Score(NamedTuple):
+    position: int
+    """The index among all scores of a curve, by which the page asks for those that a sample leaves out."""
+    round: int
+    value: float
+
+
+def _list_swarm_scores(state: DashboardState) -> list[_Score]:
+    means = ((round_, state.past.mean_metric(round_)) for round_ in sorted(state.past.lineage() | {0}))
+    known = [(round_, mean) for round_, mean in means if mean is not None]
+    return [_Score(position, *point) for position, point in enumerate(known)]
+
+
+def _list_local_scores(state: DashboardState) -> list[_Score]:
+    known = [
+        (round_, state.own_metrics[model])
+        for round_ in sorted(state.past.lineage() if state.own_metrics and state.manifest.only_votes else ())
+        if (model := cid_text(state.past.rounds[round_].merged, state.manifest.size)) in state.own_metrics
+    ]
+    return [_Score(position, *point) for position, point in enumerate(known)]
+
+
+def _sample(scores: Sequence[_Score], max_points: int) -> list[_Score]:
+    return [scores[index] for index in downsample_indices([score.value for score in scores], max_points)]
+
+
+def _scores_json(state: DashboardState, scores: Sequence[_Score]) -> JsonObject:
+    reports = [state.past.reports.get(score.round, {}) for score in scores]
+
+    def list_values(owner: Address) -> list[float | None]:
+        metrics = (each[owner].metric if owner in each else None for each in reports)
+        return [None if metric is None else _round_to_display_precision(metric) for metric in metrics]
+
+    curves = {owner: list_values(owner) for owner in state.past.people}
+    return {
+        "positions": [score.position for score in scores],
+        "rounds": [score.round for score in scores],
+        "training_rounds": _number_models(state, (score.round for score in scores)),
+        "swarm": [_round_to_display_precision(score.value) for score in scores],
+        "members": [
+            {"id": to_hex(owner), "name": state.member_name(owner), "values": values}
+            for owner, values in curves.items()
+            if any(value is not None for value in values)
+        ],
+    }
+
+
+def build_scores_page(state: DashboardState, before: int | None, count: int) -> JsonObject:
+    """Return consecutive points of the curves, which skip no round. If the members only vote, they are the local peer's.
+
+    Args:
+        state: The dashboard state.
+        before: The position after the page's last point, or None for the newest points.
+        count: The largest number of points on the page.
+    """
+    scores = _list_local_scores(state) if state.manifest.only_votes else _list_swarm_scores(state)
+    end = len(scores) if before is None else max(0, min(before, len(scores)))
+    start = max(0, end - count)
+    page = {"total": len(scores), "first": len(scores) - end, "next": start or None}
+    return _scores_json(state, scores[start:end]) | page
 
 
 def _number_models(state: DashboardState, contract_rounds: Iterable[int]) -> list[int]:
@@ -437,16 +563,12 @@ def _number_models(state: DashboardState, contract_rounds: Iterable[int]) -> lis
 
 
 def _local_curve(state: DashboardState, max_points: int) -> JsonObject:
-    points = [
-        (round_, state.own_metrics[model])
-        for round_ in sorted(state.past.lineage() if state.own_metrics and state.manifest.only_votes else ())
-        if (model := cid_text(state.past.rounds[round_].merged, state.manifest.size)) in state.own_metrics
-    ]
-    points = [points[index] for index in downsample_indices([value for _, value in points], max_points)]
+    scores = _sample(_list_local_scores(state), max_points)
     return {
-        "rounds": [round_ for round_, _ in points],
-        "training_rounds": _number_models(state, (round_ for round_, _ in points)),
-        "values": [_round_to_display_precision(value) for _, value in points],
+        "positions": [score.position for score in scores],
+        "rounds": [score.round for score in scores],
+        "training_rounds": _number_models(state, (score.round for score in scores)),
+        "values": [_round_to_display_precision(score.value) for score in scores],
     }
 
 

@@ -127,7 +127,7 @@ def test_members_and_the_report_see_that_a_site_withholds_its_counts():
     board = share(board_with(with_events(4), site(300, 0), site(300, 1)))
     table = build_site_tables(results_by_site(board), "accuracy")[0]
     assert [(row[0][0], row[1][0]) for row in table.rows] == [
-        ("site 0", "withheld"), ("site 1", "300"), ("site 2", "300"), ("together, without site 0", "600"),
+        ("site 0", "withheld"), ("site 1", "300"), ("site 2", "300"), ("together, without site 0, site 3", "600"),
     ]  # fmt: skip
     assert sites_with_rare_test_class(board) == {board.statements[0].member}
     assert [*results_by_site(board, public=True)["models"][0]["sites"][0]["metrics"]] == ["accuracy", "Brier"]
@@ -154,7 +154,10 @@ def test_merged_bins_give_the_calibration_and_true_points_of_the_roc_curve(indic
 
 def test_a_subgroup_names_the_site_that_has_left_it_out():
     rows = details_of(share(board_with(site(6000, 0), site(6000, 1), site(1000, 0))), public=True)["subgroups"]
-    assert [row["name"] for row in rows] == [*["together"] * 2, *["together, without site 2"] * 2]
+    assert [row["name"] for row in rows] == [
+        *["together, without site 3"] * 2,
+        *["together, without site 2, site 3"] * 2,
+    ]
 
 
 @pytest.mark.parametrize("merged", [{"edges": [3], "slope": None}, {"edges": [0, 32], "slope": [1.0, 0.0]}])

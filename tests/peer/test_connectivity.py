@@ -192,6 +192,7 @@ def test_isolation_warning_repeats_with_exponential_backoff(caplog: pytest.LogCa
         SimpleNamespace(me=address(0)),
     )
     context = SimpleNamespace(host=host, store=store, view=collecting(2), clock=lambda: T0, name_of=lambda _: "south")
+    context.experiment = SimpleNamespace(left_behind="")
     alone = IsolationMonitor(cast("Context", context))
     told = [second for second in range(200) if (alone.check(second), bool(alone.reasons)) == (True, True)]
     assert told == [*range(10, 200)]
@@ -206,6 +207,11 @@ def test_isolation_warning_repeats_with_exponential_backoff(caplog: pytest.LogCa
     assert alone.check(211)
     assert alone.reasons[0].startswith("Lost the connection to all other members")
     assert caplog.messages[-1].startswith("Lost the connection to all other members: south (")
+
+    caplog.clear()
+    context.experiment.left_behind = "The founder now runs another experiment."
+    assert all(alone.check(second) for second in range(212, 4000))
+    assert (alone.reasons, caplog.messages) == ((context.experiment.left_behind,), []), "no advice about ports"
 
 
 @pytest.mark.integration

@@ -52,7 +52,12 @@ def details_of(board, **options):
 def test_members_see_every_site_and_the_warning():
     by_site = results_by_site(board_with(site(400, 0), site(400, 1, scale=0.5), site(15, 2)))
     tables = {table.title: table for table in build_site_tables(by_site, "accuracy")}
-    assert [row[0][0] for row in tables["Decision threshold"].rows] == ["site 0", "site 1", "site 2", "together"]
+    assert [row[0][0] for row in tables["Decision threshold"].rows] == [
+        "site 0",
+        "site 1",
+        "site 2",
+        "together, without site 3",
+    ]
     assert re.search(r"too low \(observed/expected [12]\.\d\d\). Test data: site 1\.", tables["Calibration"].note)
     assert "site 0" not in tables["Calibration"].note
     assert [row[1][0] for row in tables["Subgroups: origin"].rows[-4:]] == [*"abcd"]
@@ -168,7 +173,7 @@ def test_per_case_scores_of_few_cases_are_left_out_of_every_public_row():
     ]
     rows = details_of(board_with(*sites), public=True)["case_scores"]
     assert [(row["name"], row["score"], row["cases"]) for row in rows] == [
-        ("site 1", "Dice", 30), ("site 2", "Dice", 50), ("together, without site 0", "Dice", 80),
+        ("site 1", "Dice", 30), ("site 2", "Dice", 50), ("together, without site 0, site 3", "Dice", 80),
     ]  # fmt: skip
     assert details_of(board_with(*sites))["case_scores"][3]["cases"] == 86
 

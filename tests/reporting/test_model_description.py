@@ -93,6 +93,7 @@ def board_with_local_curve(events):
 
 def test_dashboard_has_the_local_curve_if_members_only_vote():
     assert build_metric_curves(board_with_local_curve(None))["own"] == {
+        "positions": [0, 1, 2],
         "rounds": [1, 2, 4],
         "training_rounds": [1, 2, 4],
         "values": [0.1, 0.2, 0.4],

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from html.parser import HTMLParser
 from importlib.resources import files
+from itertools import chain, pairwise
 
 import httpx
 import pytest
@@ -102,14 +103,19 @@ def test_page_has_no_external_resources_or_inline_code() -> None:
             assert way not in text, each.name
 
 
-def test_state_changes_are_pushed_as_server_sent_events(board: DashboardState) -> None:
+def test_state_changes_are_pushed_as_server_sent_events(board: DashboardState, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmp2p.reporting.server.HEARTBEAT_INTERVAL", 0)
     with serve_dashboard(board) as url, httpx.stream("GET", f"{url}events", trust_env=False, timeout=600) as answer:
         assert answer.headers["x-accel-buffering"] == "no"  # Otherwise nginx buffers the stream indefinitely.
         lines = (line for line in answer.iter_lines() if line)
         assert next(lines) == f"data: {board.version}"
+        assert [next(lines), next(lines)] == ["event: heartbeat", f"data: {board.version}"]
         with board.writing():
             pass
-        assert next(lines) == f"data: {board.version}"
+        earlier = next(
+            line for line, following in pairwise(chain([""], lines)) if following == f"data: {board.version}"
+        )
+        assert earlier != "event: heartbeat"
 
 
 def test_closing_the_server_ends_open_event_streams() -> None:

@@ -53,6 +53,15 @@ def test_members_see_unsuppressed_results() -> None:
     assert "41 (0: 3, 1: 38)" in [*grid.lines()][2]
 
 
+@pytest.mark.parametrize("public", [False, True])
+def test_a_pooled_row_names_the_sites_that_have_shared_no_result(public: bool) -> None:
+    def name_pooled_row(sites: int) -> str:
+        (model,) = results_by_site(board_with(*[cases(50, 60)] * sites), public=public)["models"]
+        return model["together"][0]["name"]
+
+    assert [*map(name_pooled_row, (2, 4))] == ["together, without site 2, site 3", "together"]
+
+
 def test_results_that_do_not_match_the_chain_are_hidden() -> None:
     assert [each["sites"] for each in results_by_site(board_with(cases(20, 20), model=CID))["models"]] == [[]]
     assert results_by_site(board_with(cases(20, 20), round=77))["models"] == []
@@ -79,7 +88,7 @@ def test_public_rows_are_identical_for_every_small_class_count() -> None:
     site, _, _, everybody, others = json.loads(seen.pop())
     assert (site["cases"], site["classes"], [*site["metrics"]]) == (41, {"0": "<10", "1": "≥10"}, ["accuracy", "Brier"])
     assert (everybody["cases"], everybody["classes"], [*everybody["metrics"]]) == (233, {}, ["accuracy", "Brier"])
-    assert (others["name"], others["classes"]) == ("together, without site 0", {"0": 62, "1": 130})
+    assert (others["name"], others["classes"]) == ("together, without site 0, site 3", {"0": 62, "1": 130})
 
 
 @pytest.mark.integration
@@ -108,7 +117,7 @@ def test_no_total_narrows_a_small_count_down() -> None:
 )
 def test_small_sites_have_a_pooled_result_if_it_reveals_no_small_count(counts, total) -> None:
     sites = [cases(*each) for each in counts]
-    board = board_with(*sites)
+    board = board_with(*sites, swarm=ToldSwarm(len(sites), 5, stops=True))
     rows = [row for row in public_rows(board) if row["name"] == "together" and "AUC" in row["metrics"]]
     assert [row["cases"] for row in rows] == [total] * (total is not None)
     for row in rows:

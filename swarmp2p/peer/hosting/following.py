@@ -102,12 +102,17 @@ class Follower:
                     await self._follow(other.name, other.contract)
                 else:
                     self._warn(str(other))
-                self.is_left_behind = True
+                self._record_being_left_behind(str(other))
                 raise
-            self.is_left_behind = False
+            self._record_being_left_behind("")
             if self.can_take_seat:
                 await self._follow(current_experiment(self._home.path), self._terms.contract)
             return answer
+
+    def _record_being_left_behind(self, explanation: str) -> None:
+        self.is_left_behind = bool(explanation)
+        if self.context is not None:
+            self.context.experiment.left_behind = explanation
 
     async def _follow(self, name: str, contract: Address) -> None:
         if contract in self._declined or self._stage_move is None:

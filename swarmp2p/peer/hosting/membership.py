@@ -151,6 +151,7 @@ class Membership:
             me is not None and me.expires < ctx.clock(),
             ctx.manifest.founders[0] not in ctx.host.connected(),
             ctx.chain.error,
+            ctx.experiment.left_behind,  # The founder may return to this experiment.
             last_move is not None and last_move.contract != ctx.manifest.contract and last_move.id,
             self._expects_move(),
             self._follower is not None and self._follower.can_take_seat,

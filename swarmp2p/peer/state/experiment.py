@@ -26,6 +26,8 @@ class Experiment:
         """The number of merged rounds that this site has approved, or None if it leaves that to the others."""
         self.refused_rounds: int | None = None
         """The latest higher limit that it has not approved."""
+        self.left_behind = ""
+        """The cause and the remedy if the founder runs another experiment, which this member has not followed."""
 
     @property
     def origin(self) -> Origin:

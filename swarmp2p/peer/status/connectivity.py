@@ -120,6 +120,10 @@ class IsolationMonitor:
         """Check the connections at the trio time `now`, log a warning if one is due, and return whether isolated."""
         ctx = self._ctx
         reasons: tuple[str, ...] = ()
+        if ctx.experiment.left_behind:  # That is why the others refuse it, and the member has already warned of it.
+            self.reasons = (ctx.experiment.left_behind,)
+            self._reminder.check(None, now)
+            return True
         if ctx.host.connected():
             self._was_connected = True
         else:

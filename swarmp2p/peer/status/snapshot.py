@@ -24,6 +24,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.events import Status
 from swarmp2p.peer.status.member_versions import list_versions
 from swarmp2p.peer.status.pace import phases_of_members
+from swarmp2p.peer.status.problems import list_problems
 from swarmp2p.peer.status.round_log import membership_expiry_message
 from swarmp2p.peer.status.round_times import RoundTimes
 from swarmp2p.peer.status.status_file import (
@@ -170,6 +171,7 @@ async def _write_status_on_request(context: Context, status: Callable[[], Status
         extra: dict[str, Any] = {
             "training_round": context.summarize().current_round,
             "wait": None if wait is None else wait.to_json(),
+            "problems": list_problems(context, current, wait),
             "metrics": dict(context.site.learner.metrics),
             "privacy": privacy,
             "listens": context.host.multiaddrs(),

@@ -5,10 +5,11 @@ import json
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, TypeAlias
 
 from swarmp2p.common.files import write_atomically
-from swarmp2p.core.errors import QuotaExceeded
+from swarmp2p.common.liveness import RUNNING_LOCK_FILE, running_since
+from swarmp2p.core.errors import ConfigError, QuotaExceeded
 from swarmp2p.core.types import Address
 
 STATUS_FILE = "status.json"
@@ -23,6 +24,9 @@ STATUS_FILE_HEARTBEAT_INTERVAL = 5.0
 
 STATUS_RESPONSE_TIMEOUT = 3.0
 """Seconds within which a running peer responds to a status request."""
+
+NodeState: TypeAlias = Literal["running", "inactive", "unresponsive", "stopped"]
+"""The state of a home's node. An inactive one has a process whose peer has not started yet, or has ended."""
 
 
 def is_status_requested(home: Path) -> bool:
@@ -55,13 +59,31 @@ def read_status(home: Path, contract: Address) -> dict[str, Any] | None:
         if document["contract"] != f"0x{contract.hex()}":
             return None
         ended = not document["running"]
-        return {
-            **document,
-            "running": not ended and time.time() - document["time"] < 3 * STATUS_FILE_HEARTBEAT_INTERVAL,
-            "ended": ended,
-        }
+        is_recent = time.time() - document["time"] < 3 * STATUS_FILE_HEARTBEAT_INTERVAL
+        return {**document, "running": not ended and is_recent and not _has_exited(home), "ended": ended}
     except (OSError, ValueError, KeyError, TypeError):
         return None
+
+
+def _has_exited(home: Path) -> bool:
+    """Return whether the home's lock shows that its peer is gone. A killed peer leaves a recent status behind."""
+    try:
+        return (home / RUNNING_LOCK_FILE).exists() and running_since(home) is None
+    except (OSError, ConfigError):  # Another user may read the status, but cannot probe the lock.
+        return False
+
+
+def read_node_state(home: Path, status: Mapping[str, Any] | None) -> NodeState:
+    """Return the state of a home's node, given the result of `read_status`."""
+    if status is not None and status["running"]:
+        return "running"
+    try:
+        started = running_since(home)
+    except (OSError, ConfigError):
+        started = None
+    if started is None:
+        return "stopped"
+    return "inactive" if status is None or status["ended"] or status["time"] < started else "unresponsive"
 
 
 def read_last_phase(home: Path) -> str | None:
@@ -79,9 +101,9 @@ def wait_for_fresh_status(home: Path, contract: Address) -> dict[str, Any] | Non
     fresh_from = time.time() - max_age
     document = read_status(home, contract)
     deadline = time.monotonic() + STATUS_RESPONSE_TIMEOUT
-    while (
-        document is not None and not document["ended"] and document["time"] < fresh_from and time.monotonic() < deadline
-    ):
+    while document is not None and not document["ended"] and document["time"] < fresh_from:
+        if time.monotonic() >= deadline or _has_exited(home):
+            break
         time.sleep(STATUS_POLL_INTERVAL / 10)
         document = read_status(home, contract)
     return document

@@ -28,7 +28,7 @@ ACTION_DESCRIPTIONS: Mapping[str, str] = {
     "Announce": "resending messages to other members",
     "Sync": "requesting messages from other members",
     "Keep": "removing old files",
-    "Finish": "shutting down",
+    "Finish": "finished, and offering the final model to other members",
     "Wake": "waiting",
     "Hold": "waiting to submit",
 }

@@ -45,7 +45,7 @@ _STATE_NOTES: Mapping[MemberState, str] = {
     MemberState.DOWNLOADING: "downloading",
     MemberState.VALIDATING: "validating",
     MemberState.TRAINING: "training",
-    MemberState.READY: "ready",
+    MemberState.READY: "has trained, but not submitted yet",
     MemberState.UNAVAILABLE: "has no new data, or cannot train",
     MemberState.OFFLINE: "not connected",
     MemberState.LEFT: "no longer a member",

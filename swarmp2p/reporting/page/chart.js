@@ -8,15 +8,28 @@ const TOP = 12, BOTTOM = 28, LEFT = 46;
 let data = null;
 let metric = { name: "metric", maximize: true, target: null };
 let picked = new Set();
-let at = null; // The index of the round that the tooltip shows.
+let at = null; // The position among all scored rounds, which `data` may only sample, of the round that the tooltip shows.
+let nearby = null; // Consecutive rounds around that position.
+let readScores = null;
+let isRedrawing = false;
+const NEARBY = 40;
 
-export function drawCurves(found, about) {
+/** Draws the curves. `scores(before, count)` loads consecutive rounds. */
+export function drawCurves(found, about, scores) {
+  readScores = scores;
   // If the members only vote, this site's own curve takes the place of the swarm's.
-  data = about.only_votes ? { rounds: found.own.rounds, swarm: found.own.values, members: [] } : found;
+  data = about.only_votes ? { positions: found.own.positions, rounds: found.own.rounds, swarm: found.own.values, members: [] } : found;
   metric = about;
-  if (at !== null && at >= data.rounds.length) at = null;
+  if (at !== null && at > (data.positions.at(-1) ?? -1)) at = null;
+  if (nearby) nearby.isOld = true; // A rollback gives positions to other rounds.
   redraw();
-  drawTable();
+}
+
+/** Removes the curves of a swarm that the page no longer shows. */
+export function forgetCurves() {
+  data = at = nearby = table = null;
+  picked = new Set();
+  for (const id of ["curves", "key", "curves-table", "times-chart"]) fill(byId(id), null, () => []);
 }
 
 const mainName = () => (metric.only_votes ? "You" : "Swarm");
@@ -55,8 +68,8 @@ function apart(labels, least, low, high) {
 function pathOf(values, x, y) {
   let path = "", pen = "M";
   values.forEach((value, i) => {
-    if (value === null) return; // The line continues across a round that the member missed.
-    path += `${pen}${x(i).toFixed(1)} ${y(value).toFixed(1)}`;
+    if (value === null) { pen = "M"; return; }
+    path += `${pen}${x(i).toFixed(1)} ${y(value).toFixed(1)}${pen === "M" ? "h0" : ""}`; // "h0" keeps a value between two gaps visible.
     pen = "L";
   });
   return path;
@@ -74,11 +87,13 @@ export function redraw() {
   if (!data) return;
   const width = Math.round(box.clientWidth);
   fill(byId("key"), [data.members.map((each) => [each.id, each.name, each.values.at(-1)]), [...picked], width < 700], () => key(width));
+  isRedrawing = true; // The old drawing loses the focus, but the reader has not left it.
   fill(box, [data, metric, width, [...picked]], () => {
     if (metric.only_votes && !data.rounds.length) return el("p", { class: "quiet" }, "The blockchain records only the members' votes on each model. A member with a project folder sees its own curve here after the first round.");
     if (!data.rounds.length) return el("p", { class: "quiet" }, "Members report a global model's metric when they submit their next update. The first reports arrive during the second round.");
     return [curves(width), el("div", { class: "readout", hidden: true })];
   });
+  isRedrawing = false;
   point(at);
 }
 
@@ -96,6 +111,7 @@ function key(width) {
 function pick(id) {
   if (!picked.delete(id)) picked.add(id);
   redraw();
+  if (table) drawTable(table);
 }
 
 function scales(width, height) {
@@ -103,9 +119,10 @@ function scales(width, height) {
   const right = named ? Math.min(240, 48 + 8.2 * Math.max(...styled().map((each) => nameOf(each).length), 5)) : wide ? 90 : 12;
   const [low, high] = extent();
   const first = data.rounds[0], last = data.rounds.at(-1), inner = width - LEFT - right;
+  const ofRound = (round) => LEFT + (last === first ? inner / 2 : ((round - first) / (last - first)) * inner);
   return {
-    right, low, high, inner,
-    x: (i) => LEFT + (last === first ? inner / 2 : ((data.rounds[i] - first) / (last - first)) * inner),
+    right, low, high, inner, ofRound,
+    x: (i) => ofRound(data.rounds[i]),
     y: (value) => Math.min(height - BOTTOM, Math.max(TOP, TOP + ((high - value) / (high - low)) * (height - TOP - BOTTOM))),
   };
 }
@@ -117,15 +134,18 @@ function curves(width) {
     viewBox: `0 0 ${width} ${height}`, height, tabindex: 0, role: "slider", "data-key": "curves",
     "aria-label": `${metric.name} of the global model by round. Use the arrow keys to step through the values.`,
     "aria-valuemin": data.rounds[0], "aria-valuemax": data.rounds[last], "aria-valuenow": data.rounds[last],
-    onkeydown: onKey, onpointermove: onPointer, onpointerdown: onPointer, onpointerleave: () => point(null), onblur: () => point(null),
+    onkeydown: onKey, onpointermove: onPointer, onpointerdown: onPointer,
+    onpointerleave: (event) => { if (event.pointerType === "mouse") point(null); }, // A finger leaves after every tap.
+    onblur: () => { if (!isRedrawing) point(null); },
   });
   for (const value of ticks(s.low, s.high, 7)) {
     drawing.append(svg("path", { class: "grid", d: `M${LEFT} ${s.y(value)}H${edge}` }), svg("text", { x: LEFT - 8, y: s.y(value) + 4, "text-anchor": "end" }, figure(value)));
   }
   const spans = data.rounds[last] - data.rounds[0];
-  for (const round of ticks(data.rounds[0], data.rounds[last] || 1, Math.max(2, Math.min(spans, Math.floor(s.inner / 70)))).filter(Number.isInteger)) {
-    const x = LEFT + (spans ? ((round - data.rounds[0]) / spans) * s.inner : s.inner / 2);
-    if (x <= edge + 1) drawing.append(svg("text", { x, y: height - 8, "text-anchor": "middle" }, round));
+  const marks = spans ? ticks(data.rounds[0], data.rounds[last], Math.min(spans, Math.max(6, Math.floor(s.inner / 70)))) : [data.rounds[0]];
+  for (const round of marks.filter(Number.isInteger)) {
+    const x = s.ofRound(round);
+    drawing.append(svg("text", { class: "round", x, y: height - 8, "text-anchor": x > width - 20 ? "end" : "middle" }, round));
   }
   for (const [kind, level, text] of [["target", metric.target, "target"], ["alone", metric.alone, "your local model"]]) {
     if (level === null || level < s.low || level > s.high) continue;
@@ -148,7 +168,7 @@ function curves(width) {
 }
 
 function onKey(event) {
-  const last = data.rounds.length - 1, now = at ?? last;
+  const last = data.positions.at(-1), now = at ?? last;
   const step = Math.max(1, Math.round(last / 10));
   const to = { ArrowLeft: at === null ? last : now - 1, ArrowDown: now - 1, ArrowRight: now + 1, ArrowUp: now + 1, PageDown: now - step, PageUp: now + step, Home: 0, End: last }[event.key];
   if (event.key === "Escape") point(null);
@@ -162,7 +182,24 @@ function onPointer(event) {
   const s = scales(Math.round(byId("curves").clientWidth), drawing.height.baseVal.value);
   let nearest = 0;
   for (let i = 1; i < data.rounds.length; i++) if (Math.abs(s.x(i) - place) < Math.abs(s.x(nearest) - place)) nearest = i;
-  point(nearest);
+  point(data.positions[nearest]);
+}
+
+let isLoadingNearby = false;
+
+/** Returns the scores that include a position. If the sample leaves it out, they are loaded, and then shown. */
+function scoresAt(place) {
+  if (data.positions.includes(place)) return data;
+  const isKnown = nearby?.positions.includes(place);
+  if ((!isKnown || nearby.isOld) && !isLoadingNearby) {
+    isLoadingNearby = true;
+    readScores(place + NEARBY / 2, NEARBY).then((found) => {
+      isLoadingNearby = false;
+      nearby = found;
+      if (data) point(at < found.total ? at : null);
+    }, () => { isLoadingNearby = false; }); // The page reports a lost server by itself.
+  }
+  return isKnown ? nearby : null;
 }
 
 /** Highlights one round with a vertical line, a tooltip of its values, and a text for screen readers. */
@@ -170,31 +207,36 @@ function point(place) {
   at = place;
   const box = byId("curves"), drawing = box.querySelector("svg"), readout = box.querySelector(".readout");
   if (!drawing) return;
+  const scores = place === null ? data : scoresAt(place);
+  if (!scores) return;
+  const i = scores.positions.indexOf(place), round = scores.rounds[i];
   const cross = drawing.querySelector(".cross"), dot = drawing.querySelector(".dot");
   for (const each of [cross, dot]) each.setAttribute("visibility", place === null ? "hidden" : "visible");
   readout.hidden = place === null;
   if (place === null) return;
-  const width = Math.round(box.clientWidth), height = drawing.height.baseVal.value, s = scales(width, height), x = s.x(place);
+  const width = Math.round(box.clientWidth), height = drawing.height.baseVal.value, s = scales(width, height), x = s.ofRound(round);
   cross.setAttribute("d", `M${x} ${TOP}V${height - BOTTOM}`);
   dot.setAttribute("cx", x);
-  dot.setAttribute("cy", s.y(data.swarm[place]));
-  const shown = (styled().length ? styled() : []).filter((each) => each.values[place] !== null);
-  const rows = [[mainName(), data.swarm[place]], ...shown.map((each) => [nameOf(each), each.values[place]])];
-  readout.replaceChildren(el("strong", {}, `Round ${data.rounds[place]}`), el("table", { role: "presentation" }, rows.map(([name, value]) => el("tr", {}, el("td", {}, name), el("td", { class: "number" }, figure(value))))));
+  dot.setAttribute("cy", s.y(scores.swarm[i]));
+  const rows = [[mainName(), scores.swarm[i]], ...styled().map((each) => [nameOf(each), scores.members.find(({ id }) => id === each.id)?.values[i]])];
+  readout.replaceChildren(el("strong", {}, `Round ${round}`), el("table", { role: "presentation" }, rows.map(([name, value]) => el("tr", {}, el("td", {}, clipped(name, 24)), el("td", { class: "number" }, figure(value))))));
   readout.style.left = x > width / 2 ? "auto" : `${x + 12}px`;
   readout.style.right = x > width / 2 ? `${width - x + 12}px` : "auto";
-  drawing.setAttribute("aria-valuenow", data.rounds[place]);
-  drawing.setAttribute("aria-valuetext", `Round ${data.rounds[place]}: ${rows.map(([name, value]) => `${name} ${figure(value)}`).join(", ")}`);
+  drawing.setAttribute("aria-valuenow", round);
+  drawing.setAttribute("aria-valuetext", `Round ${round}: ${rows.map(([name, value]) => `${name} ${figure(value)}`).join(", ")}`);
 }
 
 const MOST_COLUMNS = 12;
 
-/** Draws the curves as a table, newest round first. In a large swarm, only the selected members get a column. */
-function drawTable() {
-  const members = data.members.length <= MOST_COLUMNS ? data.members : styled();
-  fill(byId("curves-table"), [data, members.map((each) => each.id)], () => [
+let table = null;
+
+/** Draws a page of consecutive rounds as a table, newest first. In a large swarm, only the selected members get a column. */
+export function drawTable(page) {
+  table = page;
+  const members = page.members.length <= MOST_COLUMNS ? page.members : page.members.filter((each) => picked.has(each.id));
+  fill(byId("curves-table"), [page.rounds, page.swarm, members, mainName()], () => [
     el("thead", {}, el("tr", {}, el("th", { scope: "col" }, "Round"), el("th", { scope: "col", class: "number" }, mainName()), members.map((each) => el("th", { scope: "col", class: "number" }, nameOf(each))))),
-    el("tbody", {}, data.rounds.map((round, i) => el("tr", {}, el("th", { scope: "row" }, round), el("td", { class: "number" }, figure(data.swarm[i])), members.map((each) => el("td", { class: "number" }, figure(each.values[i]))))).reverse()),
+    el("tbody", {}, page.rounds.map((round, i) => el("tr", {}, el("th", { scope: "row" }, round), el("td", { class: "number" }, figure(page.swarm[i])), members.map((each) => el("td", { class: "number" }, figure(each.values[i]))))).reverse()),
   ]);
 }
 

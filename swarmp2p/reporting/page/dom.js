@@ -26,9 +26,16 @@ export function fill(node, from, draw) {
   if (shown.get(node) === state) return;
   shown.set(node, state);
   const key = node.contains(document.activeElement) ? document.activeElement.dataset.key : undefined;
-  node.replaceChildren(...[draw()].flat(Infinity).filter(Boolean));
+  keepScroll(node, () => node.replaceChildren(...[draw()].flat(Infinity).filter(Boolean)));
   if (key !== undefined) node.querySelector(`[data-key="${CSS.escape(key)}"]`)?.focus({ preventScroll: true });
   tick();
+}
+
+/** Calls `replace`, and then scrolls each table in `node` to where its predecessor was. */
+export function keepScroll(node, replace) {
+  const positions = [...node.querySelectorAll(".scroll")].map((each) => ({ left: each.scrollLeft, top: each.scrollTop }));
+  replace();
+  node.querySelectorAll(".scroll").forEach((each, i) => each.scrollTo(positions[i] ?? {}));
 }
 
 // ---- Text formatting
@@ -56,7 +63,19 @@ export function duration(seconds) {
 /** Seconds by which the server's clock is ahead. The page uses it, because the browser's clock may differ from the chain's. */
 let ahead = 0;
 export const setNow = (now) => { ahead = now - Date.now() / 1000; };
-export const now = () => Date.now() / 1000 + ahead;
+export const serverNow = () => Date.now() / 1000 + ahead;
+
+/** The time at which the figures were last known to be current, or null while they are. All timers stop there. */
+let stoppedAt = null;
+export const stopClock = (at) => { stoppedAt = at; };
+export const isStale = () => stoppedAt !== null;
+export const now = () => stoppedAt ?? serverNow();
+
+/** Formats a Unix time as a time of day, with the date unless that is today. */
+export function clock(at) {
+  const date = new Date(at * 1000);
+  return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString();
+}
 
 /** Creates a relative time that `tick` keeps up to date. `as` is "ago" for "5 s ago", or "for" for "5 s". */
 export function since(at, as = "ago") {
@@ -68,6 +87,7 @@ function said(at, as) {
   const date = new Date(at * 1000);
   const passed = now() - at;
   if (as === "for") return duration(passed);
+  if (isStale()) return `at ${clock(at)}`;
   if (passed < 5) return "just now";
   return passed < 86400 ? `${duration(passed)} ago` : date.toLocaleDateString(undefined, { day: "numeric", month: "short" });
 }

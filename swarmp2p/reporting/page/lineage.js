@@ -15,8 +15,7 @@ function lines(row, lanes) {
   return drawing;
 }
 
-function cid(text) {
-  const short = `${text.slice(0, 6)}…${text.slice(-6)}`;
+export function cid(text, short = `${text.slice(0, 6)}…${text.slice(-6)}`) {
   if (!navigator.clipboard) return el("code", { title: text }, short);
   return el("button", { type: "button", class: "copy", "data-key": text, title: `Copy ${text}`, onclick: (event) => copy(event.currentTarget, text, short) }, el("code", {}, short));
 }
@@ -45,7 +44,7 @@ export function drawModels(page) {
   fill(byId("models-rows"), page, () => page.rows.map((row) =>
     el("tr", { class: row.left_behind ? "behind" : null },
       el("td", {}, lines(row, page.lanes)),
-      el("td", {}, el("span", { class: "who" }, row.training_round ? `Round ${row.training_round}` : "Initial model"), row.best && tag("best", "best"), row.head && tag("", "latest"), row.left_behind && tag("out", "rolled back"), row.round !== row.training_round && tag("own-line", `contract round ${row.round}`), el("span", { class: "quiet" }, cid(row.cid), row.parent === null ? null : el("span", { class: "slim" }, ` · ${several(row.included, "update")}`))),
+      el("td", {}, el("span", { class: "who" }, row.training_round ? `Round ${row.training_round}` : "Initial model"), row.best && tag("best", "best"), row.head && tag("", "latest"), row.left_behind && tag("out", "rolled back"), el("span", { class: "quiet" }, cid(row.cid), row.parent === null ? null : el("span", { class: "slim" }, ` · ${several(row.included, "update")}`))),
       el("td", { class: "number" }, figure(row.metric), row.reports ? el("span", { class: "quiet roomy" }, `improved for ${row.improved} of ${row.reports}`) : null),
       el("td", { class: "roomy" }, updates(row)),
       el("td", { class: "roomy" }, mergedBy(row)),

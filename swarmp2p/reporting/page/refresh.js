@@ -1,21 +1,33 @@
 // Keeps a page that the server has rendered up to date, by replacing the content when it has changed.
-const INTERVAL_MS = 3000;
+import { clock, keepScroll } from "./dom.js";
+
+const INTERVAL_MS = 3000, SILENCE_MS = 8000, TIMEOUT_MS = 60000;
+const trouble = document.getElementById("trouble");
+let currentAt = Date.now();
 let shown = document.getElementById("content").cloneNode(true);
 
+function warn() {
+  trouble.textContent = `The dashboard does not answer. This page is as of ${clock(currentAt / 1000)}.`;
+  trouble.hidden = false;
+}
+
 async function refresh() {
+  const silence = setTimeout(warn, SILENCE_MS);
   try {
     if (document.hidden) return;
-    const response = await fetch(location.pathname);
+    const response = await fetch(location.pathname, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok) throw new Error(response.statusText);
     const content = new DOMParser().parseFromString(await response.text(), "text/html").getElementById("content");
     if (!content.isEqualNode(shown)) {
       shown = content.cloneNode(true);
-      document.getElementById("content").replaceWith(content);
+      keepScroll(document.body, () => document.getElementById("content").replaceWith(content));
     }
-    document.getElementById("trouble").hidden = true;
+    currentAt = Date.now();
+    trouble.hidden = true;
   } catch {
-    document.getElementById("trouble").hidden = false;
+    warn();
   } finally {
+    clearTimeout(silence);
     setTimeout(refresh, INTERVAL_MS);
   }
 }

@@ -1,6 +1,7 @@
 // Renders each section of the dashboard from the swarm's summary.
 
-import { byId, bytes, capital, duration, el, figure, fill, listed, nameOf, now, several, since, tag, whole } from "./dom.js";
+import { byId, bytes, capital, clock, duration, el, figure, fill, isStale, listed, nameOf, now, several, since, tag, whole } from "./dom.js";
+import { cid } from "./lineage.js";
 
 const PHASES = { collecting: "Training", merging: "Merging", stopped: "Finished" };
 
@@ -10,8 +11,40 @@ function notice([said, ...mends]) {
   return [el("strong", {}, said), mends.length ? el("ul", {}, mends.map((text) => el("li", {}, marked(text)))) : null];
 }
 
+function showNotice(id, texts) {
+  byId(id).hidden = !texts;
+  fill(byId(id), texts, () => (texts ? notice(texts) : []));
+}
+
+const firstFew = (names) => listed(names.length > 5 ? [...names.slice(0, 5), `${names.length - 5} more`] : names);
+const isPausing = (round) => round.phase === "collecting" && !round.submitted && now() < round.trains_from;
+
+export function drawSilence(isSilent) {
+  showNotice("silent", !isSilent ? null : [`The dashboard does not answer. This page is as of ${clock(now())}.`, "Check that `swarmp2p dashboard` is running, and your connection to it. The page then continues by itself."]);
+}
+
+const NODE_STATES = {
+  stopped: ["Your peer is not running.", "Start it with `swarmp2p run`, or start the program that contains it."],
+  inactive: ["Your node is running, but its peer is not active.", "It may still be starting. Otherwise, its log says why."],
+  unresponsive: ["Your peer does not respond.", "Check whether its process is suspended or its machine is overloaded, or restart it."],
+};
+
+/** Returns the notice that says why the local peer does not take part, or null. */
+export function peerProblem({ own, ended }) {
+  if (!own) return null;
+  if (own.running) return own.problems.length ? ["Your peer is not taking part.", ...own.problems] : null;
+  const [said, hint] = NODE_STATES[own.node_state] ?? NODE_STATES.stopped;
+  return ended ? null : [own.time ? `${said} Its last status is from ${clock(own.time)}.` : said, hint];
+}
+
 export function drawHead(summary) {
   const { swarm, round } = summary;
+  byId("experiment").textContent = swarm.experiment ? ` · experiment ${swarm.experiment}` : "";
+  showNotice("peer", summary.own?.running && summary.own.unreached.length ? null : peerProblem(summary));
+  const absent = (summary.members ?? []).filter((each) => each.absence && each.link !== "self");
+  byId("absent").hidden = !absent.length;
+  byId("absent").textContent = `Absent: ${firstFew(absent.map((each) => `${nameOf(each)} (${each.absence})`))}.`;
+  if (!round) for (const id of ["waiting", "unreached"]) byId(id).hidden = true;
   byId("name").textContent = swarm.name;
   document.title = round ? `${swarm.name}: round ${round.training_round}` : swarm.name;
   byId("purpose").textContent = swarm.purpose;
@@ -22,10 +55,9 @@ export function drawHead(summary) {
   if (!summary.founded) { phase.hidden = false; phase.textContent = "Being created"; phase.className = "pill"; }
   const notices = [...summary.notices, ...(summary.shortfalls ?? []).map((text) => [text])];
   fill(byId("notices"), notices, () => notices.map((each) => el("div", { class: "notice" }, notice(each))));
-  if (round) { phase.textContent = PHASES[round.phase]; phase.className = `pill ${round.phase}`; }
   const trouble = byId("trouble");
   trouble.hidden = !summary.trouble;
-  trouble.textContent = summary.trouble ? `${round ? "Cannot read the blockchain. Showing the last known state." : "Cannot read the blockchain yet."} ${summary.trouble}` : "";
+  trouble.textContent = summary.trouble ? `${round ? `Cannot read the blockchain. This page is as of ${clock(summary.read_at)}.` : "Cannot read the blockchain yet."} ${summary.trouble}` : "";
   byId("doubt").hidden = !swarm.doubt;
   byId("doubt").textContent = swarm.doubt;
   byId("contract").textContent = !summary.founded ? "" : `Contract ${swarm.contract} on chain ${swarm.chain}. Model size: ${bytes(swarm.size)}. Aggregation rule: ${swarm.rule}. Tolerates ${several(swarm.colluders, "colluding member")}.`;
@@ -50,34 +82,39 @@ function tile(title, big, small, ...more) {
 
 /** Compares the latest metric with the first one, or with the viewer's local-only baseline if there is one. The baseline was
  * measured on the viewer's data, so it is compared with `own`, the local member's metric. */
-function compared(metric, curves, own) {
+function compared(metric, curves, own, score) {
   if (metric.only_votes) return "the blockchain records only votes";
-  if (!curves?.rounds.length) return "no reports yet";
+  if (!score || !curves?.rounds.length) return score ? "" : "no reports yet";
   const alone = metric.alone !== null, here = alone && own !== undefined;
-  const before = alone ? metric.alone : curves.swarm[0], now = here ? own : curves.swarm.at(-1), better = metric.maximize ? now - before : before - now;
-  if (!alone && curves.rounds.length < 2) return `after round ${curves.rounds.at(-1)}`;
-  const gap = inWords(metric, curves.swarm.at(-1)).endsWith("%") ? `${figure(100 * Math.abs(better))} points` : figure(Math.abs(better));
+  const before = alone ? metric.alone : curves.swarm[0], now = here ? own : score.value, better = metric.maximize ? now - before : before - now;
+  if (!alone && curves.rounds.length < 2) return "";
+  const gap = inWords(metric, score.value).endsWith("%") ? `${figure(100 * Math.abs(better))} points` : figure(Math.abs(better));
   return [el("span", { class: better >= 0 ? "up" : "down" }, `${better >= 0 ? "▲ better" : "▼ worse"} by ${gap}`), alone ? ` than your local model${here ? ", on your data" : ""}` : ` since round ${curves.rounds[0]}`];
 }
 
 export function drawFigures(summary, curves) {
-  const { metric } = summary.swarm, active = summary.members.filter((each) => each.status === "active").length;
+  const { metric } = summary.swarm, trainers = summary.members.filter((each) => each.doing !== "gone" && !each.is_observer);
+  const active = trainers.filter((each) => each.status === "active" && !each.absence).length, { score } = summary;
+  const left = Math.max(0, summary.max_total_rounds - summary.total_rounds), pace = isStale() ? 0 : summary.seconds_per_round;
+  const basis = score && el("dd", { class: "quiet" }, score.training_round ? `round ${score.training_round}` : "initial model", score.without.length ? `, without ${firstFew(score.without)}` : "");
   const seconds = summary.seconds, both = (seconds.collecting ?? 0) + (seconds.merging ?? 0);
-  const last = curves?.swarm.at(-1), own = summary.members.find((each) => each.link === "self")?.metric?.value;
-  const change = compared(metric, curves, own), here = summary.own?.metrics[metric.name];
-  fill(byId("figures"), [summary.ended, summary.fit_stage, summary.total_rounds, summary.max_total_rounds, active, summary.members.length, seconds, last, own, here, metric, curves?.rounds.at(-1)], () => [
-    metric.only_votes && here !== undefined ? tile(`${capital(metric.name)} on your data`, inWords(metric, here), metric.alone === null ? "for the latest global model" : `your local model: ${inWords(metric, metric.alone)}`)
-      : tile(`${capital(metric.name)} of the swarm`, inWords(metric, last), change),
+  const last = score?.value, own = summary.members.find((each) => each.link === "self")?.metric?.value;
+  const change = compared(metric, curves, own, score), here = summary.own?.metrics[metric.name];
+  fill(byId("figures"), [summary.ended, summary.fit_stage, summary.total_rounds, summary.max_total_rounds, active, trainers.length, seconds, pace, score, own, here, summary.own?.running, summary.swarm, curves?.rounds.at(-1), curves?.swarm[0]], () => [
+    metric.only_votes && here !== undefined ? tile(`${capital(metric.name)} on your data`, inWords(metric, here), !summary.own.running && !summary.ended ? "when your peer last ran" : metric.alone === null ? "for the latest global model" : `your local model: ${inWords(metric, metric.alone)}`)
+      : tile(`${capital(metric.name)} of the swarm`, inWords(metric, last), change, basis),
     summary.fit_stage ? tile("Rounds completed", whole(summary.total_rounds), `stage: ${summary.fit_stage}`) :
     summary.max_total_rounds === 2 ** 32 - 1 ? tile("Rounds completed", whole(summary.total_rounds), summary.ended ? "finished" : "until the members stop") :
-    tile("Rounds completed", [whole(summary.total_rounds), el("small", {}, ` of ${whole(summary.max_total_rounds)}`)], summary.ended ? "finished" : `${several(Math.max(0, summary.max_total_rounds - summary.total_rounds), "round")} to go${both >= 1 ? `, about ${duration(both * (summary.max_total_rounds - summary.total_rounds))}` : ""}`, el("dd", {}, el("progress", { max: summary.max_total_rounds, value: summary.total_rounds, "aria-label": "Rounds completed" }))),
-    tile("Active members", [whole(active), el("small", {}, ` of ${whole(summary.members.length)}`)], summary.ended ? "at the end" : "rounds wait for active members"),
-    tile("Round duration", both ? duration(both) : seconds.collecting === null ? "–" : "under 1 s", seconds.collecting === null ? "no completed rounds yet" : `${duration(seconds.collecting)} training, ${duration(seconds.merging)} merging`),
+    tile("Rounds completed", [whole(summary.total_rounds), el("small", {}, ` of ${whole(summary.max_total_rounds)}`)], summary.ended ? "finished" : `${several(left, "round")} to go${pace >= 1 ? `, about ${duration(pace * left)}` : ""}`, el("dd", {}, el("progress", { max: summary.max_total_rounds, value: summary.total_rounds, "aria-label": "Rounds completed" }))),
+    tile("Active members", [whole(active), el("small", {}, ` of ${whole(trainers.length)}`)], summary.ended ? "at the end" : "rounds wait for active members"),
+    tile("Round duration", both ? duration(both) : seconds.collecting === null ? "–" : "under 1 s", seconds.collecting === null ? "no completed rounds yet" : `${duration(seconds.collecting)} training, ${duration(seconds.merging)} merging${summary.swarm.every ? `, then a pause of ${duration(summary.swarm.every)}` : ""}`),
   ]);
+  const origin = summary.best_round ? `round ${summary.best_round}` : summary.best_round === null ? "from an earlier contract" : "untrained";
+  fill(byId("best"), [summary.best, origin, summary.is_best_judged], () => [el("strong", {}, `${summary.is_best_judged ? "Best" : "Latest"} model`), ` (${origin}): `, cid(summary.best.cid, summary.best.cid)]);
 }
 
 /** Returns whether the round has been open much longer than usual, in which case it is shown as waiting rather than training. */
-const isLate = ({ round, seconds }) => round.phase === "collecting" && seconds.collecting !== null && now() - round.opened_at > Math.max(2, 2 * seconds.collecting);
+const isLate = ({ round, seconds }) => round.phase === "collecting" && seconds.collecting !== null && now() - round.trains_from > Math.max(2, 2 * seconds.collecting);
 
 const STEPS = [["collecting", "Members train locally"], ["merging", "Updates are merged"], ["next", "Members load the new global model"]];
 
@@ -88,7 +125,7 @@ const LONG = 10;
 
 /** Shows a notice at the top that names the members the swarm is waiting for, unless the wait is normal. */
 function drawWaiting(summary) {
-  const { round } = summary, wait = round.wait, waited = now() - (round.sealed_at || round.opened_at) > LONG;
+  const { round } = summary, wait = round.wait, waited = now() - (round.sealed_at || round.trains_from) > LONG;
   const isOverdue = wait && waited && (wait.is_problem || (wait.members.length && isLate(summary)));
   const absent = round.founders_to_join.length === round.not_joined ? listed(round.founders_to_join) : several(round.not_joined, "more member");
   const said = round.not_joined && round.unused_tickets.length ? [`${roundName(round)} is waiting for ${round.missing_members}.`, "Each holder must join with its ticket. Partners run `swarmp2p accept` and then `swarmp2p run`."]
@@ -96,9 +133,11 @@ function drawWaiting(summary) {
     : isOverdue ? [`Round ${round.training_round} is waiting for ${wait.text}.`, "Each of these members must keep `swarmp2p run` running. They can run `swarmp2p check` to diagnose problems.",
       round.phase === "collecting" && round.number > 1 && round.submitted >= round.threshold ? "Enough updates have arrived for the round to continue without these members." : "Aggregation is paused until then, and no progress is lost."] : null;
   if (said && wait?.hint) said.push(wait.hint);
-  byId("waiting").hidden = !said;
-  fill(byId("waiting"), said, () => (said ? notice(said) : []));
-  if (round.phase === "collecting") byId("phase").textContent = said || summary.own?.unreached.length || (!summary.own?.running && summary.notices.length) ? "Waiting" : PHASES.collecting;
+  const isUnknown = isStale() && round.phase !== "stopped";
+  showNotice("waiting", isUnknown ? null : said);
+  const isWaiting = round.phase === "collecting" && (said || (summary.own?.running ? summary.own.unreached.length : summary.notices.length));
+  byId("phase").textContent = isUnknown ? "Unknown" : isWaiting ? "Waiting" : isPausing(round) ? "Pausing" : PHASES[round.phase];
+  byId("phase").className = `pill ${isUnknown ? "unknown" : round.phase}`;
 }
 
 export function drawRound(summary) {
@@ -107,13 +146,14 @@ export function drawRound(summary) {
   byId("round").hidden = Boolean(summary.ended);
   byId("round-title").textContent = `Round ${round.training_round}`;
   drawWaiting(summary);
-  const at = round.phase === "merging" ? 1 : 0;
-  fill(byId("steps"), [round.phase], () => STEPS.map(([, text], i) => el("li", { class: i < at ? "done" : null, "aria-current": i === at ? "step" : null }, text)));
-  fill(byId("round-text"), [round.training_round, round.phase, round.submitted, round.waits_for, round.wait?.text, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at], () => {
+  const pausing = isPausing(round), at = pausing ? -1 : round.phase === "merging" ? 1 : 0;
+  fill(byId("steps"), [at], () => STEPS.map(([, text], i) => el("li", { class: i < at ? "done" : null, "aria-current": i === at ? "step" : null }, text)));
+  fill(byId("round-text"), [pausing && duration(round.trains_from - now()), round.training_round, round.phase, round.submitted, round.waits_for, round.wait?.text, round.not_joined, round.opened_at, round.sealed_at, round.last_update_at], () => {
     const reason = round.wait ? ` Waiting for ${round.wait.text}.` : "";
     if (round.phase === "merging") return [`${several(round.submitted, "update")} received. Merging for `, since(round.sealed_at, "for"), `.${reason}`];
     if (round.not_joined) return `${roundName(round)} is waiting for ${several(round.not_joined, "member")} who ${round.not_joined === 1 ? "has" : "have"} not joined yet.`;
-    return [`${round.submitted} of ${round.submitted + round.waits_for.length} updates received in `, since(round.opened_at, "for"), round.last_update_at ? ["; the last update arrived ", since(round.last_update_at)] : null, `.${reason}`];
+    if (pausing) return `The members pause between rounds. Training starts in ${duration(round.trains_from - now())}.`;
+    return [`${round.submitted} of ${round.submitted + round.waits_for.length} updates received in `, since(round.trains_from, "for"), round.last_update_at ? ["; the last update arrived ", since(round.last_update_at)] : null, `.${reason}`];
   });
   fill(byId("slices"), [round.slices, summary.members.map(nameOf)], () => round.slices.slice(0, 16).map((each) =>
     el("li", { class: each.done.length >= each.by.length ? "done" : null }, `Slice ${each.slice + 1}: `, named(each.by.filter(Boolean)), each.done.length ? ` (done by ${named(each.done)})` : "")));
@@ -123,12 +163,12 @@ const DOING = { submitted: "submitted", merging: "submitted", waited: "training"
 const LINKS = { self: "this machine", connected: "connected", missing: "not connected" };
 
 export function drawMembers(summary, first, count) {
-  const shown = summary.members.slice(first, first + count), { round } = summary, late = isLate(summary);
-  fill(byId("members-rows"), [late, shown, round.opened_at, round.phase], () => shown.map((each) => {
-    const doing = round.phase === "stopped" && each.doing === "resting" ? "finished" : each.doing === "gone" ? each.status : each.doing === "waited" && (late || each.link === "missing") ? "pending" : DOING[each.doing];
-    const time = each.doing === "waited" ? [" for ", since(round.opened_at, "for")] : each.submitted_at && each.doing !== "resting" ? [" ", since(each.submitted_at)] : null;
+  const shown = summary.members.slice(first, first + count), { round } = summary, late = isLate(summary), pausing = isPausing(round);
+  fill(byId("members-rows"), [late, pausing, shown, round.opened_at, round.phase], () => shown.map((each) => {
+    const doing = round.phase === "stopped" && each.doing === "resting" ? "finished" : each.doing === "gone" ? each.status : each.doing === "waited" && pausing ? "pausing" : each.doing === "waited" && (late || each.absence) ? "pending" : DOING[each.doing];
+    const time = each.doing === "waited" ? !pausing && [" for ", since(round.trains_from, "for")] : each.submitted_at && each.doing !== "resting" ? [" ", since(each.submitted_at)] : null;
     return el("tr", { class: each.doing },
-      el("td", {}, el("span", { class: "who", title: each.id }, nameOf(each)), each.status === "idle" && tag("out", "idle"), each.status === "expired" && tag("out", "expired"), each.link && tag(each.link === "missing" ? "out" : "", LINKS[each.link]), el("span", { class: "quiet" }, each.weight ? several(each.weight, "sample") : each.doing === "gone" ? "" : "no updates submitted yet", el("span", { class: "slim" }, `${each.weight ? ", " : ""}${whole(each.merged)} merged`)), ...[each.shares, each.role].filter(Boolean).map((text) => el("span", { class: "quiet" }, text))),
+      el("td", {}, el("span", { class: "who", title: each.id }, nameOf(each)), each.is_observer ? tag("", "observer") : each.status === "idle" && tag("out", "idle"), each.status === "expired" && tag("out", "expired"), each.link && tag(each.link === "missing" ? "out" : "", LINKS[each.link]), el("span", { class: "quiet" }, each.weight ? several(each.weight, "sample") : each.doing === "gone" ? "" : "no updates submitted yet", el("span", { class: "slim" }, `${each.weight ? ", " : ""}${whole(each.merged)} merged`)), ...[each.shares, each.role].filter(Boolean).map((text) => el("span", { class: "quiet" }, text))),
       el("td", {}, el("span", { class: `doing ${each.doing}` }, doing), time && el("span", { class: "quiet" }, time)),
       el("td", { class: "number" }, figure(each.metric?.value), each.metric && el("span", { class: "quiet" }, each.metric.training_round === null ? "initial model" : `round ${each.metric.training_round}`)),
       el("td", { class: "number roomy" }, whole(each.merged), el("span", { class: "quiet" }, `of ${whole(each.possible_merges)}`)));
@@ -147,7 +187,7 @@ export function drawOwn({ own, members, swarm }) {
   drawUnreached(own?.running ? own.unreached.map(named) : []);
   if (!own) return;
   const facts = [
-    ["State", own.running ? (own.doing.length ? own.doing.join(", ") : "waiting") : "not running"],
+    ["State", own.running ? (own.doing.length ? own.doing.join(", ") : "waiting") : `not running${own.time ? `, figures as of ${clock(own.time)}` : ""}`],
     own.running && own.interval ? ["Trained", `${whole(own.trained)} of ${several(own.interval, "batch", "batches")}`] : null,
     ...Object.entries(own.metrics).map(([name, value]) => [capital(name), figure(value)]),
     own.privacy ? ["Privacy", `ε ${figure(own.privacy.epsilon)} of ${figure(own.privacy.budget)} spent${own.privacy.data ? ` on ${own.privacy.data}` : ""}`] : null,
@@ -179,9 +219,9 @@ export function drawMoney(money) {
 
 export function drawSites(grids) {
   byId("sites").hidden = !grids.length;
-  fill(byId("sites-grids"), grids, () => grids.map((grid) => [
+  fill(byId("sites-grids"), grids, () => grids.map((grid, i) => [
     el("h3", {}, grid.title),
-    el("div", { class: "scroll", tabindex: 0, role: "region", "aria-label": grid.title, "data-key": grid.title }, el("table", { class: "by-site" },
+    el("div", { class: "scroll", tabindex: 0, role: "region", "aria-label": grid.title, "data-key": `table ${i}` }, el("table", { class: "by-site" },
       el("thead", {}, el("tr", {}, grid.head.map((name) => el("th", { scope: "col" }, name)))),
       el("tbody", {}, grid.rows.map(([[name, mark], ...cells]) => el("tr", {}, el("td", { class: "who" }, name, mark ? tag("best", mark) : null),
         cells.map(([text, small]) => el("td", {}, text, small ? [" ", el("span", { class: "quiet" }, small)] : null))))))),

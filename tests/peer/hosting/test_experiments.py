@@ -4,12 +4,15 @@ import itertools
 import os
 import queue
 import shutil
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from swarmp2p import BlockingSwarmPeer, ConfigError, InvitationRefused, SchemaMismatch, SwarmWaiting, load_weights
+from swarmp2p.cli import cli
 from swarmp2p.common.experiment_names import current_experiment
 from swarmp2p.common.home import key_of
 from swarmp2p.common.ports import free_ports
@@ -92,6 +95,20 @@ def test_members_of_an_earlier_experiment_hear_of_the_next_one_and_of_revocation
         )
         assert "restart this member with experiment='next'" in warnings.get()
         assert {info.name: info.state for info in south.members()}["east"] == "revoked"
+
+        def ask_health(home, *options):
+            arguments = ["health", "--home", str(tmp_path / home), *options]
+            result = CliRunner().invoke(cli, arguments, standalone_mode=False, catch_exceptions=False)
+            return result.return_value, result.output
+
+        while "experiment='next'" not in (answer := ask_health("b"))[1]:
+            time.sleep(0.1)
+        assert answer[0] == 1
+        assert "port" not in answer[1]
+        for home, *options in (("b", "--ignore-chain"), ("a",)):  # The founder only waits for members to join.
+            while not (answer := ask_health(home, *options))[1].startswith("The peer is running"):
+                time.sleep(0.1)
+            assert answer[0] == 0, answer
 
 
 @pytest.mark.integration

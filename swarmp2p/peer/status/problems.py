@@ -1,0 +1,85 @@
+"""The one answer to the question whether a running peer really takes part.
+
+The peer writes it to its status file, from which `swarmp2p health`, the dashboard and the metrics read it. Waiting is no
+problem while it is expected: for members to join, during a pause, or for a round of the usual length.
+"""
+
+from swarmp2p.common.durations import format_duration
+from swarmp2p.core.chain_view import View
+from swarmp2p.core.local_state import LocalState
+from swarmp2p.core.pacing import training_start_time
+from swarmp2p.core.round_rules import count_consecutive_missed_rounds
+from swarmp2p.core.types import Phase, StopReason
+from swarmp2p.core.wait_reasons import WaitReason
+from swarmp2p.peer.context import Context
+from swarmp2p.peer.events import Status
+from swarmp2p.peer.status.round_log import membership_expiry_message, replace_addresses
+from swarmp2p.peer.status.wait_report import WaitReport
+
+MAX_MISSED_ROUNDS = 2
+"""The number of consecutive rounds that a member may miss, as it does during a restart."""
+MAX_WAIT_FOR_ABSENT_MEMBERS = 600.0
+"""Seconds for which a round may be held up by members that are absent."""
+MIN_STALL_TIME, STALL_FACTOR = 7200.0, 5
+"""Any other round is stalled after this many seconds, and this many times the duration of the last one."""
+FIRST_STALL_TIME = 86400.0
+"""Seconds after which a round is stalled if the peer has timed none yet."""
+_SEE_LOG = "The peer's log says why."
+
+
+def list_problems(ctx: Context, status: Status, wait: WaitReport | None) -> list[str]:
+    """Return a message for each reason why a peer does not take part. A cause hides its consequences."""
+    view = ctx.view
+    now = ctx.clock()
+    if ctx.experiment.left_behind:
+        return [ctx.experiment.left_behind]
+    if view.phase is Phase.STOPPED:
+        is_abandoned = view.stop_reason is StopReason.ABANDONED
+        return ["The swarm was stopped because no round had completed for too long."] if is_abandoned else []
+    cause = (
+        (ctx.chain.error and f"This peer cannot read the blockchain. {ctx.chain.error}")
+        or membership_expiry_message(view.member(ctx.store.me), now)
+        or ctx.experiment.describe_approval_limit()
+        or " ".join(status.diagnosis)
+    )
+    if cause:
+        return [replace_addresses(ctx, cause)]
+    last_round = None if status.round_seconds is None else sum(status.round_seconds.values())
+    problems = [
+        describe_missed_rounds(view, ctx.store, status.last_error) if ctx.site.trains else "",
+        describe_stall(view, ctx.store, wait, last_round, now),
+    ]
+    return [*filter(None, problems)]
+
+
+def describe_missed_rounds(view: View, store: LocalState, error: str | None) -> str:
+    """Say that the rounds go on without this member's updates, or return "" if they do not or it has no new data."""
+    me = view.member(store.me)
+    if me is None or me.is_observer:
+        return ""
+    # A device collects rows between two updates. That is a problem only if it has never had enough.
+    if store.sits_out_until is not None and (me.last_round or not store.sit_out_reason):
+        return ""
+    if me.last_round == view.head_round > 0 and view.included and not view.included >> me.index & 1:
+        return f"The last merge left out this member's update. {_SEE_LOG}"
+    missed = count_consecutive_missed_rounds(view, me)
+    if missed <= MAX_MISSED_ROUNDS:
+        return ""
+    cause = f"It sits out, because {store.sit_out_reason}" if store.sit_out_reason else error
+    return f"This member has sent no update for {missed} rounds. {cause or _SEE_LOG}"
+
+
+def describe_stall(view: View, store: LocalState, wait: WaitReport | None, last_round: float | None, now: float) -> str:
+    """Say that no merge has come for too long, or return "". `last_round` is the last round's duration in seconds."""
+    if wait is not None and wait.reason == WaitReason.JOINING.value:  # Sites often join days apart.
+        return ""
+    if wait is not None and wait.is_problem:
+        limit = MAX_WAIT_FOR_ABSENT_MEMBERS
+    else:
+        limit = FIRST_STALL_TIME if last_round is None else max(MIN_STALL_TIME, STALL_FACTOR * last_round)
+    # A round that fails opens another one, so the time counts from the last merge.
+    due_from = view.quiet_since + store.pace if view.merged_rounds else training_start_time(view, store)
+    if now - due_from <= max(limit, store.pace):
+        return ""
+    cause = "" if wait is None else f" The round is waiting for {wait.text}. {wait.hint}".rstrip()
+    return f"Nothing has been merged for {format_duration(now - view.quiet_since)}.{cause}"
