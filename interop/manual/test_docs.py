@@ -10,7 +10,6 @@ from tests.reader.following import Reader, reader_in
 pytestmark = pytest.mark.manual
 
 SUPPLY, STAKE = 1_000_000, 10_000
-STRANGER = "0x5cb1000000000000000000000000000000000001"
 
 
 def typed(folder: str, command: str, *marks: str) -> Block:
@@ -61,6 +60,7 @@ def test_monitoring_and_migration_guides_carry_over_the_model_and_pay_out_funds(
         paid = reader.ask("a", "rewards", "swarm.toml")
         assert (paid["owed"], paid["staked"]) == ("0", "0")
         assert int(paid["pool"]) <= len(paid["rounds"])
+        reader.follow([typed("a", "swarmp2p health swarm.toml", "fails"), shown("The node is running, but its peer …")])
 
 
 @pytest.mark.long

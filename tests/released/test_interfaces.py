@@ -37,6 +37,7 @@ INTERNAL = {
         "These belong to protocol 1.",
     ),
     "objects: best best_score doubts_direction latest latest_score metric worse": "The stored comparison ignores the key.",
+    "objects: members own rounds swarm times training_rounds": "The page's curves have these keys, from two dictionaries.",
     "objects: old_names": "This marked a function that took earlier keywords.",
     **dict.fromkeys(
         (

@@ -18,7 +18,7 @@ def main() -> None:
         swarm.board(),
         manifest=replace(swarm.manifest, name="Heart failure", purpose="An example with four fictional hospitals"),
         names={swarm.address(index): name for index, name in enumerate(SITES)},
-        own=swarm.own(0),
+        own=swarm.own(0) | {"connected": [f"0x{swarm.address(index).hex()}" for index in range(1, len(SITES))]},
         alone=0.81,
     )
     with patch("swarmp2p.reporting.view_model.time") as clock, serve_dashboard(state) as url, open_browser() as browser:
