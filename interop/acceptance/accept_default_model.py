@@ -37,7 +37,7 @@ def test_six_sites_train_the_draft_without_an_edit(tmp_path):
             command.ends()
             assert "Each leaf reveals" in (site.cd("thyroid") / "REVIEW.md").read_text()
         runs = [site.start("run") for site in partners]
-        runs[0].until("round number 2[56] merged")
+        runs[0].until("round number 13 merged")
         runs[0].kill()
         runs[0] = partners[0].start("run")
         outputs = [run.ends() for run in runs]
@@ -97,7 +97,7 @@ def test_three_sites_train_on_12_625_genes(tmp_path):
             command.until("The fit waits for your decision")
             assert "whole rows" in site("accept", given="consent\n")
         for number in range(1, 13):
-            runs[0].until(f"round number {2 * number} merged")
+            runs[0].until(f"round number {number} merged")
         runs[0].kill()
         opened.until("(?i)waiting for.*(south|not connected)")
         assert any("Training waits for south," in founder("status") for _ in range(20))

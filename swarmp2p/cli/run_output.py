@@ -364,6 +364,8 @@ class PlainTextRunOutput:
         """Output a machine-readable event of the given kind with its fields."""
         if not data.pop("is_best_judged", True):
             del data["best"]
+        if "training_round" in data:  # Only JSON also has the contract's number.
+            data["number" if kind == "round" else "round"] = data.pop("training_round")
         replaced = {} if self.shows_hashes else _FIELDS_WITHOUT_HASHES
         fields = filter(
             None, (replaced.get(name, f"{name} {value}") for name, value in data.items() if value is not None)

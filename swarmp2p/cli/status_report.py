@@ -110,6 +110,10 @@ class StatusReport:
     def to_lines(self) -> list[str]:
         """Return the text for people. It starts with the problems, and adds each member's name to its address."""
         status = self.to_json()
+        observers = {f"0x{member.address.hex()}" for member in self._view.members if member.is_observer}
+        members = [
+            each | {"status": "observer"} if each["address"] in observers else each for each in status["members"]
+        ]
         lines = [
             *status["unreached"],
             *(self.health.describe() if self.health else ()),
@@ -117,7 +121,7 @@ class StatusReport:
             *self._describe_round(status),
             describe_update_visibility(self._terms, self._contributions),
             describe_privacy_budget(self._terms),
-            *(_describe_member(each, has_stopped=self._view.phase is Phase.STOPPED) for each in status["members"]),
+            *(_describe_member(each, has_stopped=self._view.phase is Phase.STOPPED) for each in members),
             *map(_describe_relay, status["relays"]),
             *self._describe_contributions(),
             describe_version_differences(status["versions"], self._peer.get("address")),

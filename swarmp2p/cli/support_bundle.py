@@ -145,7 +145,8 @@ def _describe_node(home: Path) -> Iterator[str]:
         return
     status = json.loads((home / STATUS_FILE).read_bytes())
     yield f"last status of {_list_sites([status['address']])}: {format_utc(status['time'])}"
-    yield f"round {status['round']:d}, {_start_of(status['phase'], 'collecting|merging|stopped')}"
+    round_ = status.get("training_round", status["round"])
+    yield f"round {round_:d}, {_start_of(status['phase'], 'collecting|merging|stopped')}"
     yield f"doing: {', '.join(ACTION_DESCRIPTIONS.get(action, 'other') for action in status['doing']) or 'nothing'}"
     yield f"waiting for: {_list_sites(status['waits_for'])}"
     yield f"connected to: {_list_sites(status['connected'])}"

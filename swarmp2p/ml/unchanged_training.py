@@ -6,7 +6,7 @@ weights are compared by checksum with those that were loaded, which may be a mix
 
 import logging
 import zlib
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from swarmp2p.core.contributions import MIN_MERGES_FOR_WARNING
@@ -26,11 +26,13 @@ class UnchangedTrainingDetector:
     Attributes:
         unchanged_since: The round since which training has changed nothing, once that is certain.
         may_have_converged: Whether training has changed the weights, but perhaps not in the latest round.
+        number_round: Returns the number under which a warning names a round.
     """
 
     def __init__(self, subject: str = "this member") -> None:
         self.unchanged_since: int | None = None
         self.may_have_converged = False
+        self.number_round: Callable[[int], int] = int
         self._subject = subject
         self._loaded: list[tuple[TensorElementRange, int]] = []
         self._unchanged_rounds: set[int] = set()
@@ -80,7 +82,7 @@ class UnchangedTrainingDetector:
                 "Check that the optimizer and the training step use the model or arrays that are shared, and that the "
                 "learning rate is not zero.",
                 self._subject,
-                since,
+                self.number_round(since),
             )
 
     def _warn_of_unchanged_tensors(self, names: Collection[str]) -> None:

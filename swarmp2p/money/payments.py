@@ -514,7 +514,7 @@ async def refund(money: Money) -> int:
     treasury_account = await money.treasury.account_of(money.account)
     if view.phase is not Phase.STOPPED and not treasury_account.comes_back:
         raise TransactionFailed(
-            f"Cannot refund the reward pool, because the swarm is still running (round {view.round}).",
+            "Cannot refund the reward pool, because the swarm is still running.",
             "Request the refund of unspent funds after the swarm has stopped.",
             error="NotRefundable",
         )

@@ -36,7 +36,7 @@ from swarmp2p.peer.files.personal_weights import ScoredPersonalWeights
 from swarmp2p.peer.state.chain_facts import ChainFacts
 from swarmp2p.peer.state.clock import ChainCorrectedClock
 from swarmp2p.peer.state.downloads import Downloads
-from swarmp2p.peer.state.experiment import Experiment
+from swarmp2p.peer.state.experiment import Experiment, number_recent_round
 from swarmp2p.peer.state.hooks import PeerHooks
 from swarmp2p.peer.state.kept_files import KeptFiles
 from swarmp2p.peer.state.model_files import ModelCatalog
@@ -123,6 +123,7 @@ class Context:
         self.plan = RoundPlan(self)
         self.downloads = Downloads(self, self.plan, self.fetcher, self.models, self.rule, self.tls)
         self.fetcher.name_of = self.name_of
+        self.unchanged_training.number_round = self.training_round
 
     def name_of(self, key: Address, names: Mapping[Address, str] | None = None) -> str:
         """Return the display name of the member with a node key, or else that key's address.
@@ -141,6 +142,10 @@ class Context:
     def summarize(self) -> TrainingSummary:
         """Return the account of the whole training. Any thread may call this."""
         return self.experiment.summarize(self.contract_view)
+
+    def training_round(self, contract_round: int) -> int:
+        """Return the number that people read for one of the contract's rounds. Any thread may call this."""
+        return number_recent_round(self.summarize(), contract_round)
 
     @property
     def was_founded_strict(self) -> bool:
@@ -313,7 +318,7 @@ class Context:
         """Report a named step of the training round just before it takes effect: log it, call the user's `on_step`
         callback, and then emit it as an event.
         """
-        _log.info("Round %d: %s", round_, ROUND_STEP_DESCRIPTIONS[name])
+        _log.info("Round %d: %s", self.training_round(round_), ROUND_STEP_DESCRIPTIONS[name])
         if self.on_step is not None:
             self.on_step(name, round_, self.plan.rank())
         self.emit(name, round_)

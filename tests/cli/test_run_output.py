@@ -110,6 +110,16 @@ def test_project_progress_has_no_hashes(capsys: pytest.CaptureFixture[str]) -> N
     assert capsys.readouterr().out == "round number 3 merged, included 2 metric 0.5\nstopped reason vote\n"
 
 
+def test_plain_output_has_only_the_round_of_the_training(capsys: pytest.CaptureFixture[str]) -> None:
+    for output in (PlainTextRunOutput(), JsonRunOutput()):
+        output.on_merged(replace(merged(1, 0.5), total_rounds=4))
+        output.emit("best", round=0, model="bafk", training_round=3)
+    plain_round, plain_best, json_round, json_best = capsys.readouterr().out.splitlines()
+    assert (plain_round, plain_best) == ("round number 4 merged bafk included 2 metric 0.5", "best round 3 model bafk")
+    assert json.loads(json_round).items() >= {"number": 1, "training_round": 4}.items()
+    assert json.loads(json_best).items() >= {"round": 0, "training_round": 3}.items()
+
+
 def test_machine_readable_round_output_is_stable(capsys: pytest.CaptureFixture[str]) -> None:
     round_ = merged(3, 0.5, auc=0.9)
     PlainTextRunOutput().on_merged(round_)

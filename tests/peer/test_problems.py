@@ -63,6 +63,11 @@ def test_a_round_is_stalled_once_it_takes_far_longer_than_expected(wait, pace, l
 def test_members_may_take_weeks_to_join():
     wait = WaitReport("joining", "south to join", is_problem=True)
     assert describe_stall(collecting(1), a_store(), wait, None, T0 + 1000 * HOUR) == ""
+    store = a_store()
+    store.wait.last_joined_at = T0 + 1000 * HOUR
+    first_round = collecting(2, merged_rounds=0, quiet_since=int(T0))
+    assert describe_stall(first_round, store, None, None, T0 + 1024 * HOUR) == ""
+    assert describe_stall(first_round, store, None, None, T0 + 1025 * HOUR)
 
 
 def problems_of(view, *, chain_error="", left_behind="", diagnosis=()):

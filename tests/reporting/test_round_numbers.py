@@ -13,11 +13,12 @@ from swarmp2p.core.contributions import Contribution, RoleNotice
 from swarmp2p.core.handover import EarlierModel, EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.messages import Vote
-from swarmp2p.core.types import NO_ADDRESS, VoteKind
+from swarmp2p.core.types import NO_ADDRESS, Status, VoteKind
+from swarmp2p.peer.state.experiment import number_recent_round
 from swarmp2p.peer.status.wait_report import WaitReport
 from swarmp2p.reporting.rounds_table import format_rounds_as_text
 from swarmp2p.reporting.view_model import build_metric_curves, build_swarm_overview
-from tests.reporting.told_swarm import SWARM, ToldSwarm, report_of
+from tests.reporting.told_swarm import SWARM, ToldSwarm, merging, report_of
 
 
 @pytest.fixture
@@ -54,6 +55,24 @@ def test_every_display_counts_merges(masked, tmp_path):
     status = StatusReport(tmp_path, tmp_path / "swarm.toml", masked.manifest, masked.view, masked.count_merges(), [])
     assert status.to_lines()[0].endswith("round 5, stopped; 5 rounds merged")
     assert not any("round 10" in line for line in status.to_lines())
+
+
+def test_log_messages_number_every_round_of_the_contract(masked):
+    masked.earlier = EarlierTraining(7, EarlierModel(masked.manifest.genesis, 7))
+    assert [number_recent_round(masked.summarize(), round_) for round_ in (0, 1, 2, 3, 4, 10)] == [7, 8, 8, 9, 9, 12]
+    summary = merging(ToldSwarm(3, 5).board(), 1).summarize()
+    assert [number_recent_round(summary, round_) for round_ in (5, 6, 7)] == [5, 6, 7], (
+        "a peer trains ahead during the merge"
+    )
+
+
+def test_status_calls_an_observer_that(tmp_path):
+    board = ToldSwarm(2, 1).board()
+    founder, device = board.view.members
+    view = replace(board.view, members=(replace(founder, max_weight=0, status=Status.IDLE), device))
+    status = StatusReport(tmp_path, tmp_path / "swarm.toml", board.manifest, view, board.count_merges(), [])
+    assert f"{founder.address.hex()} observer weight" in "\n".join(status.to_lines())
+    assert status.to_json()["members"][0]["status"] == "idle", "the contract's word"
 
 
 def test_the_table_has_the_contracts_rounds_only_if_they_differ(masked):

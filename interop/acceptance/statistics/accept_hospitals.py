@@ -146,13 +146,14 @@ def test_a_regression_equals_statsmodels_although_a_service_is_killed(consortium
     zurich.serve()
     long_beach.serve()
     consortium.wait(lambda: re.search(r"round number \d+ merged", log.read_text()))
-    assert "round number 2 merged" not in log.read_text()
     assert "suspended after a failed secure aggregation" not in log.read_text()
 
     zurich.kill_service()
     assert not (run / "me/totals.safetensors").exists(), "The service was killed too late."
     zurich.serve()
     consortium.wait_for_results("risk", consortium.sites)
+    zurich("rounds", run / "swarm.toml", "--home", run / "me", "--offline", "--csv", zurich.folder / "rounds.csv")
+    assert pd.read_csv(zurich.folder / "rounds.csv").dropna(subset="model")["round"].min() > 2
 
     results = read_statistics(run / "me/totals.safetensors")
     complete = PATIENTS.dropna(subset=["thalch", "oldpeak"])

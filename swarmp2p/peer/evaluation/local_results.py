@@ -96,7 +96,7 @@ class LocalEvaluationResults:
         _log.warning(
             "The model of round %d no longer gives the test results that this member has shared, as happens when the "
             "data has changed. %s",
-            result.round,
+            ctx.training_round(result.round or 0),
             "The shared results stay as they were. To test the model on new patients, use `swarmp2p predict`."
             if self.keeps_shared_results
             else "The new results replace them. Check that no training samples have become test samples.",

@@ -490,7 +490,8 @@ class ModelLoader:
             improved = True
         else:
             line = self._line.state
-            line.monitor.add(view.head_round, metric, view.best_round, line.best_score.of(view.best))
+            number = ctx.training_round(view.head_round)
+            line.monitor.add(view.head_round, metric, view.best_round, line.best_score.of(view.best), number=number)
             finding = line.best_score.record(head, metric, view.best)
             if stored is not None and finding.gain is None:  # The earlier run knew more.
                 return stored

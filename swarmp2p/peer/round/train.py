@@ -207,7 +207,7 @@ class LocalUpdateTrainer:
             "Round %d ran out of time after %d of %d batches. This site's update keeps its aggregation weight, but "
             "has learned less. Rounds affected so far: %d. Training all batches takes about %.1f s on this "
             "machine. Use a faster machine, or agree on a longer timing.grace.",
-            round_,
+            self._ctx.training_round(round_),
             trained,
             batches,
             self._cut_count,

@@ -69,7 +69,7 @@ class UpdateSizeCheck:
             has_improved=lambda: self._has_improved(learner, schema, scratch),
         )
         if self._oversized is not None:
-            self._ctx.oversized_updates.record(self._round, self._oversized)
+            self._ctx.oversized_updates.record(self._ctx.training_round(self._round), self._oversized)
 
     def _has_improved(self, learner: Learner, schema: ModelFileSchema, scratch: ScratchFiles) -> bool:
         """Return whether the learner's trained weights validate better than their base. It keeps those weights."""

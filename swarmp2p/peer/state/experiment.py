@@ -8,8 +8,18 @@ from swarmp2p.core.config import UNLIMITED_ROUNDS, Config
 from swarmp2p.core.handover import EarlierTraining
 from swarmp2p.core.merge_tally import MergeTally
 from swarmp2p.core.training_summary import TrainingSummary
-from swarmp2p.core.types import Address, Digest
+from swarmp2p.core.types import Address, Digest, Phase
 from swarmp2p.peer.files.roster_file import RosterFile
+
+
+def number_recent_round(summary: TrainingSummary, contract_round: int) -> int:
+    """Return the training's round for a peer's log message, also if the peer works ahead or its tally lags behind."""
+    view = summary.view
+    if not contract_round:
+        return summary.round_of_model(0) or summary.rounds - view.merged_rounds
+    if contract_round > view.round:
+        return summary.rounds + 1 + (view.phase is Phase.MERGING)
+    return summary.round_in_progress(contract_round) or summary.rounds + (contract_round > view.head_round)
 
 
 class Experiment:

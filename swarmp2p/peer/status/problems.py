@@ -7,7 +7,6 @@ problem while it is expected: for members to join, during a pause, or for a roun
 from swarmp2p.common.durations import format_duration
 from swarmp2p.core.chain_view import View
 from swarmp2p.core.local_state import LocalState
-from swarmp2p.core.pacing import training_start_time
 from swarmp2p.core.round_rules import count_consecutive_missed_rounds
 from swarmp2p.core.types import Phase, StopReason
 from swarmp2p.core.wait_reasons import WaitReason
@@ -77,8 +76,10 @@ def describe_stall(view: View, store: LocalState, wait: WaitReport | None, last_
         limit = MAX_WAIT_FOR_ABSENT_MEMBERS
     else:
         limit = FIRST_STALL_TIME if last_round is None else max(MIN_STALL_TIME, STALL_FACTOR * last_round)
-    # A round that fails opens another one, so the time counts from the last merge.
-    due_from = view.quiet_since + store.pace if view.merged_rounds else training_start_time(view, store)
+    if view.merged_rounds:  # A round that fails opens another one, so the time counts from the last merge.
+        due_from = view.quiet_since + store.pace
+    else:
+        due_from = max(view.quiet_since, store.wait.last_joined_at + store.unix_offset)
     if now - due_from <= max(limit, store.pace):
         return ""
     cause = "" if wait is None else f" The round is waiting for {wait.text}. {wait.hint}".rstrip()

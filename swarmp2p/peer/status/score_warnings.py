@@ -59,7 +59,7 @@ class ScoreMonitor:
         )
         return is_sudden and all(self._is_far_worse(score, earlier) for earlier in self._scores)
 
-    def add(self, round_: int, score: float, best_round: int, best: float | None) -> None:
+    def add(self, round_: int, score: float, best_round: int, best: float | None, *, number: int = 0) -> None:
         """Record the score of a round's merged model, and warn about it if necessary.
 
         Args:
@@ -68,9 +68,10 @@ class ScoreMonitor:
             best_round: The round of the swarm's best model so far.
             best: That model's score on the same data, if it is known. If that has fallen too, the data
                 has changed, and the model has not collapsed.
+            number: The round as people read it, if that differs from `round_`.
         """
         if self.is_collapse(score) and (best is None or self._is_far_worse(score, best)):
-            self._warn_of_collapse(round_, score)
+            self._warn_of_collapse(number or round_, score)
         self._check_best_model(best_round, best)
         self._scores_by_round = {best_round: best, round_: score}
         self._scores.append(score)
