@@ -110,7 +110,7 @@ func (n *node) neighbors() map[p2p.ID]*peer {
 }
 
 // keepConnected dials the neighbors, because CometBFT's own dialing slows down and finally gives up. Any listed peer may
-// dial this node: it can have another view of the ring, and a node of release 0.5.0 dials all sites.
+// dial this node: it can have another view of the ring.
 func (n *node) keepConnected() {
 	var dialing sync.Map
 	for network := n.comet.Switch(); ; time.Sleep(time.Second/2 + rand.N(time.Second)) {

@@ -1,6 +1,5 @@
 """Read `node.conf` as data, and replace this process with `swarmp2p run`. It needs only the standard library."""
 
-import codecs
 import difflib
 import os
 import re
@@ -43,9 +42,10 @@ def read_settings(
 
     An unknown key is set too, because a learner may read it. `warn` gets a message about it, unless a later line uses it.
     """
-    data = path.read_bytes()
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = data.decode("utf-16", "replace") if is_utf16 else data.decode("utf-8-sig", "surrogateescape")
+    try:
+        text = path.read_text(encoding="utf-8-sig")
+    except UnicodeError:
+        raise InvalidConfiguration("it is not a UTF-8 text file. Save it with UTF-8 encoding.") from None
     settings = dict(environment)
     warning_by_key: dict[str, str] = {}
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):

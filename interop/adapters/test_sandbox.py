@@ -552,10 +552,7 @@ def test_uv_installs_from_the_index_of_pip(tmp_path: Path, monkeypatch: pytest.M
     installed = requirements.ensure_script_packages_installed(program, tmp_path / "packages", print)
     assert (installed / "extra.pth").exists()
     assert len(installed.name) == 64
-    # The same packages under the short name of an earlier release are not installed again.
-    installed.with_suffix(".txt").rename(installed.with_name(f"{installed.name[:16]}.txt"))
-    earlier = installed.rename(installed.with_name(installed.name[:16]))
-    assert requirements.ensure_script_packages_installed(program, tmp_path / "packages", pytest.fail) == earlier
+    assert requirements.ensure_script_packages_installed(program, tmp_path / "packages", pytest.fail) == installed
 
 
 def test_the_documented_command_pins_for_the_oldest_supported_python() -> None:

@@ -21,7 +21,8 @@ from swarmp2p import ContentUnavailable, load_weights
 from swarmp2p.common.home import key_of
 from swarmp2p.control.devchain.embedded.process import is_chain_running
 from swarmp2p.control.validator.health import read_chain_health
-from swarmp2p.peer.hosting.founder_records import OLD_ORDERS_FILE, FounderRecords
+from swarmp2p.peer.hosting.founder_records import FounderRecords
+from swarmp2p.peer.hosting.migration import OLD_ORDERS_FILE
 from swarmp2p.peer.hosting.ticket_messages import MAX_MEMBERSHIP_DAYS
 from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketStore
 

@@ -24,7 +24,8 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.boosting.model import VERSION, read_version
 from swarmp2p.project.fits.progress import require_trainable_fit
 from swarmp2p.sandbox.dry_run import load_project_swarm_settings
-from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
+from swarmp2p.sandbox.table_codes import find_undecided_codes
+from swarmp2p.sandbox.table_migration import migrate_tables
 
 
 def unpack(file, folder):
@@ -90,7 +91,7 @@ def test_a_migrated_code_is_also_missing_in_a_prediction(disks):
 def test_a_recorded_migration_is_not_repeated(disks):
     folder = ProjectDir(disks / "partner/heart")
     shutil.copy(ARCHIVES / "table_codes.json", folder / "me")
-    migrate_guessed_codes(folder, folder / "me")
+    migrate_tables(folder, folder / "me")
     assert [suspicion.column for _, suspicion in find_undecided_codes(folder)] == ["grade", "weight"]
 
 

@@ -65,7 +65,7 @@ class SwarmScaler:
         ConfigError: If `x` is not a numeric table or contains an infinite value.
     """
 
-    # Pickles of earlier releases lack these attributes.
+    # A stored pickle may lack these attributes.
     robust = False
     min_count = MIN_CLASS_SIZE_TO_DISCLOSE
     _shared_moments: ColumnMoments | None = None

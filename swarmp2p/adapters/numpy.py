@@ -135,7 +135,7 @@ class NumpyLearner(GeneralMethods, ArrayDictModel):
         ```
     """
 
-    # Pickles of earlier releases lack these attributes.
+    # A stored pickle may lack these attributes.
     _is_unweighted = True
     _row_minimum = RowMinimum()
 

@@ -88,7 +88,7 @@ class NormalizationRunningStatistics:
     """The running means and variances of normalization layers, which `share="trainable"` sends to the swarm along with
     the trainable parameters.
 
-    They are optional, because the initial models of earlier releases lack them.
+    They are optional, because a stored swarm's initial model may lack them.
     """
 
     def __init__(self, names: Iterable[str], share: SharedTensorSelector) -> None:

@@ -52,7 +52,7 @@ def describe_frozen_base(
     Args:
         module: The unwrapped module.
         shared: The names of the shared tensors.
-        additions: Those of them that release 0.5.0 did not share, and therefore includes in its digest.
+        additions: The frozen ones among them. They count, so that the digest does not depend on whether a swarm shares them.
         share: The user's selection. A parameter that it excludes by name is personal.
     """
     first_values = hashlib.sha256()

@@ -146,7 +146,7 @@ class TorchModel:
         self._unsupplied = find_unsupplied_tensors(inner, selected) & tensors.keys()
         """The frozen tensors that `share` leaves out, although the base checkpoint cannot supply them."""
         self._additions = self._unsupplied if share == "trainable" else frozenset()
-        """Those of them that are shared all the same. They are optional, because earlier releases left them out."""
+        """Those of them that are shared all the same. They are optional, because a stored swarm's model may lack them."""
         self._has_warned_of_missing_additions = False
         warn_if_additions_are_large(inner, self._additions)
         selected |= self._additions

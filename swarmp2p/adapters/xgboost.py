@@ -337,7 +337,7 @@ class TreeLearner(LoopModel):
         is stored in a tree's non-splitting nodes.
 
         Level 0 means unknown. The space for each tree has at least 2^max_depth nodes that do not split. Digits stay
-        below twice the number of columns, because earlier releases also check the feature indices of leaves.
+        below twice the number of columns, so that they are valid feature indices.
         """
         base = 2 * self._data.num_col()
         digits = min(2 ** self._params["max_depth"], math.ceil(math.log(ROW_COUNT_QUANTIZATION_LEVELS, base)))
@@ -363,7 +363,7 @@ class TreeLearner(LoopModel):
         for member_index in np.flatnonzero(merged_last.any(axis=1)):
             nodes = self._nodes[member_index, np.flatnonzero(merged_last[member_index])[-1]]
             level = sum(int(word) * base**digit for digit, word in enumerate(nodes[nodes[:, 0] == 0, 1][-digits:]))
-            if member_index != self._member_index and 0 < level < levels:  # Earlier releases state no size.
+            if member_index != self._member_index and 0 < level < levels:
                 size_levels.append(level)
         ratios = [2 ** ((level - size_levels[0]) * MAX_ROW_COUNT_LOG2 / (levels - 2)) for level in size_levels]
         return float(len(ratios) / sum(ratios))

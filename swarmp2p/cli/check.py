@@ -201,7 +201,7 @@ def _check_wait(manifest: Path, terms: "Manifest", home: Path, view: "View") -> 
 
 
 def _check_colluders(terms: "Manifest", home: Path, view: "View") -> "CheckResult | None":
-    """Warn if release 0.5.0 may have passed the `colluders` of a smaller experiment on to this swarm."""
+    """Warn if this swarm's signed terms may have inherited the `colluders` of a smaller experiment."""
     from swarmp2p.peer.files.roster_file import RosterFile
     from swarmp2p.peer.hosting.stated_settings import find_weak_colluders
     from swarmp2p.project.diagnostics.check_result import CheckResult

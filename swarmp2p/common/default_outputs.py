@@ -2,7 +2,7 @@
 
 A text such as a report is recognized by its content. A model has no such mark, because its bytes must keep their CID, so
 a home records the digests of the files that its commands have written. A file with the bytes that are about to be written
-is always replaceable, which also covers a read-only home and the files of earlier releases.
+is always replaceable, which also covers a read-only home and one without that record.
 
 A command that a person waits for refuses another file. A node that has trained for days moves it aside instead.
 """

@@ -3,7 +3,6 @@
 Neither a crash nor a full disk leaves an atomic write half-finished.
 """
 
-import codecs
 import contextlib
 import ctypes
 import errno
@@ -19,6 +18,8 @@ import unicodedata
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -354,9 +355,8 @@ def fsync_file(path: Path) -> None:
         os.close(handle)
 
 
-_BYTE_ORDER_MARKS = ((codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
 _FILE_PREFIX_BYTES = 1 << 20
-"""How much of a file is read before it is known to be text. A user might pass a model, which could fill the memory."""
+"""How much of a file is read to tell its type. A user might pass a model, which could fill the memory."""
 _MAX_TEXT_FILE_BYTES = 64 << 20
 """The size limit for text files. The data dictionary of a wide table can have several MiB."""
 
@@ -368,24 +368,20 @@ def read_file_prefix(path: Path) -> bytes:
 
 
 def read_text(path: Path) -> str:
-    """Read a whole text file in UTF-8, or in UTF-16 with a byte-order mark, and normalize its line endings.
+    """Read a whole text file in UTF-8, and normalize its line endings.
 
     Raises:
-        UnicodeError: The file has another encoding, or is a large binary file.
+        UnicodeError: The file has another encoding, or is no text.
         OSError: The file cannot be read, or is larger than 64 MiB.
     """
-    with path.open("rb") as file:
-        data = file.read(_FILE_PREFIX_BYTES)
-        encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
-        if len(data) == _FILE_PREFIX_BYTES:
-            if "\0" in codecs.getincrementaldecoder(encoding)().decode(data):
-                raise UnicodeError("the file is binary")
-            data += file.read(_MAX_TEXT_FILE_BYTES + 1 - len(data))
-    if len(data) > _MAX_TEXT_FILE_BYTES:
+    with path.open(encoding="utf-8-sig") as file:
+        pieces = iter(partial(file.read, _FILE_PREFIX_BYTES), "")  # One large read would allocate the whole limit.
+        text = "".join(islice(pieces, _MAX_TEXT_FILE_BYTES // _FILE_PREFIX_BYTES + 1))
+    if len(text) > _MAX_TEXT_FILE_BYTES:
         raise OSError(
             errno.EFBIG, f"it exceeds the limit of {_MAX_TEXT_FILE_BYTES >> 20} MiB for text files", str(path)
         )
-    return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
+    return text
 
 
 def write_text(

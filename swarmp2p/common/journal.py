@@ -17,7 +17,6 @@ from swarmp2p.core.local_state import ModelValidationReport, PublishedModelUpdat
 from swarmp2p.core.messages import Attestation, Claim, Objection, RoundMessage
 from swarmp2p.core.types import Digest, UpdateObjectionReason, ValidationReportFlag
 
-# Homes older than release 51cb7b2 have the table `transactions`, with one row per intent.
 _SQL_SCHEMA = """
 CREATE TABLE IF NOT EXISTS signed (
     kind TEXT, round INTEGER, inputs BLOB, subject TEXT, says TEXT, mask TEXT, signature BLOB,
@@ -29,9 +28,6 @@ CREATE TABLE IF NOT EXISTS own (
 CREATE TABLE IF NOT EXISTS sent (
     number INTEGER PRIMARY KEY, intent TEXT, nonce INTEGER, raw BLOB, UNIQUE (intent, raw)
 );
-CREATE TABLE IF NOT EXISTS transactions (intent TEXT PRIMARY KEY, nonce INTEGER, raw BLOB);
-INSERT OR IGNORE INTO sent (intent, nonce, raw) SELECT intent, nonce, raw FROM transactions;
-DROP TABLE transactions;
 """
 
 
@@ -77,7 +73,7 @@ class CrashRecoveryJournal(SqliteStoreBase):
         """Select the swarm to which the stored model update and validation result refer from now on.
 
         `salt` is the value in the swarm's contract that identifies it. One peer directory may serve several swarms in
-        succession. Earlier releases stored only one of each entry, and those entries are assigned to this swarm.
+        succession. Stored entries that name no swarm are assigned to this one.
         """
         self._swarm_suffix = _make_per_swarm_db_key_suffix(salt)
         with self._transaction() as db:

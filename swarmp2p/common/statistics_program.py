@@ -46,7 +46,7 @@ def final_model_path(folder: Path, home: Path) -> Path:
 
 
 def find_final_model(folder: Path, home: Path) -> Path:
-    """Return where a project's final model is, if it exists. Up to release 0.6.0, the totals were a best model too."""
+    """Return where a project's final model is, if it exists. A stored project may have the totals as its best model."""
     return home / TOTALS_FILE if (home / TOTALS_FILE).exists() else folder / BEST_MODEL_FILE
 
 

@@ -33,7 +33,7 @@ _ROLE_DESCRIPTIONS: Mapping[TrainingRole, str] = {
     "left": "no longer a member",
     "absent": "never joined",
     "limited": "most updates scaled down since round {}",
-    "few_steps": "too few optimizer steps",  # Only records of release 0.6.0 have this role.
+    "few_steps": "too few optimizer steps",  # Only stored records have this role.
 }
 
 

@@ -1,4 +1,4 @@
-"""Support for the records that earlier releases have pickled."""
+"""Support for stored pickles of records that have since gained or lost fields."""
 
 from dataclasses import fields
 from typing import Any, TypeVar

@@ -64,7 +64,7 @@ class PretrainedLayout:
         config: The Transformers configuration, which for adapters is that of their base.
         generation: The settings for generating text.
         adapters: The PEFT configurations by adapter name.
-        transformers: The founder's release of Transformers. Release 0.5.0 did not record it.
+        transformers: The founder's release of Transformers, or an empty string if the model does not name it.
     """
 
     prefix: str

@@ -32,6 +32,7 @@ from swarmp2p.peer.hosting.membership_report import (
     list_orders,
     list_seats,
 )
+from swarmp2p.peer.hosting.migration import migrate_home
 from swarmp2p.peer.hosting.outdated_founder import (
     cancel_recovery,
     has_nothing_to_continue,
@@ -89,7 +90,7 @@ class FleetOrders:
         self._manifest = manifest
         self._report = report
         self._records = FounderRecords(home, key)
-        self._records.migrate(manifest.contract)
+        migrate_home(home, self._records, manifest.contract)
         self._tickets = FleetTickets(path.parent, home, report)
 
     @asynccontextmanager

@@ -50,7 +50,7 @@ from swarmp2p.sandbox.prediction import (
 )
 from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT
 from swarmp2p.sandbox.script_data import find_project_table
-from swarmp2p.sandbox.table_codes import migrate_guessed_codes
+from swarmp2p.sandbox.table_migration import migrate_tables
 from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ class TrainedModel:
         from swarmp2p.ml.tabular.training_ranges import compare_with_training
 
         path = Path(table).expanduser()
-        migrate_guessed_codes(self._runner.folder, self._runner.home)
+        migrate_tables(self._runner.folder, self._runner.home)
         dictionary = with_script_label(self._read_dictionary(), self._program.files)
         settings = Path(own) if own else self._find_table_settings(path)
         read = partial(read_prediction_table, path, dictionary, settings, [keep] if isinstance(keep, str) else keep)

@@ -203,7 +203,7 @@ class _HomeModels:
         yield from (item for items in self._saved.values() for item in items if item[0] == current)
         yield current, self._home / CONTENT_STORE_FOLDER / "objects" / current.hex()
         if _is_finished_study_run(self._home) and current == self._recorded("best"):
-            # Up to release 0.5.0, such a run kept no saved models.
+            # A stored run may have no saved models.
             yield current, self._home / STATEFUL_BEST_MODEL_FILE
             yield current, self._home.parent / BEST_MODEL_FILE
         yield from (item for item in self._saved[kind] if item[0] != current and not self._is_withdrawn(item[0]))
@@ -345,8 +345,8 @@ def _add_provenance(model: ExportedModel, models: _HomeModels) -> ExportedModel:
 def _no_model_error(home: Path) -> ContentUnavailable:
     if (home / CONTENT_STORE_FOLDER).is_dir() and not (home / SAVED_MODELS_FOLDER).is_dir():
         return ContentUnavailable(
-            f"The home directory {home} does not name a merged model, as is usual before release 0.3.0.",
-            "Run its peer once with this release while the blockchain is reachable, such as with `swarmp2p observe`.",
+            f"The home directory {home} does not name a merged model.",
+            "Run its peer once while the blockchain is reachable, such as with `swarmp2p observe`.",
         )
     return ContentUnavailable(
         f"There is no merged model in {home}.",

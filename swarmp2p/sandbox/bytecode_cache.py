@@ -41,9 +41,8 @@ def use_bytecode_cache(path: Path) -> Iterator[None]:
 
 
 def _remove_old_caches(new: Path) -> None:
-    # Earlier releases used short names, and kept the caches of scripts that were only tried.
     caches = sorted(new.parent.glob("*"), key=os.path.getmtime)
-    for old in {*caches[:-KEPT_CACHE_COUNT], *(path for path in caches if len(path.name) != len(new.name))}:
+    for old in caches[:-KEPT_CACHE_COUNT]:
         with suppress(OSError):
             os.close(open_locked(old, wait=False, directory=True))
             remove_tree(old)

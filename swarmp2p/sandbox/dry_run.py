@@ -78,7 +78,7 @@ from swarmp2p.sandbox.proxy_learner import SCRIPT_RESPONSE_TIMEOUT, ScriptStarte
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
 from swarmp2p.sandbox.site_settings import read_local_sandbox_settings, validate_site_settings
 from swarmp2p.sandbox.study_isolation import StudyIsolation
-from swarmp2p.sandbox.table_codes import migrate_guessed_codes
+from swarmp2p.sandbox.table_migration import migrate_tables
 from swarmp2p.sandbox.untrusted_output import mark_model_error_text_as_untrusted, prefix_script_metric_names
 from swarmp2p.simulation.gpus import gpu_variables, select_gpus, visible_gpus
 from swarmp2p.simulation.history import History, SimulatedRound
@@ -260,7 +260,7 @@ class TrainingScriptRunner:
                 pretrained models have not been fetched.
         """
         validate_site_settings(self.folder)
-        migrate_guessed_codes(self.folder, self.home)
+        migrate_tables(self.folder, self.home)
         if self.sandboxed:
             bubblewrap.require_sandbox(self.sandbox_unavailable_reason())
         options["models"] = find_model_cache(program.files, self.folder, self.home)

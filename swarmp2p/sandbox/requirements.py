@@ -91,9 +91,6 @@ def ensure_script_packages_installed(
     if not lines:
         return None
     digest = hashlib.sha256(f"{sys.implementation.cache_tag}\n{lines}".encode()).hexdigest()
-    with suppress(OSError):  # Earlier releases used a short name, which is trusted only if its list is the same.
-        if (cache_dir / f"{digest[:16]}.txt").read_text() == lines and (cache_dir / digest[:16]).is_dir():
-            return cache_dir / digest[:16]
     folder = cache_dir / digest if temporary is None or (cache_dir / digest).is_dir() else temporary / digest
     if not folder.is_dir():
         log(f"Installing the packages listed in program/{name} …")

@@ -35,7 +35,8 @@ from swarmp2p.sandbox.dry_run import (
 )
 from swarmp2p.sandbox.file_trees import remove_tree
 from swarmp2p.sandbox.requirements import ensure_script_packages_installed
-from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
+from swarmp2p.sandbox.table_codes import find_undecided_codes
+from swarmp2p.sandbox.table_migration import migrate_tables
 from swarmp2p.statistics.analyses.drafts import StatisticsScope, statistics_draft_text
 from swarmp2p.statistics.analyses.settings import AskForEvent
 from swarmp2p.studies.chain.choice import begin_chain_if_needed, chain_for_study
@@ -57,7 +58,6 @@ from swarmp2p.studies.proposals.program_kinds import kind_of
 from swarmp2p.studies.proposals.review import build_study_review
 from swarmp2p.studies.proposals.statistics_study import (
     draft_study_program,
-    is_cohort_table,
     statistics_study_file_text,
 )
 from swarmp2p.studies.proposals.study_file import (
@@ -250,7 +250,7 @@ def create_study(
         _link_dataset(site, unfinished, dataset)
         if statistics is not None:
             program = draft_study_program(ProjectDir(unfinished), program, statistics, report, ask)
-            draft = statistics_draft_text(name, quick_rejoin=not is_cohort_table(program))
+            draft = statistics_draft_text(name)
             plan = statistics_study_file_text(sites, dataset)
         else:
             assert program is not None
@@ -368,7 +368,7 @@ def present_review(
     if dataset is not None or not (folder / DATA_DIR).is_dir():
         _link_dataset(site, folder.path, dataset or study.plan.dataset)
     runner = TrainingScriptRunner(folder, folder / PEER_HOME_DIR, sandboxed)
-    migrate_guessed_codes(folder, runner.home)
+    migrate_tables(folder, runner.home)
     _check_privacy_budget(study.store, runner, study.terms.full)
     review = build_study_review(study, runner, program, _ledger_name(site, runner))
     return review, _review_history(study).present(review, COMPLIANCE_REVIEW_FILE, prompter), runner

@@ -149,7 +149,7 @@ def _find_objections(study: StudyState, policy: StatisticsPolicy) -> Iterator[st
     if plan.chain != "embedded" and not chain_of(store, store.site.id):
         yield "it would start a validator at this site"
     is_standard = plan.tell is None and plan.max_model_size <= MAX_MODEL_SIZE
-    if not is_standard or terms not in _standard_terms(program, terms):
+    if not is_standard or terms != _standard_terms(program, terms):
         yield "its draft.toml or study.toml differs from the standard settings"
     since = time.time() - DAYS_PER_MONTH * SECONDS_PER_DAY
     others = (other for other in list_studies(store) if other.id != study.id)
@@ -170,17 +170,14 @@ def _dictionary_digest(program: TrainingScriptBundle) -> str:
     return hashlib.sha256(program.files[DATA_DICTIONARY_FILE]).hexdigest()
 
 
-def _standard_terms(program: TrainingScriptBundle, proposed: Manifest) -> list[Manifest]:
-    """Return the swarm settings that this release could propose with the name, purpose and sites of `proposed`."""
+def _standard_terms(program: TrainingScriptBundle, proposed: Manifest) -> Manifest:
+    """Return the swarm settings that this site would propose with the name, purpose and sites of `proposed`."""
     with TemporaryDirectory() as directory:
         folder = ProjectDir(Path(directory))
         program.write(folder / TRAINING_SCRIPT_DIR)
-        variants = []
-        for quick_rejoin in (False, True):
-            draft = statistics_draft_text(proposed.name, proposed.purpose, quick_rejoin=quick_rejoin)
-            (folder / DRAFT_MANIFEST_FILE).write_text(draft, encoding="utf-8")
-            variants.append(parse_manifest(proposed_terms_text(folder, len(proposed.founders))))
-        return variants
+        draft = statistics_draft_text(proposed.name, proposed.purpose)
+        (folder / DRAFT_MANIFEST_FILE).write_text(draft, encoding="utf-8")
+        return parse_manifest(proposed_terms_text(folder, len(proposed.founders)))
 
 
 def draft_policy_text(store: DocumentStore, study: StudyState | None) -> str:

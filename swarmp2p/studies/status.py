@@ -1,12 +1,11 @@
 """The status file, through which commands and the dashboard learn what a site's service is doing."""
 
-import os
 from pathlib import Path
 
 from pydantic import BaseModel
 
 from swarmp2p.common.files import write_atomically
-from swarmp2p.common.liveness import RUNNING_LOCK_FILE, running_since
+from swarmp2p.common.liveness import running_since
 from swarmp2p.studies.documents import SiteId
 from swarmp2p.studies.site import Site
 
@@ -56,9 +55,6 @@ def read_service_status(site: Site) -> ServiceStatus | None:
     """Return the status of the site's service, or None if it is not running."""
     try:
         status = ServiceStatus.model_validate_json(_status_path(site).read_bytes())
-        if not (site.state_dir / RUNNING_LOCK_FILE).exists():  # The service of an older release has no such lock.
-            os.kill(status.pid, 0)
-            return status
     except (OSError, ValueError):
         return None
     return None if running_since(site.state_dir) is None else status

@@ -18,15 +18,13 @@ from tests.control.terms.manifest_support import MINIMAL
 
 SAVED = {
     "with a mark": lambda text: codecs.BOM_UTF8 + text.encode(),
-    "as Windows' Unicode": lambda text: text.encode("utf-16"),
-    "in the other order": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
     "with Windows' lines": lambda text: text.replace("\n", "\r\n").encode(),
     "with old lines": lambda text: text.replace("\n", "\r").encode(),
 }
 
 
 @pytest.mark.parametrize("how", SAVED)
-def test_drafts_and_keys_are_read_with_any_bom_or_line_ending(how: str, tmp_path: Path) -> None:
+def test_drafts_and_keys_are_read_with_a_mark_or_any_line_ending(how: str, tmp_path: Path) -> None:
     text = MINIMAL.replace("learn to read digits", "préparer « les chiffres »")
     saved, plain = tmp_path / "saved.toml", tmp_path / "plain.toml"
     saved.write_bytes(SAVED[how](text))
@@ -45,6 +43,7 @@ def test_non_toml_file_is_rejected_with_the_cause(read: Callable[[Path], object]
     for data, problem in {
         b"%PDF-1.7\n": "is a PDF, not a",
         b"\xe4": "not a UTF-8 text file",
+        "a = 1".encode("utf-16"): "not a UTF-8 text file",
         b"a": "valid TOML",
     }.items():
         path.write_bytes(data)
@@ -75,7 +74,7 @@ def test_an_oversized_text_is_refused_with_the_limit(tmp_path: Path, monkeypatch
 
 
 def test_a_large_binary_file_is_not_read_as_text(tmp_path: Path) -> None:
-    (tmp_path / "model").write_bytes(bytes(2**21))
+    (tmp_path / "model").write_bytes(bytes(range(256)) * 2**13)
     with pytest.raises(UnicodeError):
         read_text(tmp_path / "model")
 

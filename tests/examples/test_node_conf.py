@@ -73,7 +73,13 @@ def test_options_are_passed_on_and_replace_settings(start):
     ]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
+def test_another_encoding_is_refused_with_the_remedy(tmp_path, encoding):
+    with pytest.raises(InvalidConfiguration, match="Save it with UTF-8 encoding"):
+        read(tmp_path, "READINGS = Gerät.csv\n".encode(encoding))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_file_from_windows_means_the_same(tmp_path, encoding):
     text = (
         NODE / "node.conf"

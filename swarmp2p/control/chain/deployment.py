@@ -129,7 +129,7 @@ async def verify_deployment(
     if not transaction:
         raise ConfigError(
             f"The swarm manifest does not list the transaction that deployed {description}.",
-            "The manifest was edited or comes from an older release. Use the swarm.toml that `swarmp2p found` wrote.",
+            "The manifest may have been edited. Use the swarm.toml that `swarmp2p found` wrote.",
         )
     await require_contract_at_address(rpc, address)
     deployment = await _fetch_tx_data_from_any_node(rpc, "eth_getTransactionByHash", transaction, description)

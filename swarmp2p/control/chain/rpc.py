@@ -441,8 +441,7 @@ class RpcClient:
             timeout: Seconds after which the request runs even without a new block, capped at `LONG_POLL_TIMEOUT`.
             method: The JSON-RPC method.
             *params: The method's parameters.
-            only: A filter for the blocks that count (see docs/reference/protocol/network.md). Chains of earlier
-                releases ignore it.
+            only: A filter for the blocks that count (see docs/reference/protocol/network.md).
 
         Returns:
             The request's result, or `None` if the node was busy or returned an error. The result is also `None`,

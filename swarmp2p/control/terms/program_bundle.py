@@ -54,8 +54,8 @@ class TrainingScriptBundle:
 
         Args:
             folder: The directory that contains `train.py`.
-            expected: The digest that members signed, if there is one. Members may have signed a file such as `Thumbs.db`
-                with an earlier release, and such files are included if that yields this digest.
+            expected: The digest that members signed, if there is one. Files such as `Thumbs.db` are included if the
+                signed digest covers them.
 
         Raises:
             ConfigError: The folder has no `train.py`, contains a link, or is too large.

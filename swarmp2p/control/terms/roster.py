@@ -210,7 +210,7 @@ class Roster:
         return contract
 
     def stated_settings(self, contract: Address) -> StatedSettings | None:
-        """Return the chosen terms of a swarm's experiment. Release 0.5.0 did not record them."""
+        """Return the chosen terms of a swarm's experiment, if the roster has them."""
         first = self.first_part(contract)
         return next((fact for fact in self.facts(StatedSettings) if fact.contract == first), None)
 
@@ -221,7 +221,7 @@ class Roster:
         fact = next((fact for fact in self.facts(Handover) if fact.contract == contract), None)
         if fact is not None and (earlier := decode_handover(fact)) is not None:
             return replace(earlier, revoked=self.revoked)
-        # Release 0.5.0 passed on only the number of merges.
+        # Without a `Handover`, only the number of merges is known.
         merges = self._count_earlier_merges(contract)
         number = 0 if origin.start_from.endswith(":best") else merges
         initial = EarlierModel(genesis, number, MergeTally(uncounted_merges=number), origin.earlier_rounds)

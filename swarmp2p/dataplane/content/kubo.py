@@ -365,7 +365,7 @@ class KuboStore(EmbeddedStore):
 
     Args:
         folder: The store's directory, used by one process at a time. It may be that of an `EmbeddedStore`. Files that
-            earlier releases moved into the node, including members' updates, are copied back.
+            it has published and no longer holds are copied back from the node.
         api: The URL or multiaddr of the node's RPC API, such as `/ip4/127.0.0.1/tcp/5001`.
         quota: The maximum size of the content in bytes, or None to use as much as the disk allows.
         auth: The user name and password, if the node requires them.
@@ -404,9 +404,7 @@ class KuboStore(EmbeddedStore):
             undo.callback(super().close)
             self._records_dir.mkdir(exist_ok=True, mode=0o700)
             self._initial_records = set(self._records_dir.iterdir())
-            """The records that existed at startup. They may come from an earlier release, which also uploaded members'
-            updates.
-            """
+            """The records that existed at startup."""
             if not lazy:
                 self._connect(min(patience, INITIAL_CONNECT_TIMEOUT))
             undo.pop_all()
@@ -418,7 +416,7 @@ class KuboStore(EmbeddedStore):
             self._is_connected = True
 
     def _restore_from_node(self) -> None:
-        """Copy into the local store the files that earlier releases of this library kept only in the IPFS node."""
+        """Copy into the local store the published files that only the IPFS node holds."""
         shutil.rmtree(self._folder / "copies", ignore_errors=True)
         for path in sorted(self._initial_records):
             record = StoredFileMetadata.read(path)
@@ -454,7 +452,7 @@ class KuboStore(EmbeddedStore):
 
         Args:
             swarm: The swarm's identifier.
-            is_successor: Whether the files that release 0.4.0 has published, without an owner, are another swarm's.
+            is_successor: Whether published files without a recorded owner are another swarm's.
         """
         self._swarm = swarm
         if is_successor and not (self._folder / OWNERS_FILE).exists():

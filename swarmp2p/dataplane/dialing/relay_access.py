@@ -150,7 +150,7 @@ def _read_relay_file(path: Path) -> str:
     try:
         return read_text(path)
     except (OSError, UnicodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not a text file"
+        reason = error.strerror if isinstance(error, OSError) else "it must be saved as UTF-8 text"
         raise ConfigError(
             f"Cannot read the file of `relay`: {reason}.", "Save the line that `swarmp2p relay` prints in that file."
         ) from None

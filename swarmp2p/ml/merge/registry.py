@@ -145,11 +145,9 @@ def require_rule_suits_update_codec(rule: Rule) -> None:
 
 
 def legacy_rules_for_unversioned_id(text: str) -> list[str]:
-    """Return the merge rules that earlier releases derived from a rule written without a version in `swarm.toml`,
-    newest first.
+    """Return the superseded rules that a stored swarm may have if its draft names a rule without a version.
 
-    Each result has explicit versions, so that it keeps its old meaning in this release. A rule that already has a
-    version gives an empty list.
+    They have explicit versions, and the newest comes first. A rule that already has a version gives an empty list.
 
     Raises:
         ConfigError: The rule is invalid.

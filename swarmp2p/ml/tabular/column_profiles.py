@@ -16,10 +16,10 @@ from swarmp2p.ml.tabular.data_dictionary import (
     DEFAULT_MISSING_VALUES,
     ColumnDefinition,
     SiteSettings,
+    compose_accents,
     normalize_text,
     read_site_settings,
 )
-from swarmp2p.ml.tabular.encodings import decode_cell_text, require_western_encoding
 from swarmp2p.ml.tabular.identifier_detection import FactorizedColumnCodes
 from swarmp2p.ml.tabular.number_parsing import cell_text, is_number, parse_limit, parse_number
 from swarmp2p.ml.tabular.reader import open_table, parse_measurement_unit_cell
@@ -110,7 +110,6 @@ def profile_table(path: Path, settings: Path | None) -> tuple[list[ColumnProfile
         raise ConfigError(
             f"The table {path} has no data rows.", "Use a table that has at least one row below the column names."
         )
-    require_western_encoding(source.header.cells, f"{path}, header")
     samples = {
         name: [row[position] if position < len(row) else "" for row in rows] for name, position in positions.items()
     }
@@ -259,7 +258,7 @@ def _read_column_profiles(
 def _index_distinct_text_values(profile: ColumnProfile) -> None:
     """Assign an index to each word of a text column, treating spellings that differ only in case and spaces as one."""
     column, known, indices = profile.column, dict[str, int](), []
-    texts = [decode_cell_text(cell_text(cell)) for cell in column.words]
+    texts = [compose_accents(cell_text(cell)) for cell in column.words]
     texts = [text if column.is_missing(text) else column.labeled_text(text) for text in texts]
     texts = [column.mapped_value(text) or text for text in texts]
     # A dash often means "no" or "none", unless both answers are spelled out.

@@ -18,9 +18,9 @@ from swarmp2p.ml.tabular.data_dictionary import (
     ColumnDefinition,
     SiteColumnSettings,
     SiteSettings,
+    compose_accents,
     normalize_text,
 )
-from swarmp2p.ml.tabular.encodings import decode_cell_text
 from swarmp2p.ml.tabular.number_parsing import (
     OPPOSITE_DECIMAL_MARK,
     ParsedNumber,
@@ -143,7 +143,7 @@ class ColumnReadState:
     def _parse_cell(self, cell: Any) -> ParsedNumber | None:
         if type(cell) is float and np.isfinite(cell) and not (self.settings.words or self.label_values):
             return ParsedNumber(cell)
-        text = decode_cell_text(cell_text(cell))
+        text = compose_accents(cell_text(cell))
         if self.is_missing(text):
             return ParsedNumber(np.nan)
         if self.settings.words and (meaning := self.mapped_value(text)) is not None:

@@ -52,6 +52,11 @@ def normalize_text(text: str) -> str:
     return "".join(normalize("NFKC", text.casefold()).split())
 
 
+def compose_accents(text: str) -> str:
+    """Join letters with their accents (Unicode NFC), which some programs on macOS store separately."""
+    return normalize("NFC", text)
+
+
 @dataclass(frozen=True, slots=True)
 class ColumnDefinition:
     """The data dictionary's definition of a column that all members have.

@@ -1,15 +1,15 @@
-"""Stores in `own.toml` what a site has decided about suspicious numbers."""
+"""Stores in `own.toml` what has been decided about a site's tables."""
 
 import os
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.files import open_atomic_write, read_text
-from swarmp2p.common.toml_output import toml_key
+from swarmp2p.common.toml_output import toml_key, toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.data_dictionary import normalize_text
 from swarmp2p.ml.tabular.site_schema import COLUMN_KEYS
@@ -22,13 +22,29 @@ def store_decision(file: Path, column: str, codes: Sequence[str], *, are_missing
         ConfigError: The file cannot be changed.
     """
     require_package_extra_installed("tables", "tomlkit")
-    file = file.resolve()
     key = "missing_values" if are_missing else "value_map"
+    hint = f"Add {' and '.join(codes)} to {toml_key(column)}.{key} in that file, or in a copy of it in data/."
+    _edit(file, lambda text: _add_codes(text, column, key, codes), hint)
+
+
+def store_encoding(file: Path, encoding: str) -> None:
+    """Set the tables' `encoding` in a file that has none. Raise `ConfigError` if the file cannot be changed."""
+    line = f"encoding = {toml_string(encoding)}"
+
+    def add(text: str) -> str:
+        tomllib.loads(edited := f"{line}\n{text}")  # A column may have the name of this setting.
+        return edited
+
+    _edit(file, add, f"Save the table as UTF-8, or add {line} at the top of that file, or of a copy of it in data/.")
+
+
+def _edit(file: Path, change: Callable[[str], str], hint: str) -> None:
+    file = file.resolve()
     try:
         status = file.stat() if file.exists() else None
         if status and not (status.st_mode & 0o222 and os.access(file, os.W_OK)):
             raise ValueError("it is read-only")
-        text = _add_codes(read_text(file) if status else "", column, key, codes)
+        text = change(read_text(file) if status else "")
         with open_atomic_write(file, mode=0o666) as output:
             output.write(text.encode())
             if status:
@@ -37,8 +53,7 @@ def store_decision(file: Path, column: str, codes: Sequence[str], *, are_missing
                     os.fchown(output.fileno(), -1, status.st_gid)
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"Cannot change {file}: {error.strerror if isinstance(error, OSError) else error}.",
-            f"Add {' and '.join(codes)} to {toml_key(column)}.{key} in that file, or in a copy of it in data/.",
+            f"Cannot change {file}: {error.strerror if isinstance(error, OSError) else error}.", hint
         ) from None
 
 

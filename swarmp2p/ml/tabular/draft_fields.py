@@ -19,9 +19,9 @@ from swarmp2p.ml.tabular.column_profiles import (
 from swarmp2p.ml.tabular.columns import ColumnReadState
 from swarmp2p.ml.tabular.data_dictionary import (
     UNLISTED_VALUES_AS_MISSING,
+    compose_accents,
     normalize_text,
 )
-from swarmp2p.ml.tabular.encodings import decode_cell_text, require_western_encoding
 from swarmp2p.ml.tabular.identifier_detection import MAX_CATEGORIES_PER_COLUMN, FactorizedColumnCodes
 from swarmp2p.ml.tabular.number_parsing import UnreadableCell, cell_text, is_number, parse_limit, parse_number
 from swarmp2p.ml.tabular.value_conversion import (
@@ -95,7 +95,7 @@ def _draft_numeric_column_toml_lines(
     profile.missing_values += [labels[code] for code, value in column.label_values.items() if np.isnan(value)]
     non_numeric = Counter[str]()
     for cell, (_, count) in column.unknown.items():
-        if normalize_text(text := decode_cell_text(cell_text(cell))) in NUMERIC_MISSING_VALUE_WORDS:
+        if normalize_text(text := compose_accents(cell_text(cell))) in NUMERIC_MISSING_VALUE_WORDS:
             profile.missing_values.append(text)
         else:
             non_numeric[text] += count
@@ -112,7 +112,7 @@ def _draft_numeric_column_toml_lines(
         profile.notes.append(
             f"has results such as {_format_word_list(column.limits)}. They are read as the limit itself, "
             f"which understates the column's spread. "
-            f"{format_limits_hint(profile.name, [*map(decode_cell_text, column.limits)]).removesuffix('.')}"
+            f"{format_limits_hint(profile.name, [*map(compose_accents, column.limits)]).removesuffix('.')}"
         )
     elif not column.percents and not profile.unit:
         is_sparse = len(values) < min(20, len(profile.codes) / 2)  # So few values do not rule out a count.
@@ -287,9 +287,6 @@ def _choose_categories(
             f"it has more than {MAX_CATEGORIES_PER_COLUMN} different text values, which may identify patients. "
             f"{format_restoring_hint(profile)}"
         )
-    require_western_encoding(
-        (text for text in profile.column.words if isinstance(text, str)), f"The column {profile.name}"
-    )
     if "none" in spelled and spelled["none"] not in common:
         common.append(spelled["none"])
     profile.notes += ["contains the value 'None', which is treated as a category and not as a missing value"] * (

@@ -89,7 +89,8 @@ class CsvFile:
             line = rows_before + data.count(b"\n", 0, offset) + 1
             raise ConfigError(
                 f"{self._path} is not a plain text file: line {line} contains a NUL character (a zero byte).",
-                "Save the table again as .csv or .xlsx.",
+                'Save the table again as "CSV UTF-8" or .xlsx. If it is "Unicode Text", you can instead set '
+                'encoding = "utf-16-le" in the file own.toml next to the table.',
             )
 
     def _first_rows(self, records: CsvBlockRowIndex) -> list[Row]:

@@ -10,8 +10,7 @@ from pathlib import Path
 
 from swarmp2p.common.toml_output import toml_key
 from swarmp2p.core.errors import ConfigError
-from swarmp2p.ml.tabular.data_dictionary import normalize_text
-from swarmp2p.ml.tabular.encodings import ENCODING_HINT, decode_cell_text, has_undecoded_bytes
+from swarmp2p.ml.tabular.data_dictionary import compose_accents, normalize_text
 from swarmp2p.ml.tabular.number_parsing import is_number
 
 log = logging.getLogger(__name__)
@@ -65,7 +64,7 @@ def best_header_match(rows: Sequence[Row], wanted: Collection[str]) -> tuple[int
         best = max(
             best,
             (
-                len({normalize_text(decode_cell_text(cell)) for cell in row}.intersection(wanted)),
+                len({normalize_text(cell) for cell in row}.intersection(wanted)),
                 _count_filled_cells(row),
                 -index,
             ),
@@ -127,23 +126,18 @@ def find_header_and_column_positions(rows: Sequence[Row], names: Mapping[str, st
     wanted = {field: normalize_text(name) for field, name in (names or {}).items()}
     matches, _, negated = best_header_match(rows, {*wanted.values()}) if wanted else (0, 0, 0)
     index = -negated if matches else guess_header_row_index(rows)
-    shown = [decode_cell_text(cell) for cell in rows[index]]
+    shown = [compose_accents(cell) for cell in rows[index]]
     cells = [*map(normalize_text, shown)]
     if names is None:
         wanted = {name: cell for name, cell in zip(shown, cells, strict=True) if cell}
         names = {name: name for name in wanted}
     counts = Counter(cells)
     if missing := [field for field, name in wanted.items() if name not in counts]:
-        encoding = (
-            f" The column names are not encoded in UTF-8. {ENCODING_HINT}"
-            if any(map(has_undecoded_bytes, rows[index]))
-            else ""
-        )
         raise ConfigError(
             f"{path} is missing the required column{'s' if missing[1:] else ''} "
             f"{', '.join(repr(names[field]) for field in missing[:50])}"
             + (f" and {len(missing) - 50:,} more" if missing[50:] else "")
-            + f". Its columns are: {', '.join(shown):.500}.{encoding}",
+            + f". Its columns are: {', '.join(shown):.500}.",
             "Add these lines to the file own.toml next to the table, and fill in the name that each column has "
             'in your table, or "" if your site does not record it:'
             + "".join(f'\n{toml_key(field)}.column = "…"' for field in missing[:50]),

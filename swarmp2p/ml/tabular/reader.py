@@ -24,12 +24,12 @@ from swarmp2p.ml.tabular.data_dictionary import (
     DataDictionary,
     SiteColumnSettings,
     SiteSettings,
+    compose_accents,
     loaded_data_dictionary_paths,
     normalize_text,
     read_data_dictionary,
     read_site_settings,
 )
-from swarmp2p.ml.tabular.encodings import decode_cell_text
 from swarmp2p.ml.tabular.file_formats import CsvFile
 from swarmp2p.ml.tabular.reader_interface import TableSource
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
@@ -129,7 +129,7 @@ def _has_conversion(site: SiteSettings, name: str) -> bool:
 def read_header(path: Path, fields: Sequence[str], site: SiteSettings) -> list[str]:
     """Return the names of all columns of a table that has the given fields."""
     names = {name: column for name in fields if (column := site.local_name(name))}
-    return [*map(decode_cell_text, open_table(path, names, site).header.cells)]
+    return [*map(compose_accents, open_table(path, names, site).header.cells)]
 
 
 def warn_of_missing_booleans(data_dictionary: DataDictionary, site: SiteSettings, settings_path: Path | None) -> None:
@@ -191,11 +191,16 @@ def open_table(path: Path, names: Mapping[str, str] | None, settings: SiteSettin
             f"The table file {path} was not found.",
             "Check the path. It must point to one CSV, spreadsheet, Parquet, SPSS, Stata or SAS file.",
         )
+    if is_text_table(path):
+        return CsvFile(path, names, settings)
     if file_format := typed_files.detect_typed_format(path):
         return _import_typed_reader(path, file_format)(path, file_format, names, settings)
-    if path.suffix.lower() in spreadsheets.SPREADSHEET_SUFFIXES:
-        return spreadsheets.Spreadsheet(path, names, settings)
-    return CsvFile(path, names, settings)
+    return spreadsheets.Spreadsheet(path, names, settings)
+
+
+def is_text_table(path: Path) -> bool:
+    """Return whether `open_table` reads a file as delimited text."""
+    return not typed_files.detect_typed_format(path) and path.suffix.lower() not in spreadsheets.SPREADSHEET_SUFFIXES
 
 
 def _import_typed_reader(path: Path, file_format: str) -> type[typed_files.TypedFile]:
@@ -336,7 +341,7 @@ def parse_measurement_unit_cell(cell: str) -> str:
     """Return the unit of measurement that a cell names, in a table that lists its columns' units in the row below the
     header.
     """
-    return decode_cell_text(cell).strip("[]()- ")
+    return compose_accents(cell).strip("[]()- ")
 
 
 def _has_unit_row(source: TableSource, columns: Sequence[ColumnReadState], label: str, path: Path) -> bool:

@@ -14,7 +14,7 @@ _LABEL_LINE = re.compile(rb"""(?m)^label = patients\.pop\(("(?:[^"\\\n]|\\.)*"|'
 
 
 def with_script_label(dictionary: DataDictionary, files: Mapping[str, bytes]) -> DataDictionary:
-    """Return the dictionary with the label that the program really predicts. Earlier releases let the two differ."""
+    """Return the dictionary with the label that the program really predicts. In a stored project, the two may differ."""
     literals = _LABEL_LINE.findall(files.get(TRAINING_SCRIPT_FILE, b""))
     with suppress(ValueError):
         (literal,) = literals

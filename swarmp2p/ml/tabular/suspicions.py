@@ -24,7 +24,7 @@ class Suspicion:
         codes: The numbers, before any conversion of units.
         finding: Why they are suspicious and how they are read.
         settings: The site's settings for the column, which a decision must retain.
-        guessed: The numbers that release 0.2.0 read as missing without being told to.
+        guessed: The numbers that the migration of a project's tables declares as missing.
         would_falsify: Whether a number is so unlike the measurements that the table is refused until the site decides.
     """
 

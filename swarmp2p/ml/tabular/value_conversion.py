@@ -15,8 +15,7 @@ from swarmp2p.common.toml_output import toml_key, toml_string
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.metrics import format_count
 from swarmp2p.ml.tabular.columns import ColumnReadState, FloatArray, match_known_cell_value
-from swarmp2p.ml.tabular.data_dictionary import normalize_text
-from swarmp2p.ml.tabular.encodings import ENCODING_HINT, decode_cell_text, has_undecoded_bytes, require_western_encoding
+from swarmp2p.ml.tabular.data_dictionary import compose_accents, normalize_text
 from swarmp2p.ml.tabular.number_parsing import (
     OPPOSITE_DECIMAL_MARK,
     UnreadableCell,
@@ -137,7 +136,7 @@ class ColumnConverter:
             column.definition.name,
             sum(map(len, column.beyond_limits)),
             ", ".join(map(repr, column.limits)),
-            format_limits_hint(column.definition.name, [*map(decode_cell_text, column.limits)]),
+            format_limits_hint(column.definition.name, [*map(compose_accents, column.limits)]),
         )
 
     def _warn_of_contradicting_labels(self, column: ColumnReadState, values: FloatArray) -> None:
@@ -273,7 +272,7 @@ class ColumnConverter:
         shown = f"{cells[index]:.15g}"
         if any(index in beyond for beyond in column.beyond_limits):
             shown = next(
-                (decode_cell_text(text) for text, limit in column.limits.items() if limit == cells[index]), shown
+                (compose_accents(text) for text, limit in column.limits.items() if limit == cells[index]), shown
             )
         unit = f" {definition.unit}".rstrip()
         if definition.maximum == np.inf:
@@ -309,7 +308,7 @@ class ColumnConverter:
         values: list[Any] = []
         unknown = []
         for code, cell in enumerate(cells):
-            text = decode_cell_text(cell_text(cell))
+            text = compose_accents(cell_text(cell))
             word = (
                 match_known_cell_value(normalize_text(column.mapped_value(text) or text), [*known]) if known else None
             )
@@ -343,8 +342,6 @@ class ColumnConverter:
                 UnexpectedCells(definition.name, np.isin(codes, unknown), error, definition.other_values)
             )
         if not known:
-            kept = (cell for cell, value in zip(cells, values, strict=True) if value and isinstance(cell, str))
-            require_western_encoding(kept, f"{self._path}, {definition.name}")
             return np.array(values, object)[codes]
         if definition.type == "boolean":
             return np.array(values, float)[codes]
@@ -365,7 +362,7 @@ class ColumnConverter:
         gets the warning, because a draft from a small table omits even common categories.
         """
         definition, counts = column.definition, [count for _, count in cells.values()]
-        shown = [decode_cell_text(cell_text(cell)) for cell in cells]
+        shown = [compose_accents(cell_text(cell)) for cell in cells]
         limits_hint = format_limits_hint(definition.name, shown) if definition.is_numeric else ""
         are_others = has_all_categories and sum(counts) < known_count
         if definition.other_values and (are_others or are_unknown_categories_rare(counts, known_count + sum(counts))):
@@ -399,12 +396,11 @@ class ColumnConverter:
         elif parse_limit(shown[0]):
             hint = f"{limits_hint} Leaving out real results biases the column, but {missing_hint}."
         others = f". Other invalid values in this column: {', '.join(map(repr, shown[1:6]))}" if shown[1:] else ""
-        encoding = f" The cell is not encoded in UTF-8. {ENCODING_HINT}" if has_undecoded_bytes(str(first)) else ""
         too_many = (
             f" The `otherValues` setting in data.toml covers only rare values, but {format_count(sum(counts))} of "
             f"{known_count + sum(counts):,} cells are affected. They may be a different spelling of an allowed value."
         ) * bool(definition.other_values)
-        return ConfigError(f"{self._location(column, row)}: {shown[0]!r} {problem}{others}.{encoding}{too_many}", hint)
+        return ConfigError(f"{self._location(column, row)}: {shown[0]!r} {problem}{others}.{too_many}", hint)
 
 
 def _number_allowed_words(column: ColumnReadState) -> dict[str, float]:

@@ -54,7 +54,7 @@ def explain_worse_model(home: Path, latest: Digest, best: Digest, used: Digest |
     """Return the notice about these two models, or "" if there is none. With `used`, that one must be the worse."""
     try:
         stored = read_saved_command_state(home / SAVED_MODELS_FOLDER / COMPARISON_FILE)
-        stored.pop("doubts_direction", None)  # Release 0.6.0 stored this key.
+        stored.pop("doubts_direction", None)  # A stored comparison may have this unused key.
         comparison = ModelComparison(**stored)
         is_current = (comparison.latest, comparison.best) == (latest.hex(), best.hex())
         is_concerned = used is None or any(

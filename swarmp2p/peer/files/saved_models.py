@@ -134,7 +134,7 @@ NO_MERGE = Merge(0, 0, b"")
 
 
 def read_latest_merge(home: Path, contract: Address) -> Merge:
-    """Return the merge whose model a home has saved last for a swarm. Release 0.4.0 did not store it."""
+    """Return the merge whose model a home has saved last for a swarm, or `NO_MERGE` if it does not say."""
     for path in (home / SAVED_MODELS_FOLDER).glob(f"merge-{contract.hex()}-*"):
         with suppress(ValueError):
             round_, merges, digest = path.name.split("-")[2:]
@@ -204,9 +204,7 @@ def read_default_model(home: Path, experiment: str | None = None) -> ModelKind:
     for kind in MODEL_KINDS:
         if (found.folder / SAVED_MODELS_FOLDER / f"default-{kind}").exists():
             return kind
-    from swarmp2p.control.terms.manifest_file import (
-        load_manifest,  # Only homes of earlier releases need this slow import.
-    )
+    from swarmp2p.control.terms.manifest_file import load_manifest  # This import is slow, and rarely needed.
 
     with suppress(SwarmError, OSError):
         return load_manifest(found.folder / MANIFEST_FILE).default_model

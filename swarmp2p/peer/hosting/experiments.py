@@ -179,7 +179,7 @@ def _finish_switch(home: Path, manifest: Path) -> None:
 def _store_chain(home: Path, folder: Path) -> None:
     settings = NodeSettings.load(home)
     unnamed = [path.parent for path in _stored_manifests(home) if not path.with_name(CHAIN_SETTINGS_FILE).exists()]
-    for each in (folder, *unnamed):  # The experiments of release 0.4.0 share one chain.
+    for each in (folder, *unnamed):  # An experiment that names no chain is on the present one.
         if settings.genesis:
             save_command_state(each / SEATS_FILE, read_saved_command_state(home / SEATS_FILE))
         settings.save_chain(each)

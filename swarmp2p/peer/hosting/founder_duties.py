@@ -28,6 +28,7 @@ from swarmp2p.peer.context import Context
 from swarmp2p.peer.hosting.founder_records import FounderRecords
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL, deliver, keep_members_informed
 from swarmp2p.peer.hosting.membership_report import list_orders
+from swarmp2p.peer.hosting.migration import adopt_late_members
 from swarmp2p.peer.hosting.more_rounds import MoreRounds
 from swarmp2p.peer.hosting.orders import ORDERS_PROTOCOL_ID, RETRY_DELAY
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
@@ -103,7 +104,7 @@ class FounderDuties:
     async def _note_new_members(self) -> None:
         enrolled = {member.owner for member in self._ctx.view.members if member.status.enrolled}
         if enrolled != self._enrolled:
-            await trio.to_thread.run_sync(self._records.adopt_holders, enrolled)
+            await trio.to_thread.run_sync(adopt_late_members, self._records, enrolled)
             roster = self._ctx.site.roster.current
             for key in (enrolled - (self._enrolled or enrolled) - roster.revoked) & roster.names.keys():
                 self._report(f"{roster.names[key]} has joined the swarm.")

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Unpack
 
 from swarmp2p.common.identity import Key
-from swarmp2p.common.project_dir import read_saved_command_state
 from swarmp2p.control.terms.manifest import SECONDS_PER_DAY, Manifest
 from swarmp2p.control.terms.roster import Roster
 from swarmp2p.control.terms.roster_facts import (
@@ -48,9 +47,6 @@ from swarmp2p.peer.hosting.ticket_store import IssuedInvitationTicket, TicketSto
 
 _log = logging.getLogger(__name__)
 
-OLD_ORDERS_FILE = "orders.json"
-"""The file in which release 0.3.0 stored the founder's orders."""
-
 
 class FounderRecords:
     """The tickets and the roster in a founder's home. The methods block.
@@ -74,23 +70,6 @@ class FounderRecords:
 
     def sign(self, *facts: Fact) -> None:
         self.roster.sign(facts, self.key)
-
-    def migrate(self, contract: Address) -> None:
-        """Move the used tickets and the orders of release 0.3.0 into the roster."""
-        admitted = self.roster.refresh().used_tickets
-        used = [issued for issued in self.tickets.all().values() if issued.used and issued.address]
-        self.sign(*(self._admission(issued, None) for issued in used if issued.digest not in admitted))
-        path = self._home / OLD_ORDERS_FILE
-        if not (orders := read_saved_command_state(path)):
-            return
-        tickets = {issued.holder: issued for issued in self.tickets.all().values()}
-        for key in orders["revoked"]:
-            name, ticket = (tickets[key].name, tickets[key].digest) if key in tickets else (f"0x{key}", "")
-            self.sign(Revocation(name, bytes.fromhex(key), ticket))
-        self.sign(*(Renewal(bytes.fromhex(key), orders["members_until"]) for key in orders["extended"]))
-        if orders["stop"]:
-            self.stop(contract)
-        path.unlink(missing_ok=True)
 
     # Tickets
 
@@ -125,30 +104,7 @@ class FounderRecords:
 
     def admit(self, issued: IssuedInvitationTicket) -> None:
         """Record that a ticket's holder has accepted the terms, so that its membership starts now."""
-        self.sign(self._admission(issued, int(self._now())))
-
-    def adopt_holders(self, enrolled: Iterable[Address]) -> None:
-        """Record the members that have enrolled with an invitation from release 0.3.0."""
-        unknown = set(enrolled) - self.roster.current.admissions.keys()
-        self.sign(
-            *(self._admission(issued, None) for issued in self.tickets.all().values() if issued.address in unknown)
-        )
-
-    def _admission(self, issued: IssuedInvitationTicket, start: int | None) -> Admission:
-        """Build an admission. `start` is None for a member from release 0.3.0, whose expiry is on the chain."""
-        assert issued.address is not None
-        duration = round(issued.days * SECONDS_PER_DAY)
-        return Admission(
-            name=issued.name,
-            key=issued.address,
-            ticket=issued.digest,
-            seat=issued.seat,
-            max_weight=issued.max_weight,
-            duration=duration,
-            is_renewable=not issued.has_own_days and issued.days == NodeSettings().days,
-            time=start or 0,
-            expires=0 if start is None else start + duration,
-        )
+        self.sign(build_admission(issued, int(self._now())))
 
     # Members
 
@@ -316,6 +272,23 @@ class FounderRecords:
         roster = self.roster.refresh()
         facts: list[VoteOrder | RoundLimit | Move] = [*roster.orders, *roster.facts(RoundLimit), *roster.facts(Move)]
         return max([int(self._now() * 1000), *(fact.id + 1 for fact in facts)])
+
+
+def build_admission(issued: IssuedInvitationTicket, start: int) -> Admission:
+    """Return the fact that a ticket's holder is a member from the Unix time `start` on."""
+    assert issued.address is not None
+    duration = round(issued.days * SECONDS_PER_DAY)
+    return Admission(
+        name=issued.name,
+        key=issued.address,
+        ticket=issued.digest,
+        seat=issued.seat,
+        max_weight=issued.max_weight,
+        duration=duration,
+        is_renewable=not issued.has_own_days and issued.days == NodeSettings().days,
+        time=start,
+        expires=start + duration,
+    )
 
 
 def _admissions_named(roster: Roster, name: str) -> list[Admission]:

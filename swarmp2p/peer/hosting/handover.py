@@ -81,7 +81,7 @@ class HandoverPlan:
 
     Attributes:
         source: Those terms.
-        origin: The fact that release 0.5.0 understands, still without the successor's contract.
+        origin: The source's model and its number of merges, still without the successor's contract.
         earlier: Everything else. Its digests are those in the source.
     """
 

@@ -124,7 +124,7 @@ def remember_role(home: Path, terms: Manifest, role: Role) -> None:
 def _infer_role(
     home: Path, manifest: Path, terms: Manifest | None, settings: NodeSettings, invitation: Invitation | None
 ) -> Role:
-    """Derive a role that is not stored yet from the files that preparing the home has left, in any release."""
+    """Derive a role that is not stored yet from the files that preparing the home has left."""
 
     def has(name: str) -> bool:
         return os.path.exists(home / name)
@@ -151,7 +151,7 @@ def _infer_role(
 def _has_traces_of_ticket(home: Path, manifest: Path, terms: Manifest) -> bool:
     """Recognize a ticket's holder by the roster or the names that came with its invitation.
 
-    The backups that release 0.3.0 advised have only the names. A member that was invited manually has neither.
+    A restored backup may have only the names. A member that was invited manually has neither.
     """
     if len(terms.founders) != 1 or terms.program is not None:
         return False

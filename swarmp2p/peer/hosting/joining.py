@@ -206,7 +206,7 @@ def _read_ticket_file(path: Path) -> str:
                 "--ticket takes a file and not the ticket itself, because other users can see a command's arguments.",
                 "Save the ticket in a file that only you can read. In Python, you can also pass it as a string.",
             ) from None
-        reason = error.strerror if isinstance(error, OSError) else "it is not a text file"
+        reason = error.strerror if isinstance(error, OSError) else "it must be saved as UTF-8 text"
         raise ConfigError(
             f"Cannot read the ticket file {path}: {reason}.",
             "Get this member's ticket from the founder. `swarmp2p fleet` writes the files to tickets/.",

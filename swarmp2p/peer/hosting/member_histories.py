@@ -154,7 +154,7 @@ class MemberHistories:
     async def _is_merge_after_handover(self, terms: Manifest, merge: Merge) -> bool:
         """Return whether the members finished a merge only after the founder had taken its model.
 
-        Release 0.5.0 did not end the old training, so many such merges may follow its handover. A recovery keeps them.
+        Without a `Handover`, the old training was not ended, so many such merges may follow. A recovery keeps them.
         """
         ctx = self._ctx
         roster = ctx.site.roster.current

@@ -31,7 +31,7 @@ def read_missing_merge(home: Path, contract: Address) -> Merge | None:
 
 
 def read_swarm_of_missing_merge(home: Path) -> Address | None:
-    """Return the contract of the swarm that made the missing merge. Release 0.5.0 did not store it."""
+    """Return the contract of the swarm that made the missing merge, if the file names it."""
     contract = read_saved_command_state(home / OUTDATED_FILE).get("merged_in")
     return None if contract is None else bytes.fromhex(contract)
 

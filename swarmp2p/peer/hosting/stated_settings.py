@@ -101,7 +101,7 @@ def _decode(text: str, layer: Layer) -> dict[SettingKey, Setting]:
 
 
 def _infer_stated_settings(source: Manifest, members: int) -> Draft:
-    """Return the terms of an experiment of release 0.5.0, without those that equal their defaults.
+    """Return the terms of an experiment whose roster has no `StatedSettings`, without those that equal their defaults.
 
     Nobody knows whether its protections were chosen. They stay if they are stronger than the defaults, and `members` can
     meet them.
@@ -131,7 +131,7 @@ def _infer_stated_settings(source: Manifest, members: int) -> Draft:
 
 
 def find_weak_colluders(terms: Manifest, roster: Roster, members: int) -> int | None:
-    """Return the default `colluders` for this many training members, if release 0.5.0 may have let a swarm inherit less."""
+    """Return the default `colluders` for this many training members, if a stored swarm may have inherited less."""
     is_inherited = bool(roster.origin_of(roster.first_part(terms.contract)).start_from)
     default = colluders_by_default(max(members, terms.initial_members))
     return default if is_inherited and roster.stated_settings(terms.contract) is None and terms.f < default else None

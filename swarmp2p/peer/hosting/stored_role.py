@@ -25,7 +25,7 @@ class Role(Enum):
 
 
 def read_role(home: Path, terms: Manifest) -> Role | None:
-    """Return the stored role in a swarm, or None if the member has not started in it since release 0.4.0."""
+    """Return the stored role in a swarm, or None if the home has none for it yet."""
     roles, _ = _read(home)
     return roles.get(_swarm_id(terms))
 

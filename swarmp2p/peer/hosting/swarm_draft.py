@@ -110,7 +110,7 @@ class SwarmDraft:
     def differences_from(self, stored: Manifest, model: Path, origin: Origin | None = None) -> Iterator[str]:
         """Describe each stated setting that a founded swarm does not have. This blocks.
 
-        `model` is the home's copy of its initial model, which a fleet of 0.2.0 lacks. `origin` says whether that model
+        `model` is the home's copy of its initial model, which may be missing. `origin` says whether that model
         came from another swarm.
         """
         stored_codec = codec_of_rule(stored.rule) or "plain"

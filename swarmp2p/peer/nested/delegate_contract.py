@@ -39,7 +39,7 @@ _log = logging.getLogger(__name__)
 OUTER_MEMBERSHIP_CONTRACT_NAME = "SwarmDelegateV2"
 """The contract that new delegates use."""
 LEGACY_OUTER_MEMBERSHIP_CONTRACT_NAME = "SwarmDelegate"
-"""The contract that earlier releases deployed. It has the same interface, so one client drives both."""
+"""The contract of version 1, which stored swarms may have. It has the same interface, so one client drives both."""
 
 
 @cache

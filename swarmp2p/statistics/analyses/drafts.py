@@ -25,8 +25,6 @@ purpose = {purpose}
 rounds = {{ sync_interval = 1, max_rounds = {max_rounds} }}
 # The time in seconds that a slow site needs for one pass over its table.
 timing.interval = 10
-"""
-_QUICK_REJOIN = """\
 # A site that crashed during secure aggregation can delay each of the next few rounds by this many seconds. The value must
 # be at least three times the interval. Slow sites are always awaited, whatever the value is.
 timing.collect_timeout = 30
@@ -81,16 +79,10 @@ _SURVIVAL = """\
 """
 
 
-def statistics_draft_text(
-    name: str, purpose: str = "", max_rounds: int = DEFAULT_MAX_ROUNDS, *, quick_rejoin: bool = True
-) -> str:
-    """Return the `draft.toml` of built-in analyses, which suits any number of sites.
-
-    `quick_rejoin` shortens `collect_timeout`. Sites that run 0.1.0 pre-approve a cohort table only without it.
-    """
+def statistics_draft_text(name: str, purpose: str = "", max_rounds: int = DEFAULT_MAX_ROUNDS) -> str:
+    """Return the `draft.toml` of built-in analyses, which suits any number of sites."""
     purpose = purpose or f"{SWARM_PURPOSE_PLACEHOLDER_PREFIX}, on what data, and what for."
-    draft = _DRAFT.format(name=toml_string(name[:64]), purpose=toml_string(purpose), max_rounds=max_rounds)
-    return draft + _QUICK_REJOIN if quick_rejoin else draft
+    return _DRAFT.format(name=toml_string(name[:64]), purpose=toml_string(purpose), max_rounds=max_rounds)
 
 
 def draft_statistics_program(

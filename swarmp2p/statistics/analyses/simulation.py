@@ -4,7 +4,7 @@ from swarmp2p.common.project_dir import PEER_HOME_DIR, TRAINING_SCRIPT_DIR, Proj
 from swarmp2p.common.statistics_program import MIN_SITES_FOR_SECURE_AGGREGATION, statistics_merge_rule
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.sandbox.script_data import find_project_table
-from swarmp2p.sandbox.table_codes import migrate_guessed_codes
+from swarmp2p.sandbox.table_migration import migrate_tables
 from swarmp2p.simulation import History, simulate
 from swarmp2p.statistics.analyses.analysis import SiteData
 from swarmp2p.statistics.analyses.learner import StatisticsLearner
@@ -32,7 +32,7 @@ def create_simulated_sites(
     """
     files = AnalysisFiles.read(folder / TRAINING_SCRIPT_DIR).with_version()
     path = find_project_table(folder)
-    migrate_guessed_codes(folder, folder / PEER_HOME_DIR)
+    migrate_tables(folder, folder / PEER_HOME_DIR)
     own = read_table_settings(path, files.dictionary)
     is_named = (partition or "").startswith("by_column")
     members = members or (None if is_named else MIN_SITES_FOR_SECURE_AGGREGATION)

@@ -51,7 +51,7 @@ WeightsOrPath: TypeAlias = Mapping[str, Any] | str | Path
 TENSOR_FORMAT_VERSION, PENALIZED_COX_FORMAT_VERSION = 1, 2
 """The versions of the tensor format.
 
-Only a plan with a penalty uses version 2, so that earlier releases can join all other analyses.
+Only a plan with a penalty uses version 2, which adds that key.
 """
 ANALYSIS_STATE_TENSOR_PREFIX = "state."
 """The name prefix of the state tensors, which all sites fill with the same values."""

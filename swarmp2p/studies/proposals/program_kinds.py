@@ -18,7 +18,6 @@ from swarmp2p.statistics.analyses.drafts import statistics_draft_text
 from swarmp2p.studies.documents import Study
 from swarmp2p.studies.proposals.statistics_study import (
     adapt_study_review,
-    is_cohort_table,
     require_suitable_study,
     statistics_study_file_text,
 )
@@ -87,7 +86,7 @@ class BuiltinStatistics(Statistics):
 
     def draft_text(self, name: str, program: TrainingScriptBundle, source: Manifest) -> str:
         """Copy only the purpose and the number of rounds."""
-        return statistics_draft_text(name, source.purpose, source.max_rounds, quick_rejoin=not is_cohort_table(program))
+        return statistics_draft_text(name, source.purpose, source.max_rounds)
 
     def copied_draft_text(self, name: str, program: TrainingScriptBundle, source: ProjectDir) -> str:
         """Leave the other settings to the analyses, which choose them by the number of sites."""

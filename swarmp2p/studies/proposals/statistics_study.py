@@ -76,14 +76,6 @@ def draft_study_program(
     return TrainingScriptBundle({name: files[name].encode() for name in sorted(files)})
 
 
-def is_cohort_table(program: TrainingScriptBundle) -> bool:
-    """Return whether a built-in program computes only a cohort table, which sites may pre-approve."""
-    try:
-        return AnalysisFiles.from_program(program.files).sections == ["cohort"]
-    except ConfigError:  # The proposer can still correct the files of a draft.
-        return False
-
-
 def require_suitable_study(plan: Study, program: TrainingScriptBundle, terms: Manifest) -> None:
     """Raise `ConfigError` if a study runs built-in analyses with invalid files, or in a way that could expose a site."""
     AnalysisFiles.from_program(program.files)

@@ -35,7 +35,4 @@ class IssuedConsortiumTicket(IssuedTicket):
         return site.state_dir / TICKETS_DIR / f"{self.name.casefold()}.json"
 
     def save(self, site: Site) -> None:
-        state = asdict(self)
-        if self.holder is None:  # Earlier releases recognize an unused ticket by the absence of these keys.
-            del state["holder"], state["expires"]
-        save_issued_ticket(self.path(site), state, is_update=self.holder is not None)
+        save_issued_ticket(self.path(site), asdict(self), is_update=self.holder is not None)

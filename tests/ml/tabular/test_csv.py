@@ -16,7 +16,7 @@ AGE, TOWN = '{ name = "age" }', '{ name = "age" }, { name = "town", type = "stri
 def _blocks(request, monkeypatch):
     if request.param:
         monkeypatch.setattr("swarmp2p.ml.tabular.file_formats.READ_BLOCK_BYTES", 200)
-        monkeypatch.setattr("swarmp2p.ml.tabular.encodings.READ_CHUNK_BYTES", 101)
+        monkeypatch.setattr("swarmp2p.ml.tabular.encodings.READ_CHUNK_CHARACTERS", 101)
 
 
 def with_notes(notes, separator=",", position=2):
@@ -130,46 +130,37 @@ def test_memory_follows_the_used_columns(tmp_path):
 @pytest.mark.parametrize(
     ("town", "encoding"),
     [("Łódź", "cp1250"), ("Wrocław", "cp1250"), ("Třebíč", "cp1250"), ("Москва", "cp1251"), ("Уфа", "cp1251"),
-     ("Muğla", "cp1254"), ("Αθήνα", "cp1253"), ("東京", "cp932"), ("北京", "gbk")],
+     ("Muğla", "cp1254"), ("Αθήνα", "cp1253"), ("東京", "cp932"), ("北京", "gbk"), ("Gießen", "cp1252"),
+     ("São Paulo", "cp1252"), ("Göttingen", "mac_roman"), ("Köln", "cp850")],
 )  # fmt: skip
-def test_other_code_pages_have_to_be_named(tmp_path, town, encoding):
-    with pytest.raises(ConfigError, match=r"town: .* an encoding other than UTF-8 or Western.*encoding ="):
-        read(tmp_path, f"age;town\n50;{town}\n".encode(encoding), TOWN)
-    assert read(tmp_path, None, AGE).age[0] == 50
+def test_a_code_page_has_to_be_named_and_then_refuses_utf8(tmp_path, town, encoding):
+    text = f"age;town\n50;{town}\n"
+    with pytest.raises(ConfigError, match=r't.csv is not in the text encoding UTF-8.*"CSV UTF-8".*encoding ='):
+        read(tmp_path, text.encode(encoding), TOWN)
     assert read(tmp_path, None, TOWN, f'encoding = "{encoding}"').town[0] == town
-    assert read(tmp_path, f"age;town\n50;{town}\n".encode("utf-8-sig"), TOWN).town[0] == town
+    assert read(tmp_path, "age;town\n50;Rome\n", TOWN).town[0] == "Rome"
+    for saved_again in ("utf-8", "utf-8-sig"):
+        with pytest.raises(ConfigError, match=f"text encoding (UTF-8, but own.toml has|{encoding})"):
+            read(tmp_path, text.encode(saved_again), TOWN)
 
 
-@pytest.mark.parametrize(
-    ("town", "warns"), [("Gießen", False), ("Málaga", False), ("Genève", True), ("São Paulo", True)]
-)
-def test_western_text_is_read_with_a_warning_if_it_could_be_another(tmp_path, caplog, town, warns):
-    assert read(tmp_path, f"age;town\n50;{town}\n".encode("cp1252"), TOWN).town[0] == town
-    assert ("read as Western European text" in caplog.text) == warns
+@pytest.mark.usefixtures("_blocks")
+def test_a_wrong_byte_in_the_last_row_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="not in the text encoding UTF-8"):
+        read(tmp_path, ("age;town\n" + "50;Rome\n" * 5000 + "50;Köln\n").encode("cp1252"), TOWN)
 
 
-def test_the_encoding_is_named_as_the_cause_of_a_missing_column(tmp_path):
-    with pytest.raises(ConfigError, match="The column names are not encoded in UTF-8"):
-        read(tmp_path, "возраст\n50\n".encode("cp1251"), '{ name = "возраст" }')
-
-
-def test_a_windows_word_among_numbers_reaches_pandas_without_surrogates(tmp_path, monkeypatch):
-    """pandas cannot store surrogates if pyarrow is installed."""
-    import pandas as pd
-
-    def read_csv(file, original=pd.read_csv, **options):
-        assert "ungepr" in file.getvalue().decode("utf-8", "strict")
-        return original(file, **options)
-
-    monkeypatch.setattr(pd, "read_csv", read_csv)
-    content = "ef;x\n55,5;1\nungeprüft;0\n".encode("cp1252")
-    assert values(read(tmp_path, content, '{ name = "ef", missingValues = ["ungeprüft"] }').ef) == [55.5, None]
+@pytest.mark.parametrize("own", ["", 'encoding = "utf-8"'])
+def test_the_mark_of_excels_utf8_is_no_part_of_the_first_name(tmp_path, own):
+    assert read(tmp_path, "age;town\r\n50;Köln\r\n".encode("utf-8-sig"), TOWN, own).town[0] == "Köln"
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_wide_encodings_are_detected_in_compressed_files(tmp_path, encoding):
+def test_a_wide_encoding_has_to_be_named_also_in_a_compressed_file(tmp_path, encoding):
     content = gzip.compress("age\ttown\r\n50\tŁódź\r\n".encode(encoding))
-    assert read(tmp_path, content, TOWN, name="t.csv.gz").town[0] == "Łódź"
+    with pytest.raises(ConfigError, match=r'"CSV UTF-8".*"utf-16'):
+        read(tmp_path, content, TOWN, name="t.csv.gz")
+    assert read(tmp_path, None, TOWN, f'encoding = "{encoding}"', name="t.csv.gz").town[0] == "Łódź"
 
 
 @pytest.mark.parametrize("name", ["t.zip", "t.csv.xz", "t.csv.bz2", "t.tar", "t.xlsx", "t.xls", "t.ods"])

@@ -1,4 +1,4 @@
-"""Storing what a site has decided about codes, or what release 0.2.0 guessed."""
+"""Storing what a site has decided about codes, or what earlier releases guessed."""
 
 import sys
 
@@ -11,7 +11,8 @@ from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.ml.tabular.decisions import store_decision
 from swarmp2p.ml.tabular.reader import table
 from swarmp2p.ml.tabular.site_schema import read_site_file
-from swarmp2p.sandbox.table_codes import find_undecided_codes, migrate_guessed_codes
+from swarmp2p.sandbox.table_codes import find_undecided_codes
+from swarmp2p.sandbox.table_migration import migrate_tables
 
 
 @pytest.mark.parametrize(
@@ -46,7 +47,7 @@ def create_project(path):
 
 
 def read_maximum(folder):
-    migrate_guessed_codes(folder, folder / "me")
+    migrate_tables(folder, folder / "me")
     return table(folder / "data/t.csv", folder / "program/data.toml", tolerates_codes=True).a.max()
 
 
@@ -72,7 +73,7 @@ def test_a_migration_waits_for_the_table_and_for_a_writable_file_and_happens_onc
     folder = create_project(tmp_path)
     (folder / "me/invitation.json").touch()
     unmounted = (folder / "data").rename(tmp_path / "elsewhere")
-    migrate_guessed_codes(folder, folder / "me")
+    migrate_tables(folder, folder / "me")
     unmounted.rename(folder / "data")
     (own := folder / "data/own.toml").touch(0o444)
     with pytest.raises(ConfigError, match=r"998 and 999 to a\.missing_values"):
@@ -89,3 +90,46 @@ def test_only_the_datasets_of_approved_studies_are_migrated(tmp_path):
     for name in ("swarm.toml", "me/studies/1/approval.json", "studies/b/me/accepted.json"):
         (tmp_path / name).touch()
     assert (read_maximum(proposed), read_maximum(approved)) == (999, 79)
+
+
+def create_used_project(path, **encoding_by_table):
+    """Return a project whose script release 0.6.0 has run."""
+    folder = create_project(path)
+    (path / "program/data.toml").write_text('fields = [{ name = "town", type = "string", categories = ["Köln"] }]')
+    (path / "data/t.csv").unlink()
+    for name, encoding in encoding_by_table.items():
+        (path / f"data/{name}.csv").write_bytes("town,age\r\nKöln,50\r\n".encode(encoding))
+    (path / "me/table_codes.json").write_text('{"version": 1, "pending": []}')
+    return folder
+
+
+def read_town(folder, name="t"):
+    migrate_tables(folder, folder / "me")
+    return table(folder / f"data/{name}.csv", folder / "program/data.toml").town[0]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_a_used_project_keeps_the_encoding_that_was_guessed(tmp_path, encoding):
+    folder = create_used_project(tmp_path, t=encoding)
+    assert read_town(folder) == "Köln"
+    expected = None if encoding.startswith("utf-8") else f'encoding = "{encoding}"\n'
+    own = folder / "data/own.toml"
+    assert (own.read_text() if own.exists() else None) == expected
+
+
+def test_no_encoding_is_guessed_for_a_new_project_or_a_later_table(tmp_path):
+    new = create_used_project(tmp_path / "new", t="cp1252")
+    (new / "me/table_codes.json").unlink()
+    used = create_used_project(tmp_path / "used", t="utf-8")
+    assert read_town(used) == "Köln"
+    (used / "data/t.csv").write_bytes((new / "data/t.csv").read_bytes())
+    for folder in (new, used):
+        with pytest.raises(ConfigError, match="not in the text encoding UTF-8"):
+            read_town(folder)
+
+
+def test_a_guessed_encoding_is_not_stored_for_a_table_that_it_would_garble(tmp_path):
+    folder = create_used_project(tmp_path, t="cp1252", other="utf-8")
+    assert read_town(folder, "other") == "Köln"
+    with pytest.raises(ConfigError, match="not in the text encoding UTF-8"):
+        read_town(folder)

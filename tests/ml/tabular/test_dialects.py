@@ -110,16 +110,13 @@ def save(rng, frame, folder, encoding):
     return folder / "t.xlsx", "xlsx"
 
 
-def cause_of(message, path, frame, encoding):
+def cause_of(message, path, encoding):
     """Return the cause that a refusal names, after checking that the file really has it."""
     if match := re.search(
         r"(col \d): '(-?\d{1,3}[.,]\d{3})' is ambiguous, because the '[.,]' could be a decimal", message
     ):
         assert match[2] in path.read_bytes().decode(encoding)
         return "ambiguous number"
-    if "an encoding other than UTF-8 or Western" in message:
-        assert (frame == FOREIGN[encoding]).any(axis=None)
-        return "encoding"
     raise AssertionError(message)
 
 
@@ -138,17 +135,18 @@ def test_random_tables_are_read_back_equal_or_refused_with_the_cause(tmp_path, m
         rng = random.Random(seed)
         monkeypatch.setattr("swarmp2p.ml.tabular.file_formats.READ_BLOCK_BYTES", rng.choice([500, 1 << 20]))
         monkeypatch.setattr("swarmp2p.ml.tabular.file_formats.WIDE_TABLE_COLUMN_THRESHOLD", rng.choice([1, 200]))
-        monkeypatch.setattr("swarmp2p.ml.tabular.encodings.READ_CHUNK_BYTES", rng.choice([255, 1 << 18]))
+        monkeypatch.setattr("swarmp2p.ml.tabular.encodings.READ_CHUNK_CHARACTERS", rng.choice([255, 1 << 18]))
         encoding = rng.choice(ENCODINGS)
         frame, fields = random_table(rng, encoding)
         path, dialect = save(rng, frame, tmp_path, encoding)
         (tmp_path / "data.toml").write_text(f'label = "y"\nfields = [{", ".join(fields)}]', encoding="utf-8")
+        (tmp_path / "own.toml").write_text("" if encoding.startswith("utf-8") else f'encoding = "{encoding}"')
         written[dialect] += 1
         try:
             try:
                 read = read_table(path, tmp_path / "data.toml")
             except ConfigError as error:
-                outcomes.update({cause_of(line, path, frame, encoding) for line in str(error).splitlines()})
+                outcomes.update({cause_of(line, path, encoding) for line in str(error).splitlines()})
                 continue
             assert_equal(read, frame)
             outcomes[dialect] += 1
@@ -161,4 +159,4 @@ def test_random_tables_are_read_back_equal_or_refused_with_the_cause(tmp_path, m
             raise
     assert len(written) == 4
     assert all(outcomes[dialect] >= 0.7 * count for dialect, count in written.items()), (outcomes, written)
-    assert min(outcomes["ambiguous number"], outcomes["encoding"]) > 0
+    assert outcomes["ambiguous number"] > 0

@@ -59,8 +59,8 @@ def dictionary(tmp_path: Path) -> Path:
 GERMAN = [[*row[:3], row[3].replace(".", ","), *row[4:]] for row in ROWS]
 SAVED: dict[str, str | bytes] = {
     "as it is": text(),
-    "by Excel in Germany": text(GERMAN, mark=";", end="\r\n").replace("1012,5", "1.012,5").encode("cp1252"),
-    "as Unicode text": text(mark="\t").encode("utf-16"),
+    "by Excel in Germany": text(GERMAN, mark=";", end="\r\n").replace("1012,5", "1.012,5"),
+    "with tabs": text(mark="\t"),
     "with a mark": text().encode("utf-8-sig"),
     "with a title": "Patients of 2025\n\n" + text(),
     "with units": text([["", "years", "", "mg/dl", "", ""], *ROWS]),
