@@ -75,11 +75,12 @@ def test_a_founder_keeps_its_members_and_orders(tmp_path):
 def test_a_project_keeps_its_guessed_codes_and_encoding(tmp_path):
     site = unpack(RELEASED / "table_projects/f080f565.tar.xz", tmp_path) / "partner"
     (site / "patients.csv").write_text((site / "patients.csv").read_text(), encoding="utf-16")
+    migrate_project(undisturbed := shutil.copytree(site, tmp_path / "undisturbed", symlinks=True))
     for killed in kill_at_every_change(migrate_project, site):
         migrate_project(killed)
         rows = read_table(killed / "heart/data/patients.csv", killed / "heart/program/data.toml")
         assert rows.to_csv(index=False) == (site / "read.csv").read_text()
-        assert (site / "own.toml").read_text() in (killed / "own.toml").read_text()
+        assert (killed / "own.toml").read_text() == (undisturbed / "own.toml").read_text()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Writes into `own.toml` what earlier releases guessed about a site's tables, so that they are read as before.
 
 Releases up to 0.6.0 guessed a table's encoding, and release 0.2.0 also guessed the codes for missing values. Each
-`own.toml` is replaced atomically and only gains lines, and the tables stay as they are. A folder leaves the list in
+`own.toml` is replaced atomically and only gains settings, and the tables stay as they are. A folder leaves the list in
 `MIGRATION_FILE` last, so the next command completes an interrupted migration.
 """
 
@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from swarmp2p.common.extras import require_package_extra_installed
 from swarmp2p.common.locks import locked
@@ -61,7 +62,7 @@ def migrate_tables(folder: ProjectDir, home: Path) -> None:
             state = {"pending": used, "pending_encodings": used}
         state.setdefault("pending_encodings", [*_find_folders_with_data(folder.path)])
         encodings = [name for name in state["pending_encodings"] if not _store_encodings(ProjectDir(folder / name))]
-        codes = _store_codes(folder, state["pending"])
+        codes = _store_codes(folder, home / MIGRATION_FILE, state)
         save_command_state(home / MIGRATION_FILE, {"pending": codes, "pending_encodings": encodings})
 
 
@@ -124,10 +125,13 @@ def _is_table_in(path: Path, encoding: str) -> bool:
     return False
 
 
-def _store_codes(site: ProjectDir, names: list[str]) -> list[str]:
-    """Return the names of the folders whose tables could not be read."""
-    # All tables are read first, because a stored code can make the next largest number look like one.
-    tables = {name: [*inspect_tables(ProjectDir(site / name))] for name in names}
+def _store_codes(site: ProjectDir, record: Path, state: dict[str, Any]) -> list[str]:
+    """Return the names of the folders whose tables could not be read.
+
+    A stored code can make the next largest number look like one. So all tables are read first, and a migration that was
+    interrupted stores only the codes that it had planned.
+    """
+    tables = {name: [*inspect_tables(ProjectDir(site / name))] for name in state["pending"]}
     guesses = {
         (file.resolve(), suspicion.column, suspicion.guessed)
         for inspected in tables.values()
@@ -135,9 +139,12 @@ def _store_codes(site: ProjectDir, names: list[str]) -> list[str]:
         for suspicion in suspicions
         if suspicion.guessed
     }
-    for guess in sorted(guesses):
-        _store_code(*guess)
-    return [name for name in names if not tables[name]]
+    planned = state.get("planned") or [[column, *codes] for _, column, codes in sorted(guesses)]
+    save_command_state(record, state | {"planned": planned})
+    for file, column, codes in sorted(guesses):
+        if [column, *codes] in planned:
+            _store_code(file, column, codes)
+    return [name for name, inspected in tables.items() if not inspected]
 
 
 def _store_code(file: Path, column: str, codes: tuple[str, ...]) -> None:

@@ -86,6 +86,9 @@ ranges.
 """
 _LAGGING_NODE_TIMEOUT, _LAGGING_NODE_POLL_INTERVAL = 10.0, 0.25
 """Seconds to wait for a lagging node to catch up, and seconds between polls."""
+_MAX_LAG_BLOCKS = 32
+_MAX_LAGGING_ANSWERS = 6
+"""The consecutive rejections of the newest blocks that are put down to a lagging node, and not to the range's size."""
 _BLOCK_RANGE_PATTERN = re.compile(r"\b[1-9]\d*\s*(?:-|to)\s*\d+\b")
 """A range of block numbers in an error message, such as the requested range, which must not be mistaken for a limit."""
 _BLOCK_COUNT_PATTERN = re.compile(r"(\d[\d,]*)\s*(k?)(?: of)? blocks?\b", re.IGNORECASE)
@@ -102,9 +105,10 @@ async def read_logs(
     `indexed` restricts the result to events whose first indexed arguments have these ABI-encoded values.
 
     Nodes differ in how many blocks or logs they serve per request. Once a node has rejected a range size, the RPC
-    client only requests smaller ranges.
+    client requests smaller ranges for a while.
     """
     logs: list[dict[str, Any]] = []
+    lags = 0
     rejections, previous_limit = 0, rpc.blocks_at_once
     while first <= last:
         span = min(last + 1 - first, rpc.blocks_at_once)
@@ -117,7 +121,9 @@ async def read_logs(
         try:
             logs += await rpc.call("eth_getLogs", log_filter)
         except JsonRpcResponseError as error:
-            if error.code == _INVALID_PARAMS_CODE and await _wait_for_lagging_node(rpc, first + span - 1):
+            may_lag = error.code == _INVALID_PARAMS_CODE and parse_block_range_limit(error.message, span) is None
+            if may_lag and lags < _MAX_LAGGING_ANSWERS and await _wait_for_lagging_node(rpc, first + span - 1):
+                lags += 1
                 continue
             if span == 1 or error.code == _METHOD_NOT_FOUND_CODE:
                 rpc.blocks_at_once = max(rpc.blocks_at_once, previous_limit)  # The range was not the cause.
@@ -143,15 +149,20 @@ async def read_logs(
                 span,
                 remaining_requests,
             )
+        lags = 0
         rejections, previous_limit = 0, rpc.blocks_at_once
     return sorted(logs, key=lambda log: (int(log["blockNumber"], 16), int(log["logIndex"], 16)))
 
 
 async def _wait_for_lagging_node(rpc: RpcClient, block_number: int) -> bool:
-    """Wait for a node that lacks a block which another node reported. Return whether it was behind and has caught up."""
-    number = await rpc.block_number()
+    """Return whether a block is so new that a node may have lacked it, after giving that node time to catch up.
+
+    A provider has several nodes behind one URL, so the one that reports the newest block may not be the one that lags.
+    """
+    if block_number < await rpc.block_number() - _MAX_LAG_BLOCKS:
+        return False
     with trio.move_on_after(timeouts.scale_for_latency(_LAGGING_NODE_TIMEOUT)):
-        while number < block_number:
+        while True:
             await trio.sleep(_LAGGING_NODE_POLL_INTERVAL)
             if await rpc.block_number() >= block_number:
                 return True

@@ -7,6 +7,7 @@ hints.
 import contextlib
 import json
 import sys
+import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -54,9 +55,10 @@ if TYPE_CHECKING:
 LONG_POLL_TIMEOUT = 20.0
 """The duration of one `swarm_waitForBlock` request in seconds."""
 MAX_LONG_POLL_SECONDS = 30.0
-"""The longest duration that the embedded chain and the RPC proxies of every release accept."""
+"""The longest duration that the embedded chain and the RPC proxies accept."""
 IDLE_POLL_INTERVAL = 60.0
 """Seconds between an idle peer's polls of a node without long polling. Other members' messages trigger one at once."""
+BLOCK_LIMIT_DOUBLING_INTERVAL = 300.0
 MAX_BATCH_SIZE = 50
 """The maximum number of requests in a batch. Smaller batches are used if a node rejects this size."""
 
@@ -131,7 +133,6 @@ class RpcClient:
         self.urls = tuple(urls)
         self.chain_id = chain_id
         self.blocks_at_once = sys.maxsize
-        """The maximum number of blocks per log query. It is lowered whenever a node rejects a range."""
         self.max_gas_price: int | None = None
         """The highest price in wei per gas for transactions sent through this client, or `None` for
         `DEFAULT_MAX_GAS_PRICE`.
@@ -172,6 +173,20 @@ class RpcClient:
         self._supports_long_poll: bool | None = None
         """Whether the node supports long polling, or `None` if it has not been tried yet."""
         self._poll_requested = trio.Event()
+
+    @property
+    def blocks_at_once(self) -> int:
+        """The maximum number of blocks per log query.
+
+        It is lowered whenever a node rejects a range. It then doubles every five minutes, because the cause may have passed.
+        """
+        limit, set_at = self._block_limit
+        doublings = int((time.monotonic() - set_at) / BLOCK_LIMIT_DOUBLING_INTERVAL)
+        return min(limit << min(doublings, 64), sys.maxsize)
+
+    @blocks_at_once.setter
+    def blocks_at_once(self, limit: int) -> None:
+        self._block_limit = limit, time.monotonic()
 
     @classmethod
     def of(cls, manifest: Manifest, **options: Any) -> "RpcClient":

@@ -15,6 +15,7 @@ import trio
 from libp2p.peer.id import ID
 from libp2p.pubsub.gossipsub import GossipSub
 from libp2p.pubsub.pb import rpc_pb2
+from libp2p.pubsub.utils import safe_bytes_from_hex
 
 from swarmp2p import timeouts
 from swarmp2p.core.types import Address
@@ -23,6 +24,8 @@ from swarmp2p.dataplane.network.peer_ids import account_address_from_peer_id
 
 HEARTBEAT_INTERVAL = 1
 """Seconds between heartbeats. With py-libp2p's default of 120, repairing a mesh takes minutes."""
+OFFERS_PER_MESSAGE = 3
+"""The heartbeats in which a message's ID is offered, as in GossipSub, so that one lost offer or request loses no message."""
 BATCH_INTERVAL_PER_PEER = 0.0125
 MAX_BATCH_INTERVAL = 0.5
 """Seconds between two batches. A hub thus writes about as many frames per second in any swarm of up to 40 members."""
@@ -51,8 +54,8 @@ class GossipRouter(GossipSub):
         self._neighborhood = neighborhood
         self._unsent: defaultdict[ID, deque[rpc_pb2.Message]] = defaultdict(lambda: deque(maxlen=MAX_UNSENT_MESSAGES))
         self._has_unsent = trio.Event()
-        self._offers: deque[_Offers] = deque([defaultdict(dict), defaultdict(dict)])
-        """The message IDs for the next two heartbeats. By then, the hub's own copies have usually arrived."""
+        self._offers: deque[_Offers] = deque([defaultdict(dict)], maxlen=1 + OFFERS_PER_MESSAGE)
+        """The message IDs of the last heartbeats. The newest wait, because the hub's own copies usually arrive first."""
 
     async def publish(self, msg_forwarder: ID, pubsub_msg: rpc_pb2.Message) -> None:
         if self._neighborhood.is_sparse:
@@ -72,19 +75,34 @@ class GossipRouter(GossipSub):
             if address in served_by_hub:
                 self._offers[-1][peer].setdefault(topic, []).append(self.pubsub.get_message_id(message))
             else:
-                self._unsent[peer].append(message)
-                self._has_unsent.set()
+                self._queue(peer, message)
 
     def _get_peers_to_send(self, *args: Any, **kwargs: Any) -> Iterable[ID]:
         return () if self._neighborhood.is_sparse else super()._get_peers_to_send(*args, **kwargs)
 
     def gossip_heartbeat(self) -> _Offers:
+        offers: _Offers = defaultdict(dict)
+        for earlier in [*self._offers][:-1]:
+            for peer, ids_by_topic in earlier.items():
+                for topic, ids in ids_by_topic.items():
+                    offers[peer].setdefault(topic, []).extend(ids)
         self._offers.append(defaultdict(dict))
-        offers = self._offers.popleft()
         return offers if self._neighborhood.is_sparse else super().gossip_heartbeat()
 
+    async def handle_iwant(self, iwant_msg: rpc_pb2.ControlIWant, sender_peer_id: ID) -> None:
+        """Send the requested messages in batches. The base class's single frame may exceed what the receiver accepts."""
+        if not self._check_iwant_rate_limit(sender_peer_id):
+            return
+        for message_id in dict.fromkeys(map(safe_bytes_from_hex, iwant_msg.messageIDs)):
+            if message_id is not None and (message := self.mcache.get(message_id)) is not None:
+                self._queue(sender_peer_id, message)
+
+    def _queue(self, peer: ID, message: rpc_pb2.Message) -> None:
+        self._unsent[peer].append(message)
+        self._has_unsent.set()
+
     async def send_batches(self) -> None:
-        """Send a sparse swarm's messages until cancelled. Load makes the batches larger, and so each message cheaper."""
+        """Send the queued messages until cancelled. Load makes the batches larger, and so each message cheaper."""
         while True:
             if not self._unsent:
                 self._has_unsent = trio.Event()

@@ -219,7 +219,7 @@ def _read_column_profiles(
         for item in fields
     }
     collected = read_column_cells(
-        source, [item.column for item in profiles.values()], skip_units=bool(units), keep_empty=False
+        source, path, [item.column for item in profiles.values()], skip_units=bool(units), keep_empty=False, copies=3.5
     )
     if not len(collected.rows):
         raise ConfigError(

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -30,7 +31,7 @@ from swarmp2p.ml.tabular.number_parsing import (
     parse_limit,
     parse_number,
 )
-from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, ReadRequest, RowBatch, TableSource
+from swarmp2p.ml.tabular.reader_interface import ColumnMetadata, ReadRequest, RowBatch, TableSource, require_memory
 from swarmp2p.ml.tabular.value_labels import interpret_labels
 
 FloatArray = NDArray[np.float64]
@@ -219,10 +220,19 @@ class CollectedColumnCells:
 
 
 def read_column_cells(
-    source: TableSource, columns: Sequence[ColumnReadState], *, skip_units: bool, keep_empty: bool
+    source: TableSource,
+    path: Path,
+    columns: Sequence[ColumnReadState],
+    *,
+    skip_units: bool,
+    keep_empty: bool,
+    copies: float,
 ) -> CollectedColumnCells:
     """Read the cells of `columns` from the table file `source`. Each text column stores its cells in its own
     attributes: the distinct texts in `words`, and an integer code per row in `codes`.
+
+    Reading stops as soon as memory has no room for the `copies` of the cells that the caller will make. At a container's
+    limit, the process would be killed without a message.
     """
     positions = source.header.positions
     for column in columns:
@@ -264,6 +274,7 @@ def read_column_cells(
         rows.append(piece.rows)
         parts.append(values)
         count += len(piece.rows)
+        require_memory(path, copies * count * request.bytes_per_row)
     return CollectedColumnCells(np.concatenate(rows), numeric, _concatenate_row_batches(parts, len(numeric), count))
 
 

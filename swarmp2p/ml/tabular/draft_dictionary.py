@@ -28,6 +28,7 @@ from swarmp2p.ml.tabular.draft_fields import MIN_PERSONS_PER_CLASS as MIN_PERSON
 from swarmp2p.ml.tabular.extreme_values import describe_extreme_columns
 from swarmp2p.ml.tabular.identifier_detection import FactorizedColumnCodes
 from swarmp2p.ml.tabular.reader import find_site_settings, read_table, silence_table_read_warnings
+from swarmp2p.ml.tabular.reader_interface import explaining_lack_of_memory
 from swarmp2p.ml.tabular.suspicions import suspect_undeclared_codes
 
 _DRAFT_FILE_HEADER_COMMENT = """\
@@ -68,7 +69,7 @@ def draft_data_dictionary_from_table(
         ConfigError: The table cannot be read, has no header, or has no usable label.
     """
     settings = find_site_settings(path)
-    with silence_table_read_warnings():
+    with silence_table_read_warnings(), explaining_lack_of_memory(path):
         profiles, notes = profile_table(path, settings)
         person_keys = _exclude_identifiers(profiles, label)
         private = {*map(normalize_text, read_site_settings(settings, None).private_columns)} if settings else set()

@@ -152,7 +152,7 @@ class CsvFile:
     def read_batches(self, request: ReadRequest) -> Iterator[RowBatch]:
         """Yield all rows below the header in batches, and raise `ConfigError` for a row that does not fit the header."""
         used = np.array(sorted(request.missing_spellings), np.intp)
-        require_memory(self._path, self._estimated_rows * (8 + 8 * len(request.numbers) + 4 * len(request.texts)))
+        require_memory(self._path, self._estimated_rows * request.bytes_per_row)
         blocks = self._checked_blocks(request, READ_BLOCK_BYTES * min(4, 1 + len(used) // 8))
         if len(used) * 4 >= self.header.width:
             yield from starmap(partial(self._convert, request=request), blocks)

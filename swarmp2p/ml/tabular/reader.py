@@ -31,7 +31,7 @@ from swarmp2p.ml.tabular.data_dictionary import (
     read_site_settings,
 )
 from swarmp2p.ml.tabular.file_formats import CsvFile
-from swarmp2p.ml.tabular.reader_interface import TableSource
+from swarmp2p.ml.tabular.reader_interface import TableSource, explaining_lack_of_memory
 from swarmp2p.ml.tabular.site_schema import SITE_SETTINGS_FILENAME
 from swarmp2p.ml.tabular.suspicions import Suspicion
 from swarmp2p.ml.tabular.toml_keys import suggest_key
@@ -247,13 +247,20 @@ def finish_reading(reading: TableReading, dictionary: DataDictionary, path: Path
 
 def read_cells(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> TableReading:
     """Read a table for any purpose. The caller must handle the unexpected cells and `code_errors`."""
+    with explaining_lack_of_memory(path):
+        return _read_cells(path, dictionary, settings)
+
+
+def _read_cells(path: Path, dictionary: DataDictionary, settings: SiteSettings) -> TableReading:
     columns = [ColumnReadState.from_settings(definition, settings) for definition in dictionary.fields]
     present = [column for column in columns if column.settings.column != ""]
     source = open_table(
         path, {column.definition.name: column.settings.column or column.definition.name for column in present}, settings
     )
     skip_units = _has_unit_row(source, present, dictionary.label, path)
-    collected = read_column_cells(source, present, skip_units=skip_units, keep_empty=not dictionary.label)
+    collected = read_column_cells(
+        source, path, present, skip_units=skip_units, keep_empty=not dictionary.label, copies=1.5
+    )
     if not len(collected.rows):
         raise ConfigError(
             f"The table {path} has no data rows.", "Use a table that has at least one row below the column names."

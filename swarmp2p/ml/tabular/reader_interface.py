@@ -1,7 +1,7 @@
 """The interface between the readers of file formats and the code that interprets cells."""
 
-import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -9,8 +9,14 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from swarmp2p.common.memory_limits import read_available_memory
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.ml.tabular.header_detection import Header, Row
+
+_TOO_LARGE_HINT = (
+    "Export fewer rows or columns, or raise the memory limit of the container or service. If the table should be small, "
+    "the file is damaged, so export it again."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +38,11 @@ class ReadRequest:
     words: Collection[str]
     skip_units: bool
     keep_empty: bool
+
+    @property
+    def bytes_per_row(self) -> int:
+        """The memory that a row's number and its cells take once they are read."""
+        return 8 + 8 * len(self.numbers) + 4 * len(self.texts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,10 +104,19 @@ class TableSource(Protocol):
 
 
 def require_memory(path: Path, needed_bytes: float) -> None:
-    """Raise `ConfigError` if reading a table would take more memory than this machine has."""
-    if needed_bytes > (memory := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")):
+    """Raise `ConfigError` if reading a table would take more memory than this process has left."""
+    if needed_bytes > (available := read_available_memory()):
         raise ConfigError(
-            f"The table {path} is too large: reading it needs about {needed_bytes / 2**30:,.1f} GiB of memory, and this "
-            f"machine has {memory / 2**30:,.1f} GiB.",
-            "Export fewer rows or columns. If the table should be small, the file is damaged, so export it again.",
+            f"The table {path} is too large: reading it needs at least {needed_bytes / 2**20:,.0f} MiB of further memory, "
+            f"and this process has {available / 2**20:,.0f} MiB left.",
+            _TOO_LARGE_HINT,
         )
+
+
+@contextmanager
+def explaining_lack_of_memory(path: Path) -> Iterator[None]:
+    """Convert a failed allocation while reading a table to `ConfigError`."""
+    try:
+        yield
+    except MemoryError:
+        raise ConfigError(f"The table {path} is too large for this process's memory.", _TOO_LARGE_HINT) from None

@@ -1,10 +1,12 @@
 """Real hosts that keep sessions only with a hub and a ring."""
 
+from collections import Counter
 from contextlib import asynccontextmanager
 
 import pytest
 import trio
 
+from swarmp2p.dataplane.network.interface import MAX_MESSAGE
 from swarmp2p.dataplane.network.neighbor_notices import NEIGHBORS_PROTOCOL_ID
 from tests.dataplane.network.host_support import TOPIC, hosts
 
@@ -56,6 +58,27 @@ async def test_burst_of_gossip_reaches_everybody_even_if_the_hub_withholds_it(au
             await author.publish(TOPIC, data)
         for inbox in inboxes:
             assert [await inbox.receive() for _ in sent] == sent
+
+
+async def test_withheld_messages_arrive_despite_their_size_and_two_lost_offers(autojump_clock, monkeypatch):
+    async with sparse_hosts() as members:
+        hub, author, neighbor, *_ = members
+        hub.subscribe(TOPIC, lambda *_: False)
+        _, inbox = [host.subscribe(TOPIC, lambda *_: True) for host in (author, neighbor)]
+        await author.wait_subscribers(TOPIC, author.connected())
+        router = neighbor._gossip.router
+        offers = Counter()
+
+        async def lose_two_offers(offer, sender, handle=router.handle_ihave):
+            offers.update(offer.messageIDs)
+            offer.messageIDs[:] = [each for each in offer.messageIDs if offers[each] > 2]
+            await handle(offer, sender)
+
+        monkeypatch.setattr(router, "handle_ihave", lose_two_offers)
+        sent = [(author.address, bytes([number]) * MAX_MESSAGE) for number in range(20)]
+        for _, data in sent:
+            await author.publish(TOPIC, data)
+        assert sorted([await inbox.receive() for _ in sent]) == sent
 
 
 async def test_next_member_replaces_the_hub_and_hands_back_its_sessions(autojump_clock):

@@ -84,6 +84,16 @@ def test_a_migration_waits_for_the_table_and_for_a_writable_file_and_happens_onc
     assert read_maximum(folder) == 999
 
 
+def test_an_interrupted_migration_does_not_take_the_next_largest_number_for_a_code(tmp_path):
+    folder = create_project(tmp_path)
+    (folder / "data/t.csv").write_text("\n".join(map(str, ["a", *range(40, 80), 999, 99999])))
+    (folder / "data/own.toml").write_text('a.missing_values = ["99999"]')
+    (folder / "me/table_codes.json").write_text('{"version": 1, "pending": ["."], "planned": [["a", "99999"]]}')
+    assert read_maximum(folder) == 999
+    (folder / "me/table_codes.json").write_text('{"version": 1, "pending": ["."]}')
+    assert read_maximum(folder) == 79
+
+
 def test_only_the_datasets_of_approved_studies_are_migrated(tmp_path):
     approved, proposed = (create_project(tmp_path / "studies" / name) for name in "ab")
     (tmp_path / "me/studies/1").mkdir(parents=True)

@@ -85,7 +85,7 @@ class EmbeddedChain:
     Args:
         folder: The data directory, which is created if necessary.
         chain_id: The ID of the chain. It must match if the directory already holds a chain.
-        clock: A function that returns the Unix time in seconds. Block timestamps follow it unless it is set back.
+        clock: A function that returns the Unix time in seconds. Block timestamps follow it, as `ChainClock` describes.
 
     Attributes:
         blocks: The chain's block history.
@@ -97,7 +97,7 @@ class EmbeddedChain:
 
     def __init__(self, folder: Path, chain_id: int = DEFAULT_CHAIN_ID, clock: Callable[[], float] = time.time) -> None:
         self.chain_id = chain_id
-        self.clock = ChainClock(clock)
+        self.clock = ChainClock(clock, trusts_jumps=clock is not time.time)
         self._chain: Any = None  # py-evm's types are too narrow to be useful here.
         self._newly_mined: list[MinedTransaction] = []
         require_matching_chain_type(folder, EMBEDDED_CHAIN_KIND)

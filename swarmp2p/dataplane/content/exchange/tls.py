@@ -306,11 +306,13 @@ class SecureSocket:
 
     def _set_low_watermark(self, needed: int) -> None:
         """Make polling wait for about `needed` bytes. On a slow link, the thread would otherwise wake for every record."""
+        if not _IS_LINUX:  # macOS may never let that many bytes arrive.
+            return
         # OpenSSL may already have buffered most of a record, and will not read those bytes again.
         watermark = max(1, needed - _MAX_WIRE_RECORD_BYTES)
         if watermark != self._low_watermark:
             self._low_watermark = watermark
-            with contextlib.suppress(OSError):  # Not every platform supports this option.
+            with contextlib.suppress(OSError):  # The socket may have been closed.
                 self._raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, watermark)
 
     def _wait_until_ready(self, event: int, deadline: float) -> None:
