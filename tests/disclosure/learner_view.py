@@ -236,7 +236,7 @@ def _decode(wire, update: Path, head: Path) -> dict:
 
 
 def watch(learners: dict, **terms) -> View:
-    """Train in an in-memory swarm, and return what the member "reader" has afterward, including its exports."""
+    """Train in an in-memory swarm, and return what the member "reader" has or can download, including its exports."""
     results = []
 
     async def run(swarm, name: str, nursery: trio.Nursery) -> None:
@@ -258,7 +258,11 @@ def watch(learners: dict, **terms) -> View:
             except* LearnerFailed as failures:  # The table model may stop and ask for consent.
                 if "until you decide" not in repr(failures):
                     raise
-            shutil.copytree(swarm.stores["reader"]._temporary.name, folder / "reader" / "received")
+            for (
+                name,
+                store,
+            ) in swarm.stores.items():  # A member may download any file, whether or not its merges need it.
+                shutil.copytree(store._temporary.name, folder / "reader" / "received" / name)
             files = [*_find_tensor_files(folder / "reader")]
             model = next(file for file in files if read_schema(file).size == swarm.manifest.size)
             return replace(View.read(folder / "reader", swarm.manifest.rule, model), result=next(iter(results), None))
