@@ -566,7 +566,7 @@ async def restore_local_state(context: Context) -> None:
         position = LinePosition.load(context.site.home.path)
         if position is not None and position.has_moved_back(context.view):
             update = None
-        elif position is None and update is None:  # Release 0.4.0 recorded no position, and this is another swarm.
+        elif position is None and update is None:  # Any stored residual belongs to another swarm.
             CompressionResidualStore(context.site.home.path).discard()
         if update is not None and content.verify(update.digest):
             store.update = update

@@ -3,7 +3,7 @@
 trio's `MockClock` jumps to the next deadline as soon as all tasks wait. Peers train and merge in threads, so on its own it
 would reach every timeout before their work is done. `VirtualTime` therefore steers it:
 
-* While no worker thread runs, the clock jumps. A pause of a minute takes milliseconds.
+* While no worker thread runs, or only merges that wait for a download, the clock jumps. A minute takes milliseconds.
 * While anything computes or waits for a CPU or the disk, the clock stands still. A slow machine misses no deadline.
 * While the worker threads only sleep, the clock follows real time. A learner that calls `time.sleep(3)` is three seconds
   late, and one that blocks forever is left behind.
@@ -21,6 +21,7 @@ import trio.testing
 from swarmp2p.cpu_load import ignore_load, is_another_thread_runnable
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.runtime.lasting_threads import count_idle_threads
+from swarmp2p.peer.runtime.waiting_threads import count_waiting_threads
 from swarmp2p.testing.learner_turns import LearnerTurns
 
 SAMPLE_INTERVAL = 0.02
@@ -42,14 +43,12 @@ class VirtualTime(trio.abc.Instrument):
 
     Attributes:
         follows_real_time: Whether sleeping threads and long computations advance the clock. Without that, all times are
-            exactly reproducible, but a thread that waits for a timer must be counted in `waiting_threads`.
-        waiting_threads: The number of worker threads that wait for the event loop, and that the clock ignores.
+            exactly reproducible, but a thread that waits for a timer must be among `count_waiting_threads`.
         turns: The turns in which the learners run.
     """
 
     def __init__(self, clock: trio.testing.MockClock) -> None:
         self.follows_real_time = True
-        self.waiting_threads = 0
         self.turns = LearnerTurns()
         self._clock = clock
         self._unix_offset = time.time() - clock.current_time()
@@ -123,7 +122,7 @@ class VirtualTime(trio.abc.Instrument):
             self._clock.autojump_threshold = threshold
 
     def _has_workers(self) -> bool:
-        if trio.testing.active_thread_count() > self.waiting_threads + count_idle_threads():
+        if trio.testing.active_thread_count() > count_waiting_threads() + count_idle_threads():
             return True
         return any(learner.has_running_calls for learner in self._learners)
 

@@ -11,6 +11,7 @@ from swarmp2p.core.errors import ContentUnavailable
 from swarmp2p.peer import startup
 from swarmp2p.peer.learner import LearnerThread
 from swarmp2p.peer.round.merge import ValidatingUpdateReader
+from swarmp2p.peer.runtime.waiting_threads import reporting_waiting_threads
 from swarmp2p.peer.state.clock import ChainCorrectedClock
 from swarmp2p.testing.virtual_time import VirtualTime
 
@@ -44,12 +45,8 @@ def use_virtual_time(clock, patch):
     read_chunk = ValidatingUpdateReader._read
 
     async def sleep_for_thread():
-        virtual = VirtualTime.of(clock)
-        virtual.waiting_threads += 1
-        try:
+        with reporting_waiting_threads(lambda: 1):
             await trio.sleep(CHUNK_POLL_INTERVAL)
-        finally:
-            virtual.waiting_threads -= 1
 
     def read_with_running_clock(reader, digest, index):
         """A merge waits for its downloads in a thread, and they may need a timeout to end."""

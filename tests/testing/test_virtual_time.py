@@ -88,6 +88,28 @@ async def test_the_contract_shares_the_virtual_clock_and_ends_its_grace_period(a
             assert (await north.run()).reason == "max_rounds"
 
 
+@pytest.mark.integration
+async def test_the_clock_jumps_while_a_member_that_is_cut_off_waits_for_updates(autojump_clock, monkeypatch):
+    """Without the jumps, the clock could advance only by following real time, which this test takes away."""
+    monkeypatch.setattr("swarmp2p.testing.virtual_time.MAX_CPU_SHARE_WHILE_ASLEEP", 0)
+    monkeypatch.setattr("swarmp2p.testing.virtual_time.MAX_STANDSTILL", math.inf)
+    names = ["north", "south", "east"]
+
+    async def train(name):
+        async with swarm.peer(name, learner(names.index(name))) as peer:
+            assert (await peer.run()).reason == "max_rounds"
+
+    opening = open_memory_swarm(learner(1.0), names, rounds=4, every=600, metric="accuracy")
+    async with opening as swarm, trio.open_nursery() as nursery:
+        for name in names:
+            nursery.start_soon(train, name)
+        await trio.sleep(300)
+        swarm.cut_off("south")
+        await trio.sleep(1200)
+        assert swarm.chain.model.state().merged_rounds == 3
+        swarm.network.heal()
+
+
 def test_skipped_pauses_count_toward_the_timeout():
     with pytest.raises(SwarmWaiting, match="has not stopped after 5 s"):
         run_memory_swarm(

@@ -113,6 +113,10 @@ class BallotAndInvitationStore:
         self._folder = folder
         self._logged_errors: set[str] = set()
 
+    def is_unused(self) -> bool:
+        """Return whether the directory has not been created yet. This is quick enough for the event loop."""
+        return not os.path.lexists(self._folder)
+
     def documents(self) -> dict[str, BallotOrInvitation]:
         """Return all vote proposals and invitations in the directory by ID. Invalid ones are skipped, and each is
         logged once.

@@ -1,4 +1,4 @@
-"""The tensor names of swarms that release 0.5.0 or earlier created from a model inside Opacus's wrapper.
+"""The tensor names of stored swarms whose initial model has the prefix of Opacus's wrapper.
 
 Their names start with `_module.`. A learner with such a model accepts them too, and adopts them with its first merged model.
 """

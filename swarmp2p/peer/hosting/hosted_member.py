@@ -46,6 +46,7 @@ from swarmp2p.peer.hosting.home_description import (
 from swarmp2p.peer.hosting.invitees import read_invitees
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.membership import Membership, fetch_renewal, watch_slow_start
+from swarmp2p.peer.hosting.migration import migrate_home
 from swarmp2p.peer.hosting.own_history import is_on_embedded_chain
 from swarmp2p.peer.hosting.relay_changes import store_listed_relays
 from swarmp2p.peer.hosting.roster_exchange import RosterExchange
@@ -245,7 +246,8 @@ async def start_member(
             return seats.routes(terms.bootstrap) if seats is not None and validator is None else []
 
         if description.role is Role.FOUNDER:
-            await trio.to_thread.run_sync(FounderRecords(home.path, home.key, roster).migrate, terms.contract)
+            records = FounderRecords(home.path, home.key, roster)
+            await trio.to_thread.run_sync(migrate_home, home.path, records, terms.contract)
         opening = open_resources(home, terms, options, reach, network, fallbacks(), roster)
         async with nullcontext() if follower is None else follower.explaining_wrong_chain():
             resources = await stack.enter_async_context(opening)

@@ -48,6 +48,7 @@ from swarmp2p.peer.hosting.handover import HandoverPlan, History, plan_handover
 from swarmp2p.peer.hosting.hosted_member import MemberSetup, start_member
 from swarmp2p.peer.hosting.local_chain import supervise_embedded_chain
 from swarmp2p.peer.hosting.member_updates import CHECK_INTERVAL
+from swarmp2p.peer.hosting.migration import migrate_home
 from swarmp2p.peer.hosting.node_settings import NodeSettings
 from swarmp2p.peer.hosting.outdated_founder import outdated_error, read_missing_merge
 from swarmp2p.peer.hosting.succession import count_last_trainers, keep_expulsions
@@ -259,6 +260,6 @@ async def _fetch_and_save(ctx: Context, history: History, kind: ModelKind) -> bo
 
 async def _read_chain(home: Home, terms: Manifest, contract: SwarmContract) -> History:
     records = FounderRecords(home.path, home.key)
-    records.migrate(terms.contract)
+    migrate_home(home.path, records, terms.contract)
     await keep_expulsions(records, contract, terms, home.path)
     return await History.read(home.path, terms, contract)

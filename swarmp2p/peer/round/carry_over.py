@@ -37,7 +37,7 @@ class CarryOver:
     """The weights of a member's last updates, and the momentum of `fedavgm`. Both are safe to lose.
 
     The weights are hard links named `trained-from-BASE-DIGEST`, so keeping them writes no data. They are not flushed, and
-    are therefore verified after a restart. Release 0.5.0 kept `trained-MODEL`, which has led to a swarm's last model.
+    are therefore verified after a restart. A stored home may instead have `trained-MODEL`, the weights that led to a model.
     """
 
     def __init__(self, ctx: Context) -> None:

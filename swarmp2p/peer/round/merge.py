@@ -5,7 +5,7 @@ Each chunk is merged as soon as it has arrived from all members.
 
 import contextlib
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -34,6 +34,7 @@ from swarmp2p.ml.merge.secure_aggregation import CorruptedMaskedSumError
 from swarmp2p.ml.merge.validate import validate_model_update_chunk
 from swarmp2p.peer.context import Context
 from swarmp2p.peer.round.fetch_updates import ModelUpdateFetcher
+from swarmp2p.peer.runtime.waiting_threads import reporting_waiting_threads
 from swarmp2p.peer.state.model_files import MergedChunkSourceTracker, in_progress_merge_slice_id
 
 CANCEL_POLL_INTERVAL = 0.1
@@ -59,6 +60,8 @@ class ValidatingUpdateReader:
         # This process already hashed each chunk when it arrived or when the partial file was opened.
         self._serve_chunk = content.serve_chunk
         self._schema, self._max_abs, self._arrived = schema, max_abs, arrived
+        self._awaited: dict[int, threading.Event] = {}
+        """The event for which each thread is waiting, by the thread's ID."""
         self.downloads_done = threading.Event()
         """An event that is set when all downloads have ended, so that any absent chunk is missing for good."""
 
@@ -91,8 +94,22 @@ class ValidatingUpdateReader:
                 except ContentUnavailable:
                     if final:
                         raise
-                if arrived.wait(CANCEL_POLL_INTERVAL):
+                self._awaited[threading.get_ident()] = arrived
+                has_arrived = arrived.wait(CANCEL_POLL_INTERVAL)
+                del self._awaited[threading.get_ident()]
+                if has_arrived:
                     arrived.clear()  # Clear the event in case the chunk has disappeared again.
+
+    @contextlib.contextmanager
+    def downloading(self) -> Iterator[None]:
+        """Enclose the downloads. Afterward, the waiting threads notice at once that these have ended or were cancelled."""
+        try:
+            with reporting_waiting_threads(lambda: sum(not event.is_set() for event in [*self._awaited.values()])):
+                yield
+            self.downloads_done.set()
+        finally:
+            for event in [*self._awaited.values()]:
+                event.set()
 
 
 def merge_chunks(
@@ -332,13 +349,13 @@ class ModelSliceMerger:
         async with trio.open_nursery() as nursery:
             ctx.emit("merge", action.round, slice=action.slice)
             nursery.start_soon(merge, nursery.cancel_scope)
-            async with trio.open_nursery() as tracking:
-                tracking.start_soon(self._track_download_progress, current, action)
-                async with trio.open_nursery() as fetching:
-                    for member in members:
-                        fetching.start_soon(fetch, member)
-                tracking.cancel_scope.cancel()
-            reader.downloads_done.set()
+            with reader.downloading():
+                async with trio.open_nursery() as tracking:
+                    tracking.start_soon(self._track_download_progress, current, action)
+                    async with trio.open_nursery() as fetching:
+                        for member in members:
+                            fetching.start_soon(fetch, member)
+                    tracking.cancel_scope.cancel()
         if errors:
             raise errors[0]
 

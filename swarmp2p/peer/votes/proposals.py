@@ -366,7 +366,8 @@ class ProposalService:
 
     async def _refresh(self) -> None:
         pool = self._pool
-        pool.refresh(await trio.to_thread.run_sync(self._document_store.documents))
+        store = self._document_store
+        pool.refresh({} if store.is_unused() else await trio.to_thread.run_sync(store.documents))
         for id_ in pool.expired_ids(self._ctx.view, self._ctx.clock()):
             await trio.to_thread.run_sync(self._document_store.remove, id_)
             pool.remove(id_)
