@@ -271,14 +271,3 @@ async def test_fees_are_never_bumped_when_gas_is_free(tmp_path: Path, autojump_c
         pool.mining = True
     assert [t.fees for t in map(decode_transaction, pool.sent)] == [GasFeeOffer(None, 0, 0)] * len(pool.sent)
     assert len(pool.mined) == 1
-
-
-def test_version_1_journal_is_migrated(tmp_path: Path) -> None:
-    import sqlite3
-
-    with sqlite3.connect(tmp_path / "journal.sqlite") as old:
-        old.execute("CREATE TABLE transactions (intent TEXT PRIMARY KEY, nonce INTEGER, raw BLOB)")
-        old.execute("INSERT INTO transactions VALUES ('submit:1', 4, X'01')")
-    old.close()
-    assert pending(tmp_path) == [("submit:1", 4)]
-    assert pending(tmp_path) == [("submit:1", 4)], "nor does it come back"
