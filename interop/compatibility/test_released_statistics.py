@@ -12,7 +12,11 @@ from scipy.special import expit
 from interop.released.make_statistics_project import ARCHIVES
 from interop.released.make_studies import NEUTRAL_HOME, replace_paths
 from interop.support.cli_runner import Site, edit, run_in_process, wait_until
+from swarmp2p.common.project_dir import ProjectDir
 from swarmp2p.common.statistics_program import find_final_model
+from swarmp2p.control.terms.manifest_file import load_manifest
+from swarmp2p.project.diagnostics.program_checks import check_project_training_script
+from swarmp2p.sandbox.dry_run import TrainingScriptRunner
 from swarmp2p.statistics.analyses.plan_file import FORMAT_VERSION, AnalysisFiles
 
 
@@ -42,6 +46,12 @@ def test_the_project_and_its_study_give_the_same_estimates(folder):
     run_in_process(folder, "predict", "new.csv", "--out", "risks.csv")
     expected = expit(then["regression_coefficients.csv"].coefficient @ [1, 60, 1])
     assert pd.read_csv(folder / "risks.csv").probability_yes[0] == pytest.approx(expected, abs=1e-3)
+
+
+def test_its_finished_analyses_fail_no_check(folder):
+    runner = TrainingScriptRunner(ProjectDir(folder), folder / "me", sandboxed=False)
+    findings = [*check_project_training_script(runner, load_manifest(folder / "swarm.toml"))]
+    assert [(finding.what, finding.mends) for finding in findings] == [("program", ())]
 
 
 def test_its_analyses_are_proposed_again_in_the_current_format(folder):

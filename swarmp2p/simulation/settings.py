@@ -14,7 +14,7 @@ from swarmp2p.core.config import UNLIMITED_ROUNDS
 from swarmp2p.core.contract_model import MAX_MEMBERS
 from swarmp2p.core.errors import ConfigError
 from swarmp2p.core.types import NO_ADDRESS
-from swarmp2p.ml.merge.registry import rule_from_draft
+from swarmp2p.ml.merge.registry import require_current_rule, rule_from_draft
 from swarmp2p.peer.hosting.keywords import CreateKeywords
 from swarmp2p.peer.hosting.learner_defaults import with_learner_defaults
 from swarmp2p.peer.options import parse_integer_option
@@ -97,6 +97,7 @@ class SimulationSettings:
         """Warn of resolved settings that can be simulated but not founded, such as secure aggregation between two."""
         try:
             terms = self._for_founding().build()
+            require_current_rule(terms.rule)
         except ConfigError as refusal:
             _log.warning("A real swarm would refuse these settings. %s", refusal)
             return

@@ -150,7 +150,8 @@ def test_callbacks_that_ran_out_of_epochs_continue(tmp_path):
     def train(site, batches, **options):
         model = CountingLearner(site)
         model.evaluating = nullcontext
-        with TrainingLoop(None, model, weight=10 * site, evaluate=model.evaluate, sync_interval=1, **options) as loop:
+        options |= {"sync_interval": 1, "restore_best_weights": False}
+        with TrainingLoop(None, model, weight=10 * site, evaluate=model.evaluate, **options) as loop:
             for _ in range(batches):
                 model.train(1)
                 loop.on_batch_end()
