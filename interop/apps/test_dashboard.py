@@ -419,6 +419,30 @@ def test_dashboard_follows_its_home_and_shows_what_has_stopped(browser: Browser,
     browser.complaints()
 
 
+@pytest.mark.long
+def test_a_rendered_front_page_reports_a_stalled_server_and_recovers(browser: Browser, told: ToldSwarm) -> None:
+    """The consortium's page is rendered by the server, and has only `refresh.js`."""
+    answers, studies = threading.Event(), ["first"]
+
+    def render() -> str:
+        answers.wait()
+        return (
+            f'<script type="module" src="refresh.js"></script><p id="trouble" hidden></p><p id="content">{studies}</p>'
+        )
+
+    answers.set()
+    with serve_dashboard(told.board(), front_page=render) as url:
+        browser.open(url)
+        answers.clear()
+        try:
+            browser.until(lambda: "This page is as of" in browser.text())
+        finally:
+            studies.append("second")
+            answers.set()
+        browser.until(lambda: browser.text() == "['first', 'second']")
+    browser.complaints()
+
+
 def test_keyboard_and_table_reach_every_round_while_rounds_advance(browser: Browser) -> None:
     board = ToldSwarm(2, 400).board()
 
