@@ -77,7 +77,7 @@ def describe_stall(view: View, store: LocalState, wait: WaitReport | None, last_
     else:
         limit = FIRST_STALL_TIME if last_round is None else max(MIN_STALL_TIME, STALL_FACTOR * last_round)
     if view.merged_rounds:  # A round that fails opens another one, so the time counts from the last merge.
-        due_from = view.quiet_since + store.pace
+        due_from: float = view.quiet_since + store.pace
     else:
         due_from = max(view.quiet_since, store.wait.last_joined_at + store.unix_offset)
     if now - due_from <= max(limit, store.pace):
