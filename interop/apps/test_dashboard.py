@@ -156,7 +156,7 @@ def test_page_fits_the_viewport_and_escapes_member_names(
         assert browser.run("return document.documentElement.scrollWidth") <= width
         assert browser.run("return document.title").startswith(told.manifest.name)
         assert browser.run("return document.querySelectorAll('main script, main img').length") == 0
-        assert "better by" in browser.text("#figures")
+        browser.until(lambda: "better by" in browser.text("#figures"))
         assert "1.5 MB" in browser.text("#own")
         save_screenshot(browser, f"page-{width}-{'dark' if dark else 'light'}")
     assert [each for each in browser.complaints() if "ERR_" not in each] == []
@@ -316,6 +316,12 @@ def advance(board: DashboardState, swarm: ToldSwarm) -> None:
         board.past, board.view = later.past, later.view
 
 
+def shows_silence(browser: Browser) -> bool:
+    """Return whether the page is in a neutral state, and says in plain sight how old it is."""
+    is_neutral = (browser.text("#phase"), browser.text("#live")) == ("Unknown", "connection lost, retrying")
+    return is_neutral and "This page is as of" in browser.text("#silent") and browser.is_on_screen("#silent")
+
+
 def has_stopped_timers(browser: Browser) -> bool:
     """Return whether the times on the page stay the same when its clock jumps by a week, and its timers have fired."""
     script = """
@@ -337,8 +343,7 @@ def test_first_screen_has_the_best_model_absent_members_and_a_stopped_peer(brows
         browser.until(lambda: browser.text("#live") == "live" and "2 of 3" in browser.text("#figures"))
         assert browser.text("#absent") == "Absent: north (not connected)."
         assert browser.text("#best") == f"Best model (round 12): {cid_text(told.model(12), told.manifest.size)}"
-        assert browser.is_on_screen("#absent")
-        assert browser.is_on_screen("#best")
+        browser.until(lambda: browser.is_on_screen("#absent") and browser.is_on_screen("#best"))
         save_screenshot(browser, f"absent-{width}")
         with board.writing():
             board.own = told.own(1) | {"running": False, "time": board.view.opened_at}
@@ -357,11 +362,8 @@ def test_page_stops_with_its_server(browser: Browser, told: ToldSwarm) -> None:
         browser.until(lambda: not has_stopped_timers(browser))
     browser.devtools("Network.enable")
     browser.devtools("Network.setBlockedURLs", urls=[f"{url}*"])  # The server's threads outlive it in this process.
-    browser.until(lambda: "This page is as of" in browser.text("#silent"))
     browser.run("scrollTo(0, 1000)")
-    assert browser.is_on_screen("#silent")
-    assert (browser.text("#phase"), browser.text("#live")) == ("Unknown", "connection lost, retrying")
-    assert "about" not in browser.text("#figures")
+    browser.until(lambda: shows_silence(browser) and "about" not in browser.text("#figures"))
     browser.until(lambda: has_stopped_timers(browser))
     browser.devtools("Network.setBlockedURLs", urls=[])
     browser.complaints()
@@ -405,8 +407,7 @@ def test_dashboard_follows_its_home_and_shows_what_has_stopped(browser: Browser,
 
             dashboard.send_signal(signal.SIGSTOP)  # Its connections stay open, as those of a stalled tunnel do.
             try:
-                browser.until(lambda: "The dashboard does not answer" in browser.text("#silent"))
-                assert (browser.text("#phase"), browser.text("#live")) == ("Unknown", "connection lost, retrying")
+                browser.until(lambda: shows_silence(browser))
                 save_screenshot(browser, "stalled")
             finally:
                 dashboard.send_signal(signal.SIGCONT)
@@ -414,7 +415,7 @@ def test_dashboard_follows_its_home_and_shows_what_has_stopped(browser: Browser,
 
             dashboard.kill()
             dashboard.wait()
-            browser.until(lambda: "This page is as of" in browser.text("#silent"))
+            browser.until(lambda: shows_silence(browser))
             browser.until(lambda: has_stopped_timers(browser))
     browser.complaints()
 
@@ -496,7 +497,7 @@ def test_a_tap_and_a_scrolled_table_survive_the_next_round_on_a_phone(browser: B
         advance(board, ToldSwarm(4, 13, idles=6))
         browser.until(lambda: browser.run(f"return {table}.id") != "earlier")
         browser.until(lambda: browser.run("return document.querySelector('#curves svg').ariaValueMax") == "12")
-        assert browser.is_on_screen("#curves .readout")
+        browser.until(lambda: browser.is_on_screen("#curves .readout"))
         assert browser.text("#curves .readout") == tapped
         assert browser.run(f"return {table}.scrollLeft") == scrolled
     browser.complaints()

@@ -42,6 +42,7 @@ function list(path, count, id, draw) {
   trails.push(before);
   async function load() {
     const at = before.at(-1), found = await read(`${path}?count=${count}${at === null ? "" : `&before=${at}`}`);
+    if (at !== before.at(-1)) return; // The reader has turned the page meanwhile.
     draw(found);
     const go = (step) => () => { step(); load().catch(lost); };
     pages(id, {
